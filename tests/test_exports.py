@@ -27,6 +27,7 @@ PUBLIC = [
     "Draft",
     "Flow",
     "FlowStep",
+    "StepFailure",
     "Job",
     "JobView",
     "JobViews",

@@ -60,6 +60,7 @@ from .runtime.execution.backoff import Backoff
 from .runtime.execution.context import Context, current
 from .tasks.draft import Draft
 from .tasks.flow import Flow, FlowStep
+from .tasks.flow_values import StepFailure
 from .tasks.job import Job
 from .tasks.job_filter import JobFilter
 from .tasks.limits import Limit
@@ -88,6 +89,7 @@ __all__ = [
     "EventsDropped",
     "Flow",
     "FlowStep",
+    "StepFailure",
     "Job",
     "JobEvent",
     "JobFilter",

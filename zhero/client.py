@@ -36,6 +36,7 @@ from .cluster.directory import connectable_endpoint
 from .cluster.identity import new_id
 from .cluster.secrets import PLAIN, Keyring
 from .codec import frames as wire
+from .core.api.flows import check_releases
 from .core.lazy_dataclass import dataclass
 from .core.schema.members import Incarnation
 from .core.schema.messages import Frame, Message, Rejected
@@ -631,6 +632,8 @@ class Client(Hub):
                 if not await self._switch_node_until(connection, self._reconnect_until_s(call, failed_at_s)):
                     raise NotReached(f"node {self._welcome.member.name} is gone, and no other node answers")
                 continue
+            if type(call) is Enqueue and call.steps and (refused := check_releases(call, [self._welcome.member])):
+                return refused  # An older node would drop the workflow's options without an error.
             try:
                 answer = await self._ask(connection, call)
             except NotReached:

@@ -309,7 +309,7 @@ class TestNode(Node):
             await asyncio.sleep(0 if poll < SPIN_COUNT else POLL_S)
         # List the waiting jobs as well as the running jobs, because on a busy machine a job may not have started.
         jobs = (await self.all_jobs()).values()
-        running = [f"{job.name} ({job.id})" for job in jobs if job.state != "delayed"]
+        running = [f"{job.name} ({job.id})" for job in jobs if job.state not in ("delayed", "waiting")]
         raise TimeoutError(f"these jobs are still running after {timeout} s: {', '.join(running)}")
 
     async def _has_runnable_job(self) -> bool:

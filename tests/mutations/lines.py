@@ -279,19 +279,19 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- workflows ---
     "a step does not wait for its dependencies": LineMutation(
-        "P3", "dispatch.graph", "if dependent and not needs:", "if dependent and number:", "flowing"
+        "P3", "dispatch.graph", "if number and not (self.blocked[number] or ", "if number and not (", "flowing"
     ),
     "a workflow misses the success of a step": LineMutation(
         "P1",
         "jobs.shard",
-        "        self.steps.update(record)\n        snapshot = JobRecord(",
-        "        snapshot = JobRecord(",
+        "        self.steps.update(record)\n\n    def _apply_dead_lettered(",
+        "\n    def _apply_dead_lettered(",
         "flowing",
     ),
     "a failed workflow never finishes": LineMutation(
         "P1",
         "dispatch.flows",
-        "                self._fail(log, flow, graph, now_ms)",
+        "                self._fail(log, graph, now_ms)",
         "                pass",
         "flowing",
     ),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from enum import EnumType
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -13,12 +13,15 @@ from hypothesis import strategies as st
 from msgpack import packb, unpackb
 
 from zhero.codec import frames as wire
+from zhero.codec import step_states
 from zhero.codec.type_ids import TYPE_IDS
-from zhero.core.schema.entries import Entry
+from zhero.core.schema.entries import Entry, RetryAt, StepCompleted
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.messages import AppendEntries, Frame
+from zhero.core.schema.records import JobRecord
 from zhero.core.schema.requests import Answer, Call, ClientRequest, ClientResponse
+from zhero.core.schema.values import JobInfo, JobState, Status
 
 from .searching import search_settings
 
@@ -58,7 +61,28 @@ def values(hint: Any) -> st.SearchStrategy[Any]:
         return st.one_of(*map(values, args))
     hints = get_type_hints(hint)
     names = [field.name for field in fields(hint)] if is_dataclass(hint) else hint._fields
-    return st.builds(hint, *(values(hints[name]) for name in names))
+    built = st.builds(hint, *(values(hints[name]) for name in names))
+    return built.map(_CONSISTENT[hint]) if hint in _CONSISTENT else built
+
+
+def consistent_record(record: JobRecord) -> JobRecord:
+    """Return the record with a state that matches its due time and outcome, because the encoding depends on that."""
+    is_step_state = record.state in (JobState.WAITING, JobState.COMPLETED)
+    return step_states.records_from_wire([replace(record, state=JobState.DELAYED) if is_step_state else record])[0]
+
+
+def consistent_info(info: JobInfo) -> JobInfo:
+    return step_states.infos_from_wire(step_states.infos_to_wire([info]))[0]
+
+
+_CONSISTENT: dict[type, Any] = {
+    JobRecord: consistent_record,
+    JobInfo: consistent_info,
+    RetryAt: step_states.entry_from_wire,
+    StepCompleted: lambda entry: replace(
+        entry, outcome=replace(entry.outcome, status=Status.SUCCEEDED), at_ms=entry.at_ms % 2**47
+    ),
+}
 
 
 FRAMES = values(Frame)

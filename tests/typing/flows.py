@@ -28,6 +28,10 @@ async def add_up(counts: list[int]) -> int:
 async def notify(count: int) -> None: ...
 
 
+@zhero.task
+async def report(counts: list[int | None], failures: list[zhero.StepFailure]) -> None: ...
+
+
 class Archive(zhero.Task):
     name = "archive"
 
@@ -47,6 +51,8 @@ async def build() -> None:
     assert_type(notified, zhero.FlowStep)
     notified.then(flow.add(notify, 1))
     flow.add(notify, total, run_on="ended")
+    assert_type(flow.partial(counts), list[int | None])
+    flow.add(report, flow.partial(counts), flow.failures, run_on="failed")
     assert_type(flow.add(Archive(), total), str)
     flow.add(add_up, pages)  # type: ignore[call-overload]
     flow.add(split, total)  # type: ignore[call-overload]

@@ -363,8 +363,8 @@ def _describe_state(job: JobView) -> Iterator[str]:
     if job.waits_for:
         yield f"waiting for {', '.join(job.waits_for)}"
         return
-    if job.state == "delayed" and job.status == "cancelled":  # A step of a failed workflow.
-        yield "cancelled"
+    if job.state == "waiting":  # The status is "cancelled" if the workflow has failed.
+        yield "cancelled" if job.status == "cancelled" else "waiting for other steps"
         return
     labels = {"lent": "assigned", "ready": "waiting", "delayed": "scheduled", "dead": job.status or "failed"}
     yield labels.get(job.state, job.state)

@@ -32,10 +32,12 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from msgpack import Packer, packb, unpackb
 
+from ..core.schema.entries import RetryAt, StepCompleted
 from ..core.schema.ids import JobId, NodeId
-from ..core.schema.values import SUCCEEDED, Header, Outcome
+from ..core.schema.records import JobRecord
+from ..core.schema.values import SUCCEEDED, Header, JobInfo, Outcome
 from ..errors import Bug
-from . import encodings
+from . import encodings, step_states
 from .encodings import Encoding, WireInvalid, type_of
 from .type_ids import TYPE_IDS
 
@@ -137,12 +139,30 @@ def _hints_of(kind: Any) -> dict[str, Any]:
 
 
 def _compile_record(kind: Any) -> Encoding:
+    if kind is StepCompleted:
+        return _converted(_record(RetryAt), step_states.entry_to_wire, lambda entry: entry)
     encoding = encodings.record(
         kind, [encoding_for(field_hint, f"{kind.__name__}.{name}") for name, field_hint in _hints_of(kind).items()]
     )
+    if kind is RetryAt:
+        return _converted(encoding, lambda entry: entry, step_states.entry_from_wire)
     if kind is Header:  # A header is immutable, and is sent with every job.
         return encodings.cache_last(encoding)
     return _with_success_fast_path(encoding) if kind is Outcome else encoding
+
+
+def _converted(encoding: Encoding, to_wire: Callable[[Any], Any], from_wire: Callable[[Any], Any]) -> Encoding:
+    """Return an encoding that converts each value before it is packed, and after it is unpacked."""
+    pack_converted, unpack_converted = encoding.pack, encoding.unpack
+    assert pack_converted is not None
+
+    def pack(value: Any) -> Any:
+        return pack_converted(to_wire(value))
+
+    def unpack(raw: Any) -> Any:
+        return from_wire(unpack_converted(raw))
+
+    return encoding._replace(pack=pack, unpack=unpack)
 
 
 def _with_success_fast_path(encoding: Encoding) -> Encoding:
@@ -178,10 +198,11 @@ Building the encodings of all classes at import would more than double the start
 
 def _tagged_list(kinds: tuple[type, ...], where: str) -> Encoding:
     """Return the encoding of a list of mixed record types."""
+    ids = {StepCompleted: TYPE_IDS[RetryAt], **TYPE_IDS}  # see `step_states`
     for kind in kinds:
-        if kind not in TYPE_IDS:
+        if kind not in ids:
             raise Bug(f"{kind.__name__} has no id in TYPE_IDS")
-    return encodings.tagged_list({kind: TYPE_IDS[kind] for kind in kinds}, _record, where)
+    return encodings.tagged_list({kind: ids[kind] for kind in kinds}, _record, where)
 
 
 def _list_of(hint: Any, where: str) -> Encoding:
@@ -194,6 +215,10 @@ def _list_of(hint: Any, where: str) -> Encoding:
         return encodings.jobs_table(table) if get_args(hint) == (JobId, bytes) else table
     if get_origin(hint) in (Union, UnionType) and NoneType not in get_args(hint):
         return _tagged_list(get_args(hint), where)
+    if hint is JobRecord:
+        return _converted(_record_table(hint), step_states.records_to_wire, step_states.records_from_wire)
+    if hint is JobInfo:
+        return _converted(_record_table(hint), step_states.infos_to_wire, step_states.infos_from_wire)
     if _is_record(hint):
         if [*_hints_of(hint).values()][:1] == [JobId]:
             return _record_table(hint)

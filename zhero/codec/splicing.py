@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from msgpack import Packer
 
-from ..core.dispatch.flows import ValueCodec
+from ..core.dispatch.step_inputs import ValueCodec
 from ..errors import ParamsInvalid
 from .values import decode, encode, encode_all
 
@@ -52,5 +52,5 @@ def _elements(value: bytes) -> list[bytes] | None:
         return None
 
 
-VALUES = ValueCodec(_with_params, _list_of, _elements)
+VALUES = ValueCodec(_with_params, _list_of, _elements, lambda value: encode(value, "value"))
 """The functions that the engine uses to pass results between workflow steps without decoding the results."""

@@ -19,12 +19,14 @@ from .dispatch.assignments import Assignments
 from .dispatch.calendar import NextCronTime
 from .dispatch.dispatcher import Dispatcher
 from .dispatch.dispositions import Dispositions
+from .dispatch.eviction import Eviction
 from .dispatch.fanout import FanOut
-from .dispatch.flows import ValueCodec, WorkflowRunner
+from .dispatch.flows import WorkflowRunner
 from .dispatch.limit_pauses import LimitPauses
 from .dispatch.results import ReportRouter
 from .dispatch.scheduler import Scheduler
 from .dispatch.start_gate import StartGate
+from .dispatch.step_inputs import ValueCodec
 from .dispatch.waiters import Waiters
 from .draining import Draining
 from .failover.context import FailoverContext
@@ -155,6 +157,7 @@ class Components:
             lambda: not placement.imports.shards(),
             self.calls.jobs.cancel_now,
         )
+        self.eviction = Eviction(shards, limits, outbox)
         self.reports = ReportRouter(
             member_list,
             shards,

@@ -38,7 +38,7 @@ from .api.unique import KeyOf
 from .api.unique import key_of_bytes as key_of_bytes
 from .components import Components
 from .dispatch.calendar import NextCronTime, no_cron_times
-from .dispatch.flows import NO_VALUE_CODEC, ValueCodec
+from .dispatch.step_inputs import NO_VALUE_CODEC, ValueCodec
 from .jobs.permits import ReadParam, read_no_param
 from .limits import PROFILES, Limits, Profile
 from .membership.lifecycle import Stage
@@ -139,6 +139,7 @@ class Engine:
         self._calls = components.calls
         self._transfers = components.transfers
         self._flows = components.flows
+        self._eviction = components.eviction
         self._reports = components.reports
         self._journal = components.journal
         self._recovery = components.recovery
@@ -574,6 +575,8 @@ class Engine:
                 has_progressed = self._transfers.process_pending(now_ms)
             for log in shards.logs:
                 shard = log.shard
+                if shard.dead or shard.results.bytes:
+                    self._eviction.process_pending(now_ms)
                 if shard.steps.changed or shard.steps.deferred:
                     self._flows.process_pending(log, now_ms)
                 if shard.has_queued or (shard.uncommitted.queues and not is_single):

@@ -326,7 +326,7 @@ class Workload:
         tasks = [sim_task.spec.name for sim_task in self._enqueued_tasks if sim_task.spec.scope == "any"]
         for number in range(1, rng.randint(2, 9)):
             needs = tuple(sorted(rng.sample(range(1, number), rng.randint(0, min(3, number - 1)))))
-            step = StepSpec(NO_JOB, number, needs, always=rng.random() < 0.1)
+            step = StepSpec(NO_JOB, number, needs, is_cleanup=rng.random() < 0.1)
             steps.append(NewStep(rng.choice(tasks), self._draw_params(), step))
         return Enqueue(WORKFLOW_TASK, [(ids.take(), self._draw_params())], steps=steps)
 

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from datetime import timedelta
 from heapq import heapify, heappop, heappush
-from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, get_args, overload
 
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, STEPS_MAX_COUNT
 from ..core.schema.ids import NO_JOB, keyed_id
 from ..core.schema.requests import Enqueue, NewStep
-from ..core.schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
+from ..core.schema.workflows import WORKFLOW_TASK, InputKind, StepInput, StepSpec
 from ..errors import ParamsInvalid, TaskInvalid
 from . import options
+from .flow_options import take_step_options
+from .flow_values import CleanupInput, Placeholder, StepFailure
 from .function_task import FunctionTask
 from .internals import internals
 from .job import NO_OPTIONS, Channel, Job, encode_params, send_enqueue
@@ -28,10 +31,10 @@ from .task import Async, HasRun, Task
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 R = TypeVar("R")
-RunOn = Literal["succeeded", "ended"]
+RunOn = Literal["succeeded", "ended", "failed"]
 
 
-class FlowStep:
+class FlowStep(Placeholder):
     """A step of a workflow. If you pass it as an argument to another step, that step receives this step's result.
 
     Attributes:
@@ -67,6 +70,15 @@ class FlowStep:
 
 
 @dataclass(slots=True)
+class _InputDraft:
+    """An argument that gets its value when its step starts. `StepInput` describes the fields."""
+
+    indexes: list[int]
+    is_list: bool = False
+    kind: InputKind = "result"
+
+
+@dataclass(slots=True)
 class _StepDraft:
     """A step that has been added to a workflow but not yet encoded.
 
@@ -74,21 +86,20 @@ class _StepDraft:
         task: The name of the task.
         local_task: The task object, or None if the task was given by name.
         params: The arguments that are plain values.
-        inputs: The arguments that are results of other steps, by parameter name. Each value has the indexes of those
-            steps, and a flag that is True if the argument is a list of results.
+        inputs: The arguments that are placeholders, by parameter name.
         after: The indexes of the steps that must finish before this step starts.
         each: For a step from `Flow.map`, the name of the parameter that receives each list element. Otherwise empty.
-        always: Whether the step runs even if an earlier step fails.
+        run_on: After which outcomes of the other steps the step runs.
         retries: Overrides the task's `retries`.
     """
 
     task: str
     local_task: Task | None
     params: Mapping[str, Any]
-    inputs: dict[str, tuple[list[int], bool]]
+    inputs: dict[str, _InputDraft]
     after: set[int]
     each: str
-    always: bool
+    run_on: RunOn
     retries: int | None
 
 
@@ -111,16 +122,22 @@ class Flow:
         name: A display name.
         id: An idempotency key that becomes the id of the workflow's job. Enqueueing twice with the same id creates one
             workflow.
+        result_ttl: How long the workflow's result is kept, in seconds or as a timedelta. The default is the
+            `result_ttl` of the task that produces the result, but at least one minute.
 
     Raises:
         ParamsInvalid: `name` or `id` is empty or is not a string.
+        TaskInvalid: `result_ttl` is not a duration.
     """
 
-    def __init__(self, name: str, *, id: str | None = None) -> None:
+    def __init__(self, name: str, *, id: str | None = None, result_ttl: float | timedelta | None = None) -> None:
         if not isinstance(name, str) or not name.strip():  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise ParamsInvalid(f"Flow({name!r}): the name must be a non-empty string")
         self.name = name
         self._options = NO_OPTIONS.updated(id=id)
+        self._result_ttl_ms: int | None = (
+            None if result_ttl is None else options.parse_option("result_ttl", result_ttl, repr(self))
+        )
         self._steps: list[_StepDraft] = []
         self._hub: Channel | None = None
 
@@ -165,8 +182,11 @@ class Flow:
 
         - `retries` overrides the task's number of retries.
         - `run_on="succeeded"` (the default) runs the step only if the steps that it depends on have succeeded.
-        - `run_on="ended"` runs the step even if another step has failed. In that case the step runs after all other
-          steps, and receives None in place of each missing result.
+        - `run_on="ended"` makes it a cleanup step. It runs after the other steps have finished, even if they have
+          failed or the workflow was cancelled, and receives None in place of each missing result.
+        - `run_on="failed"` makes it a cleanup step that runs only if another step has failed.
+
+        If the task has a parameter with one of these names, the value goes to the task. Use `add_step` to set both.
 
         Args:
             task: A task or its name. Options set with `Task.options` apply to the job, but `id`, `run_at` and `unique`
@@ -182,14 +202,36 @@ class Flow:
             ParamsInvalid: The arguments do not match the task or cannot be encoded.
             TaskInvalid: `task` is neither a task nor a name.
         """
-        retries, run_on = kwargs.pop("retries", None), kwargs.pop("run_on", "succeeded")
-        return self._add(task, args, kwargs, "", retries, run_on)
+        found = take_step_options(task, args, kwargs, ("retries", "run_on"))
+        return self._add(task, args, kwargs, "", found.get("retries"), found.get("run_on", "succeeded"))
+
+    def add_step(
+        self, task: Task | str, params: Mapping[str, Any], *, retries: int | None = None, run_on: RunOn = "succeeded"
+    ) -> Any:
+        """Add a step like `add`, but with the task's arguments in a dict, where they cannot be mistaken for options.
+
+        Args:
+            task: A task or its name.
+            params: The arguments of the task, by parameter name. They can be placeholders.
+            retries: Overrides the task's number of retries.
+            run_on: "succeeded", "ended" or "failed". See `add`.
+
+        Returns:
+            A placeholder (`FlowStep`) for the result of the job.
+
+        Raises:
+            ParamsInvalid: The arguments do not match the task or cannot be encoded.
+            TaskInvalid: `task` is neither a task nor a name.
+        """
+        if not isinstance(params, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
+            raise ParamsInvalid(f"flow.add_step takes the arguments as a dict, not as {type(params).__name__}")
+        return self._add(task, (), dict(params), "", retries, run_on)
 
     @overload
     def map(self, task: FunctionTask[Any, Any, Any, R], items: Any, **kwargs: Any) -> list[R]: ...
     @overload
     def map(self, task: Task | str, *items: Any, **kwargs: Any) -> Any: ...
-    def map(self, task: Task | str, *items: Any, retries: int | None = None, **kwargs: Any) -> Any:
+    def map(self, task: Task | str, *items: Any, **kwargs: Any) -> Any:
         """Add a step that runs one job for each element of a list that earlier steps produce.
 
         Args:
@@ -198,8 +240,8 @@ class Flow:
                 step whose result is a list, or pass a list of placeholders. Each job receives one element as its first
                 argument. If the task is given by name, pass this value as a keyword argument instead:
                 `flow.map("read_page", page=pages)`.
-            retries: Overrides the task's number of retries.
-            **kwargs: Other arguments, which every job receives.
+            **kwargs: Other arguments, which every job receives. As in `add`, `retries` overrides the task's number of
+                retries, unless the task has a parameter with this name.
 
         Returns:
             A placeholder for the list of results, in the order of the elements.
@@ -207,6 +249,7 @@ class Flow:
         Raises:
             ParamsInvalid: No list or several lists were given, or the arguments do not match the task.
         """
+        retries = take_step_options(task, items, kwargs, ("retries",)).get("retries")
         name = task if isinstance(task, str) else task.name
         results = {key: value for key, value in kwargs.items() if _steps_in(value)}
         if len(items) == 1 and not isinstance(task, str):
@@ -224,6 +267,30 @@ class Flow:
                 "step, which then receives the results of all these jobs"
             )
         return self._add(task, items, kwargs, each, retries, "succeeded")
+
+    @property
+    def failures(self) -> list[StepFailure]:
+        """A placeholder for the list of the jobs that have failed. Pass it to a cleanup step.
+
+        The list is empty if all steps have succeeded, and has at most 1,000 entries, oldest first. If the workflow was
+        cancelled, the first entry is the workflow's own job, with the status "cancelled".
+        """
+        return cast("list[StepFailure]", CleanupInput("failures"))
+
+    def partial(self, mapped: list[R]) -> list[R | None]:
+        """Return a placeholder for the results of those jobs of a `map` that have succeeded. Pass it to a cleanup step.
+
+        The list has None in place of each missing result. It is empty if the mapped step never received its list.
+
+        Args:
+            mapped: A value returned by `map`.
+
+        Raises:
+            ParamsInvalid: `mapped` is not a mapped step of this workflow.
+        """
+        if not self._steps[self._index_of(mapped)].each:
+            raise ParamsInvalid(f"flow.partial takes a value returned by flow.map, but got {mapped!r}")
+        return cast("list[R | None]", CleanupInput("partial", mapped))
 
     def then(self, first: Any, second: Any) -> None:
         """Make the step `second` wait until the step `first` has finished. No result is passed between them.
@@ -254,30 +321,40 @@ class Flow:
         if not isinstance(task, Task | str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise TaskInvalid(f"{task!r} is not a task: pass a task or its name")
         name = task if isinstance(task, str) else task.name
-        if run_on not in ("succeeded", "ended"):
-            raise ParamsInvalid(f'task {name}: run_on={run_on!r}: expected "succeeded" or "ended"')
+        if run_on not in get_args(RunOn):
+            raise ParamsInvalid(f'task {name}: run_on={run_on!r}: expected "succeeded", "ended" or "failed"')
         if retries is not None:
             retries = options.parse_option("retries", retries, f"step {name} of {self!r}")
-        if isinstance(task, str):
-            if args:
-                raise ParamsInvalid(f"task {name}: a task given by name takes keyword arguments only")
-            inputs = {key: dependency for key, value in kwargs.items() if (dependency := _steps_in(value))}
-            params: Mapping[str, Any] = {key: value for key, value in kwargs.items() if key not in inputs}
-        else:
-            bound = internals(task).bound_params(args, kwargs)
-            inputs = {key: dependency for key, value in bound.items() if (dependency := _steps_in(value))}
-            params = internals(task).sent_params({key: value for key, value in bound.items() if key not in inputs})
-            _check_options(task)
-        foreign_step = next(
-            (step for steps, _ in inputs.values() for step in steps if step.flow._steps is not self._steps), None
-        )
-        if foreign_step is not None:
-            raise ParamsInvalid(f"task {name}: {foreign_step!r} belongs to another flow")
-        input_indexes = {key: ([step.place for step in steps], is_list) for key, (steps, is_list) in inputs.items()}
-        needs = {index for steps, _ in input_indexes.values() for index in steps}
+        if isinstance(task, str) and args:
+            raise ParamsInvalid(f"task {name}: a task given by name takes keyword arguments only")
+        bound = kwargs if isinstance(task, str) else internals(task).bound_params(args, kwargs)
+        inputs = {key: found for key, value in bound.items() if (found := self._input_of(name, value, run_on))}
+        params: Mapping[str, Any] = {key: value for key, value in bound.items() if key not in inputs}
         local_task = None if isinstance(task, str) else task
-        self._steps.append(_StepDraft(name, local_task, params, input_indexes, needs, each, run_on == "ended", retries))
+        if local_task is not None:
+            params = internals(local_task).sent_params(params)
+            _check_options(local_task)
+        needs = {index for item in inputs.values() for index in item.indexes}
+        self._steps.append(_StepDraft(name, local_task, params, inputs, needs, each, run_on, retries))
         return FlowStep(self, len(self._steps) - 1, name)
+
+    def _input_of(self, task: str, value: object, run_on: RunOn) -> _InputDraft | None:
+        """Return the source of an argument that is a placeholder, or None if `value` is a plain value."""
+        kind: InputKind = "result"
+        if isinstance(value, CleanupInput):
+            if run_on == "succeeded":
+                raise ParamsInvalid(f'task {task}: {value!r} is only for a step with run_on="ended" or run_on="failed"')
+            if value.kind == "failures":
+                return _InputDraft([], is_list=True, kind="failures")
+            kind, value = value.kind, value.step
+        found = _steps_in(value)
+        if found is None:
+            return None
+        steps, is_list = found
+        foreign_step = next((step for step in steps if step.flow._steps is not self._steps), None)
+        if foreign_step is not None:
+            raise ParamsInvalid(f"task {task}: {foreign_step!r} belongs to another flow")
+        return _InputDraft([step.place for step in steps], is_list, kind)
 
     # --- enqueue --------------------------------------------------------------------------------------------------
 
@@ -286,7 +363,7 @@ class Flow:
 
         Returns:
             A handle to the job that represents the workflow. The job's result is the result of the step that was added
-            last; steps with `run_on="ended"` are ignored for this purpose. If a step fails permanently, the job fails
+            last; cleanup steps are ignored for this purpose. If a step fails permanently, the job fails
             with an error that names the step. Steps that do not depend on the failed step still run.
 
         Raises:
@@ -321,7 +398,8 @@ class Flow:
 
     def _result_step_index(self) -> int:
         """Return the index of the step whose result is the result of the workflow."""
-        indexes = [index for index, step in enumerate(self._steps) if not step.always]
+        indexes = [index for index, step in enumerate(self._steps) if step.run_on == "succeeded"]
+        indexes = indexes or [index for index, step in enumerate(self._steps) if step.run_on == "ended"]
         return indexes[-1] if indexes else len(self._steps) - 1
 
     def _build_enqueue(self, node: Channel) -> Enqueue:
@@ -340,6 +418,7 @@ class Flow:
             key=key if key is not None and len(key) <= KEY_MAX_LENGTH else "",
             steps=[_encode_step(node, self._steps[index], number_of[index], number_of) for index in order],
             result_step=number_of[self._result_step_index()],
+            result_ttl_ms=self._result_ttl_ms,
         )
 
     def _topological_order(self) -> Iterator[int]:
@@ -403,8 +482,8 @@ def _check_options(task: Task) -> None:
 
 def _encode_step(node: Channel, draft: _StepDraft, number: int, number_of: Mapping[int, int]) -> NewStep:
     inputs = [
-        StepInput(name, tuple([number_of[index] for index in steps]), is_list)
-        for name, (steps, is_list) in draft.inputs.items()
+        StepInput(name, tuple([number_of[index] for index in item.indexes]), item.is_list, item.kind)
+        for name, item in draft.inputs.items()
     ]
     job_options = NO_OPTIONS if draft.local_task is None else internals(draft.local_task).job_options
     step = StepSpec(
@@ -413,9 +492,10 @@ def _encode_step(node: Channel, draft: _StepDraft, number: int, number_of: Mappi
         tuple(sorted([number_of[index] for index in draft.after])),
         tuple(inputs),
         draft.each,
-        always=draft.always,
+        is_cleanup=draft.run_on != "succeeded",
         retries=draft.retries,
         delay_ms=job_options.run_in_ms or 0,
+        needs_failure=draft.run_on == "failed",
     )
     data = encode_params(node, draft.task, draft.params)
     return NewStep(

@@ -310,7 +310,12 @@ def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
             return TaskEvent("mixed", task, f"{others} members define the task differently")
         case engine_events.FunctionMissing(task, function, replacement):
             return TaskEvent("renamed", task, f"{replacement} runs in place of {function}")
-        case engine_events.DeadLetterDropped() | engine_events.ReportIgnored() | engine_events.PeerMisbehaved():
+        case (
+            engine_events.DeadLetterDropped()
+            | engine_events.ResultsEvicted()
+            | engine_events.ReportIgnored()
+            | engine_events.PeerMisbehaved()
+        ):
             return None
         case _:
             return _cluster_event(core_event)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..core.dispatch.graph import could_not_start
+from ..core.dispatch.step_results import was_failed_by_primary
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.events import JobFinished
 from ..core.schema.ids import display_id
@@ -64,12 +64,12 @@ def report_run(run: Run, finished: RunReport) -> None:
 
 
 def report_finished(event: JobFinished) -> None:
-    """Report a job to the error trackers if it crashed, was lost, or is a workflow step that could not start.
+    """Report a job to the error trackers if it crashed, was lost, or is a step that its workflow rejected.
 
     The node that stores the job (its primary) calls this function when the job has finished.
     """
-    # A workflow step that could not start never reached a worker, so no worker has reported its failure.
-    default = event.failure if could_not_start(event.failure) else _REPORTED_BY_PRIMARY.get(event.status)
+    # No worker has reported the failure of a workflow step that could not start, or whose result is unusable.
+    default = event.failure if was_failed_by_primary(event.failure) else _REPORTED_BY_PRIMARY.get(event.status)
     if default is not None:
         _send(FailureReport(event.task, display_id(event.job, event.key), event.attempt, event.failure or default))
 

@@ -44,6 +44,7 @@ from ..core.schema.events import (
     Recovered,
     Rejoined,
     ReportIgnored,
+    ResultsEvicted,
     SuspicionCleared,
     TakeoverCompleted,
     TaskMissing,
@@ -192,6 +193,12 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
                 logging.WARNING,
                 f"! dead letter dropped task={task} id={format_job_id(job)}: the storage for failed jobs is full, so "
                 "this job was deleted",
+            )
+        case ResultsEvicted(count, size_bytes):
+            return (
+                logging.WARNING,
+                f"! results evicted count={count} bytes={size_bytes}: the node has reached max_bytes, so the oldest "
+                "results were deleted before their result_ttl had passed",
             )
         case ReportIgnored(job, attempt):
             return logging.DEBUG, f"· stale result ignored id={format_job_id(job)} attempt={attempt}"

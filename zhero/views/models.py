@@ -19,7 +19,7 @@ from ..core.schema.members import Incarnation, MemberState
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS
 from ..core.schema.values import QUEUE_BY_STATE, JobInfo, Progress, Scope
-from ..core.schema.workflows import FAR_FUTURE_MS
+from ..core.schema.workflows import is_never
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.cron import in_zone, split_zone
 from .pauses import PauseView
@@ -44,7 +44,8 @@ class JobView:
         scope: "any" if one member runs the job, or "all" if it is a broadcast that every member runs.
         params: The arguments as they were enqueued, with "(hidden)" in place of `sensitive` values. Empty if this
             process cannot decode them.
-        state: The job's state, such as "ready", "running" or "dead".
+        state: The job's state, such as "ready", "running" or "dead". A job that waits for other steps of a workflow is
+            "waiting".
         queue: The queue that holds the job, or None if there is none, for example after a permanent failure.
         priority: The priority, from -100 to 100. Higher values run first.
         attempt: The number of the latest run, or 0 if the job has never started.
@@ -107,7 +108,7 @@ class JobView:
             attempt=info.attempt,
             tries=info.tries,
             enqueued_at=_to_datetime(info.enqueued_at_ms),
-            run_at=_to_datetime(info.run_at_ms) if info.run_at_ms < FAR_FUTURE_MS // 2 else None,
+            run_at=None if is_never(info.run_at_ms) else _to_datetime(info.run_at_ms),
             started_at=_to_datetime(info.started_at_ms),
             node=_member_name(info.node, names or {}) if info.node is not None else None,
             parent=format_job_id(info.parent) if info.parent != NO_JOB else None,

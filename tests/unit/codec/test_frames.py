@@ -48,6 +48,7 @@ from zhero.core.schema.entries import (
     ScheduleAdvanced,
     ScheduleSet,
     ScheduleStopped,
+    StepCompleted,
     TransferStarted,
     Unassigned,
     WorkerRejoined,
@@ -439,7 +440,7 @@ def bytes_of(row: Any) -> bytes:
 
 def test_each_message_type_has_a_unique_number() -> None:
     kinds = {*get_args(Message), *get_args(Call), *get_args(Answer), *get_args(Entry)}
-    assert kinds == TYPE_IDS.keys()
+    assert kinds - {StepCompleted} == TYPE_IDS.keys()  # `StepCompleted` is encoded as `RetryAt`.
     assert len(set(TYPE_IDS.values())) == len(TYPE_IDS)
     assert all(0 <= number < 128 for number in TYPE_IDS.values())  # Each number fits into one byte.
 

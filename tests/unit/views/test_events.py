@@ -70,9 +70,16 @@ VALUES: dict[str, Any] = {
     "ends_in_ms": 0,
     "function": "shop:add",
     "replacement": "shop:plus",
+    "count": 3,
+    "size_bytes": 5_000,
 }
 EVENT_TYPES: tuple[type[Any], ...] = get_args(engine_events.EngineEvent)
-LOG_ONLY = {engine_events.DeadLetterDropped, engine_events.ReportIgnored, engine_events.PeerMisbehaved}
+LOG_ONLY = {
+    engine_events.DeadLetterDropped,
+    engine_events.ResultsEvicted,
+    engine_events.ReportIgnored,
+    engine_events.PeerMisbehaved,
+}
 
 
 def engine_event(kind: type[Any], **overrides: Any) -> Any:

@@ -206,7 +206,7 @@ class Admission:
         if refused is not None:
             return refused, 0
         # The batch is atomic so that no replica can have only a part of the workflow.
-        entries = list(flow_entries(call, self._header, now_ms))
+        entries = list(flow_entries(call, self._specs, self._header, now_ms))
         for entry in entries:
             log.append(entry)
         if self._outbox.listening:

@@ -20,7 +20,7 @@ from ..schema.payloads import NO_PARAMS
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
-from .flows import total_params_bytes
+from .flows import check_releases, total_params_bytes
 from .replies import Replies
 from .routing import Routing
 from .runtime_schedule_calls import RuntimeScheduleCalls
@@ -63,6 +63,8 @@ class EnqueueCalls:
         refused = self._admission.validate(call)
         if refused is None and type(caller) is tuple:
             refused = self._admission.check_client(call)
+        if refused is None and call.steps and self._admission.is_new(call):
+            refused = check_releases(call, [member.info for member in self._member_list])
         spec = self._member_list.specs.get(call.task)
         if refused is not None:
             self._replies.send(caller, refused)

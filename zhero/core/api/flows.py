@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from ..limits import PRIORITY_MAX, STEPS_MAX_COUNT
+from ..limits import DURATION_MAX_MS, PRIORITY_MAX, STEPS_MAX_COUNT
 from ..schema.definitions import parse_definition
 from ..schema.entries import Put
 from ..schema.ids import step_id
-from ..schema.requests import Enqueue, Refusal, Refused
+from ..schema.members import MemberInfo
+from ..schema.requests import Enqueue, NewStep, Refusal, Refused
 from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_step
 from ..schema.values import Header, TaskSpec
-from ..schema.workflows import FAR_FUTURE_MS, WORKFLOW_TASK, StepInput, StepSpec
+from ..schema.workflows import NEVER_MS, WORKFLOW_TASK, StepInput, StepSpec
+
+_RELEASES_WITHOUT_NEW_OPTIONS = ("0.1.", "0.2.")
 
 
 def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:
@@ -29,6 +32,12 @@ def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_byte
         return Refused(Refusal.PARAMS_INVALID, text)
     if len(call.steps) > STEPS_MAX_COUNT:
         return Refused(Refusal.TOO_LARGE, f"the workflow has {len(call.steps)} steps; the limit is {STEPS_MAX_COUNT}")
+    if not 0 <= (call.result_ttl_ms or 0) <= DURATION_MAX_MS:
+        return Refused(Refusal.PARAMS_INVALID, "the result_ttl of the workflow is out of range")
+    # Such a step is skipped if the workflow succeeds, so neither the workflow nor an ordinary step can wait for it.
+    skippable = {item.step.number for item in call.steps if item.step.needs_failure}
+    if _result_step(call) in skippable:
+        return Refused(Refusal.PARAMS_INVALID, 'a workflow needs at least one step without run_on="failed"')
     for number, new_step in enumerate(call.steps, 1):
         spec, step = specs.get(new_step.task), new_step.step
         if spec is None:
@@ -45,6 +54,15 @@ def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_byte
             return Refused(
                 Refusal.PARAMS_INVALID, f"step {number} ({new_step.task}) has invalid dependencies or options"
             )
+        if not (step.is_cleanup or skippable.isdisjoint(step.needs)):
+            text = f'{new_step.task} depends on a step with run_on="failed", so it needs run_on="failed" or "ended" too'
+            return Refused(Refusal.PARAMS_INVALID, text)
+        if (option := _ambiguous_option(new_step, spec)) is not None:
+            text = (
+                f"{option} is both an option of the step and a parameter of the task {new_step.task}: use "
+                f"flow.add_step, and pass the task's {option} in the dict of arguments"
+            )
+            return Refused(Refusal.PARAMS_INVALID, text)
         if len(new_step.params) > payload_max_bytes:
             text = (
                 f"the arguments of {new_step.task} are {len(new_step.params)} bytes; the limit is {payload_max_bytes}"
@@ -53,24 +71,59 @@ def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_byte
     return None
 
 
+def _result_step(call: Enqueue) -> int:
+    return call.result_step or len(call.steps)
+
+
+def _ambiguous_option(new_step: NewStep, spec: TaskSpec) -> str | None:
+    """Return the name of an option of the step that the caller may have meant as an argument of the task, or None."""
+    if new_step.definition:
+        return None  # The caller has the task's function, and has checked its parameters.
+    step, definition = new_step.step, parse_definition(spec.definition)
+    given = {*definition.called_with(new_step.params).required, *[item.name for item in step.inputs]}
+    options = {"retries": step.retries is not None, "run_on": step.is_cleanup}
+    return next((name for name in definition.optional if options.get(name) and name not in given), None)
+
+
+def check_releases(call: Enqueue, members: Iterable[MemberInfo]) -> Refused | None:
+    """Return a refusal if a workflow has an option that one of the members would ignore, or else None."""
+    steps = [item.step for item in call.steps]
+    options = {
+        "result_ttl": call.result_ttl_ms is not None,
+        'run_on="failed"': any(step.needs_failure for step in steps),
+        **{f"flow.{item.kind}": True for step in steps for item in step.inputs if item.kind != "result"},
+    }
+    option = next((name for name, is_used in options.items() if is_used), None)
+    for member in members if option else ():
+        if member.version.startswith(_RELEASES_WITHOUT_NEW_OPTIONS):
+            text = f"a workflow with {option} needs zhero 0.3 on every node, but {member.name} runs an earlier release"
+            return Refused(Refusal.PARAMS_INVALID, f"{text}: upgrade that node first")
+    return None
+
+
 def total_params_bytes(call: Enqueue) -> int:
     """Return the total size of the encoded arguments of the call's jobs and steps, in bytes."""
     return sum([len(params) for _, params in call.jobs]) + sum([len(item.params) for item in call.steps])
 
 
-def flow_entries(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: int) -> Iterator[Put]:
+def flow_entries(
+    call: Enqueue, specs: Mapping[str, TaskSpec], header_of: Callable[[Enqueue], Header], now_ms: int
+) -> Iterator[Put]:
     """Yield the log entries that enqueue a workflow as one atomic batch.
 
     The first entry adds the job that represents the whole workflow. Each further entry adds one step.
     """
     ((flow, params),) = call.jobs
-    last = len(call.steps)
-    root = StepSpec(flow, 0, tuple(range(1, last + 1)), (StepInput("result", (call.result_step or last,)),))
-    yield Put(
-        replace(header_of(call), step=root), [(flow, params)], now_ms, now_ms + FAR_FUTURE_MS, call.keyed, more=True
-    )
+    result_step = _result_step(call)
+    needs = tuple([item.step.number for item in call.steps if not item.step.needs_failure])
+    root = replace(header_of(call), step=StepSpec(flow, 0, needs, (StepInput("result", (result_step,)),)))
+    result_ttl_ms = call.result_ttl_ms
+    if result_ttl_ms is None:
+        result_ttl_ms = max(root.result_ttl_ms, specs[call.steps[result_step - 1].task].result_ttl_ms)
+    yield Put(replace(root, result_ttl_ms=result_ttl_ms), [(flow, params)], now_ms, NEVER_MS, call.keyed, more=True)
+    used = {result_step, *[number for item in call.steps for source in item.step.inputs for number in source.steps]}
     for new_step in call.steps:
-        step = replace(new_step.step, flow=flow)
+        step = replace(new_step.step, flow=flow, is_result_used=new_step.step.number in used)
         job = step_id(flow, step.number)
         definition = parse_definition(new_step.definition)
         # Arguments that come from other steps are not in `params` yet, but the job will have them.
@@ -84,10 +137,9 @@ def flow_entries(call: Enqueue, header_of: Callable[[Enqueue], Header], now_ms: 
                 definition=definition.text if new_step.definition else "",
             )
         )
-        # A step without dependencies can start at once. Any other step gets a practically infinite delay, which is
-        # ended when its dependencies have finished. The job for the whole workflow waits in the same way.
-        due_at_ms = (
-            now_ms + FAR_FUTURE_MS if step.needs else deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
-        )
+        if step.needs or step.is_cleanup or step.inputs:
+            due_at_ms = NEVER_MS
+        else:
+            due_at_ms = deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
         header = replace(header, step=step, limits=() if step.each else header.limits)
-        yield Put(header, [(job, new_step.params)], now_ms, due_at_ms, header.once, more=step.number < last)
+        yield Put(header, [(job, new_step.params)], now_ms, due_at_ms, header.once, more=step.number < len(call.steps))

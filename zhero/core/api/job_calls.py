@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ..dispatch.flows import revive_flow
+from ..dispatch.flows import remove_dead_letter, revive_flow
 from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..limits import CHECKPOINT_MAX_BYTES, Limits
@@ -113,7 +113,7 @@ class JobCalls:
         """
         shard = log.shard
         state = shard.state(job)
-        if state in (JobState.READY, JobState.DELAYED, JobState.DOUBTFUL):
+        if state in (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.DOUBTFUL):
             log.append(Done([job], [_CANCELLED], now_ms))
             return True
         log.append(CancelRequested(job))
@@ -189,12 +189,13 @@ class JobCalls:
             self._replies.send(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
         elif not log.shard.allows(job, entry):
             self._replies.send(caller, ActionResult(False))
+        elif entry is DeadLetterRemoved:
+            remove_dead_letter(log, job)
+            self._replies.send_when_replicated(log, caller, ActionResult(True))
         else:
             step = log.shard.dead[job].header.step
-            log.append(
-                DeadLetterRemoved(job) if entry is DeadLetterRemoved else Revived(job, self._new_target(log, job))
-            )
-            if step is not None and entry is Revived and job != step.flow:
+            log.append(Revived(job, self._new_target(log, job)))
+            if step is not None and job != step.flow:
                 # Do this now, so that the next call for the workflow's result waits for the retry.
                 revive_flow(log, step.flow)
             self._replies.send_when_replicated(log, caller, ActionResult(True))

@@ -26,9 +26,9 @@ from ..schema.messages import ReportsAcked
 from ..schema.records import JobRecord
 from ..schema.timestamps import deadline_after
 from ..schema.values import Disposition, JobState, Outcome, RunReport, Status
-from ..schema.workflows import FAR_FUTURE_MS
 from .limit_pauses import LimitPauses
 from .occurrences import drop_superseded, is_superseded
+from .step_results import entry_for_success
 from .waiters import Waiters
 
 _CANCELLED = Outcome(Status.CANCELLED)
@@ -97,8 +97,7 @@ class Dispositions:
             elif report.disposition is Disposition.DONE and record.header.step is not None:
                 if record.state is JobState.ASSIGNED:
                     self._count_started([record])
-                # keep the result for later steps
-                log.append(RetryAt(job, report.outcome, now_ms + FAR_FUTURE_MS, uses_retry=False))
+                log.append(entry_for_success(shard, record, report.outcome, now_ms))
             elif report.disposition is Disposition.DONE:
                 done[job] = report.outcome
                 if record.state is JobState.ASSIGNED:

@@ -1,142 +1,183 @@
-"""The dependency graph of a running workflow: which steps are ready, blocked, active or finished.
+"""The dependency graph of a workflow: which steps are ready, blocked, active or finished.
 
-The graph is a cache that is derived from the jobs of the workflow. It is updated in place when a step succeeds or
-fails, and rebuilt after any other change.
+The graph is a cache that is derived from the jobs of the workflow. Changes that can happen to thousands of jobs in a
+row, such as a success, a failure or a retry, update it in place. After any other change it is rebuilt.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 
 from ...errors import Bug
 from ..jobs.shard import Shard
-from ..schema.ids import JobId, format_job_id
-from ..schema.payloads import ENCODED_NONE
+from ..lazy_dataclass import dataclass
+from ..schema.ids import JobId
 from ..schema.records import JobRecord
-from ..schema.values import Failure, JobState
+from ..schema.values import JobState
 from ..schema.workflows import StepSpec
 
-STEP_FAILED = "StepFailed"
-"""The value of `Failure.kind` for a workflow that failed because one of its steps failed."""
-CANNOT_START = "CanNotBegin"
-"""The value of `Failure.kind` for a workflow step that cannot start because earlier steps returned invalid results."""
+_ACTIVE = JobState.READY
+"""The state that the graph records for every job that is running or can run."""
+_INACTIVE = (JobState.WAITING, JobState.COMPLETED, JobState.DEAD, JobState.ABSENT)
+
+
+@dataclass(slots=True)
+class MappedStep:
+    """A started step that runs one job for each element of a list.
+
+    Attributes:
+        jobs: The job of each element, in the order of the list.
+        pending: The jobs that have not succeeded yet.
+        unqueued: The elements that have no job in the shard yet, each with its job id.
+        params: The encoded arguments that all jobs share. A job's arguments are these bytes followed by its element.
+    """
+
+    jobs: list[JobId]
+    pending: set[JobId]
+    unqueued: deque[tuple[JobId, bytes]]
+    params: bytes
 
 
 class WorkflowGraph:
-    """The state of one workflow. Steps are identified by number. Step 0 is the job that represents the whole workflow.
+    """The state of one workflow. Steps are identified by number. Step 0 is the root job, which represents the workflow.
 
     Attributes:
-        jobs: The job of each step that is still in the shard.
-        active: The jobs that are running or can run.
-        finished: The jobs that have succeeded or are dead letters.
-        dependents: For each step, the steps that depend on it.
+        has_ended: Whether the root job has left the shard, because the workflow has succeeded or was cancelled.
+        jobs: The job of each step that is in the shard, except for the elements of mapped steps.
+        active: The jobs that are running or can run, each with the size of its arguments.
+        active_bytes: The sum of the sizes in `active`.
+        dead: The steps and elements that are dead letters, oldest first.
         blocked: For each waiting step, the dependencies that have not succeeded yet.
-        elements: For each step that runs one job per list element: a pair. The first item contains all its jobs, and
-            the second item contains the jobs that have not succeeded yet.
-        cleanups: The steps that run even if their dependencies fail.
+        cleanups: The waiting cleanup steps.
         ready: The steps that can start now.
-        unqueued_elements: For each step that runs one job per list element: the elements that have no job yet, in
-            reverse order.
+        mapped: The mapped steps that have started and not finished.
+        unqueued: The numbers of the mapped steps that have elements without a job.
+        consumers: For each step, the unfinished steps that take its result. The root job is included.
+        unchecked: If the workflow has ended, the jobs that may have to be cancelled or removed.
     """
-
-    __slots__ = (
-        *("active", "cleanups", "unqueued_elements", "elements", "finished"),
-        *("jobs", "dependents", "blocked", "ready", "shard"),
-    )
 
     def __init__(self, shard: Shard, flow: JobId) -> None:
         self.shard = shard
+        self.flow = flow
+        self.has_ended = flow not in shard
         self.jobs: dict[int, JobId] = {}
-        self.active: set[JobId] = set()
-        self.finished: set[JobId] = set()
-        self.dependents: dict[int, list[int]] = {}
+        self.active: dict[JobId, int] = {}
+        self.active_bytes = 0
+        self.dead: dict[JobId, None] = {}
         self.blocked: dict[int, set[int]] = {}
-        self.elements: dict[int, tuple[list[JobId], set[JobId]]] = {}
         self.cleanups: set[int] = set()
         self.ready: deque[int] = deque()
-        self.unqueued_elements: dict[int, list[tuple[JobId, bytes]]] = {}
-        self._build(flow)
+        self.mapped: dict[int, MappedStep] = {}
+        self.unqueued: deque[int] = deque()
+        self.consumers: dict[int, set[int]] = {}
+        self.unchecked = deque(shard.steps.jobs[flow] if self.has_ended else ())
+        self._states: dict[JobId, JobState] = {}
+        self._steps: dict[JobId, StepSpec] = {}
+        self._dependents: dict[int, list[int]] = {}
+        self._build()
 
-    def _build(self, flow: JobId) -> None:
-        """Build the graph from the jobs of `flow` that are in the shard."""
+    def _build(self) -> None:
         shard = self.shard
-        records = [record_of(shard, job) for job in shard.steps.jobs[flow]]
-        steps = {
-            step.number: other for other in records if (step := other.header.step) is not None and not step.is_element
-        }
-        for number, record in steps.items():
-            step = record.header.step
-            assert step is not None
-            self.jobs[number] = record.job
-            if number and not (record.is_waiting_step or _never_started(record)):
-                (self.finished if record.is_completed_step or record.state is JobState.DEAD else self.active).add(
-                    record.job
-                )
+        records = [record_of(shard, job) for job in shard.steps.jobs[self.flow]]
+        self._steps = {record.job: step_of(shard, record.job) for record in records}
+        self.jobs = {step.number: job for job, step in self._steps.items() if not step.is_element}
+        completed = {number for number, job in self.jobs.items() if job in shard.steps.completed}
+        for number, job in self.jobs.items():
+            step = self._steps[job]
+            if number in completed:
                 continue
-            self.blocked[number] = {
-                other for other in step.needs if other not in steps or not steps[other].is_completed_step
-            }
-            for dependency in step.needs:
-                self.dependents.setdefault(dependency, []).append(number)
-            if step.always:
-                self.cleanups.add(number)
-        for record in records:
-            if record.header.step is not None and record.header.step.is_element:
-                (self.finished if record.is_completed_step or record.state is JobState.DEAD else self.active).add(
-                    record.job
-                )
-        self.ready.extend([number for number, needs in self.blocked.items() if number and not needs])
+            for source in [source for step_input in step.inputs for source in step_input.steps]:
+                self.consumers.setdefault(source, set()).add(number)
+            if job == self.flow or shard.state(job) is JobState.WAITING:
+                self.blocked[number] = set(step.needs) - completed
+                for dependency in step.needs:
+                    self._dependents.setdefault(dependency, []).append(number)
+                if step.is_cleanup:
+                    self.cleanups.add(number)
+                self._start_if_unblocked(number)
+        for record in sorted(records, key=lambda record: (record.ended_at_ms, self._steps[record.job].number)):
+            if record.job != self.flow:
+                self._record_state(record.job, self._state_in_shard(record.job))
 
-    def apply_changes(self, flow: JobId, changed: Iterable[JobId]) -> list[JobRecord] | None:
-        """Update the graph after the jobs in `changed` have changed their state.
+    def _state_in_shard(self, job: JobId) -> JobState:
+        state = self.shard.state(job)
+        return state if state in _INACTIVE else _ACTIVE
 
-        Return the records of the changed jobs that have succeeded. Return None if the graph cannot be updated in place
-        and must be rebuilt.
-        """
-        shard, succeeded = self.shard, list[JobRecord]()
-        for job in changed:
-            if job not in shard or job == flow:
-                return None
-            record = record_of(shard, job)
-            if record.is_waiting_step:
-                return None
-            is_finished = record.is_completed_step or record.state is JobState.DEAD
-            if job in (self.finished if is_finished else self.active):
-                continue
-            if not is_finished or job not in self.active:
-                return None
-            if record.is_completed_step:
-                succeeded.append(record)
-            self.mark_finished(job)
-        return succeeded
+    def _record_state(self, job: JobId, state: JobState) -> None:
+        self._states[job] = state
+        self.active_bytes -= self.active.pop(job, 0)
+        self.dead.pop(job, None)
+        if state is _ACTIVE:
+            self.active[job] = len(self.shard.record_of(job).params)
+            self.active_bytes += self.active[job]
+        elif state is JobState.DEAD:
+            self.dead[job] = None
 
-    def mark_finished(self, job: JobId) -> None:
-        """Move a job from the active jobs to the finished jobs."""
-        self.active.discard(job)
-        self.finished.add(job)
+    def _start_if_unblocked(self, number: int) -> None:
+        if number and not (self.blocked[number] or number in self.cleanups or self.has_ended):
+            self.ready.append(number)
+
+    def can_update(self, job: JobId) -> bool:
+        """Return whether `update` can apply a change of `job` that the workflow's runner did not make itself."""
+        if job == self.flow:
+            return self.shard.state(job) in (
+                (JobState.ABSENT,) if self.has_ended else (JobState.WAITING, JobState.DEAD)
+            )
+        old, new = self._states.get(job), self._state_in_shard(job)
+        if old is new or (old is not None and new is JobState.ABSENT and self.has_ended):
+            return True
+        if old is JobState.WAITING:
+            return new is JobState.ABSENT and bool(self.blocked.get(self._steps[job].number))
+        return old in (_ACTIVE, JobState.DEAD) and new is not JobState.WAITING
+
+    def update(self, job: JobId) -> bool:
+        """Update the graph after `job` was added or has changed. Return whether the job's state is new to the graph."""
+        state = self._state_in_shard(job)
+        if job == self.flow or state is self._states.get(job):
+            return False
+        if job not in self._steps:
+            self._steps[job] = step_of(self.shard, job)
+        self._record_state(job, state)
+        if self.has_ended and state is not JobState.ABSENT:
+            self.unchecked.append(job)
+        step = self._steps[job]
+        if not step.is_element:
+            self.blocked.pop(step.number, None)
+            self.cleanups.discard(step.number)
+            if state is JobState.ABSENT:
+                del self.jobs[step.number]
+        return True
 
     def handle_success(self, number: int) -> None:
         """Unblock the steps that depend on step `number`, which has succeeded."""
-        for dependent in self.dependents.get(number, ()):
+        for dependent in self._dependents.get(number, ()):
             needs = self.blocked.get(dependent)
             if needs is not None and number in needs:
                 needs.remove(number)
-                if dependent and not needs:
-                    self.ready.append(dependent)
+                self._start_if_unblocked(dependent)
+
+    def has_failed(self) -> bool:
+        """Return whether a step has failed. Call this only when no step is active or can start."""
+        if self.dead or self.has_ended:
+            return bool(self.dead)
+        # A step is missing if it was cancelled, discarded or lost. A mapped step then never gets all its results.
+        return bool(self.mapped) or any(number not in self.jobs for number in self.blocked[0])
 
     def runnable_cleanups(self) -> list[int]:
-        """Return the cleanup steps that can start now. A cleanup step is a step that runs even if its dependencies
-        fail.
-
-        Call this only when no other step can run.
-        """
-        # A cleanup step that depends, directly or indirectly, on another waiting cleanup step is not returned yet.
-        waiting = set[int]()
+        """Return the cleanup steps that can start now. Call this only when no step is active or can start."""
+        if not self.cleanups:
+            return []
+        has_failed = self.has_failed()
+        wanted = {number for number in self.cleanups if has_failed or not self._steps[self.jobs[number]].needs_failure}
+        # A cleanup step waits for the cleanup steps on which it depends, directly or indirectly.
+        later = set[int]()
         for number in sorted(self.blocked):
-            if not waiting.isdisjoint(self.blocked[number]) or number in self.cleanups:
-                waiting.add(number)
-        return [other for other in self.cleanups if other in self.blocked and waiting.isdisjoint(self.blocked[other])]
+            if any(other in wanted or other in later for other in self.blocked[number]):
+                later.add(number)
+        runnable = sorted(wanted - later)
+        # If ordinary steps depend on some cleanup steps, the other cleanup steps wait for these ordinary steps too.
+        awaited = {other for number in later - self.cleanups if number for other in self.blocked[number]}
+        return [number for number in runnable if number in awaited] or runnable
 
 
 def record_of(shard: Shard, job: JobId) -> JobRecord:
@@ -144,43 +185,8 @@ def record_of(shard: Shard, job: JobId) -> JobRecord:
     return shard.record(job) or shard.dead[job]
 
 
-def _never_started(record: JobRecord) -> bool:
-    """Return whether this workflow step failed before it could start, and is now queued for a retry."""
-    return record.state is JobState.READY and record.outcome is not None and could_not_start(record.outcome.failure)
-
-
-def could_not_start(failure: Failure | None) -> bool:
-    """Return whether `failure` means that a workflow step could not be started."""
-    # Task code could raise an exception that is also named "CanNotBegin". Only such a failure has a traceback.
-    return failure is not None and failure.kind == CANNOT_START and not failure.traceback
-
-
 def step_of(shard: Shard, job: JobId) -> StepSpec:
     step = record_of(shard, job).header.step
     if step is None:
         raise Bug(f"job {job:032x} is not part of a workflow")
     return step
-
-
-def result_of(record: JobRecord) -> bytes:
-    return ENCODED_NONE if record.outcome is None else record.outcome.result
-
-
-def can_run(record: JobRecord) -> bool:
-    return not (record.is_waiting_step or record.is_completed_step or record.state is JobState.DEAD)
-
-
-def describe_failure(shard: Shard, flow: JobId, graph: WorkflowGraph) -> Failure:
-    """Build the `Failure` of a failed workflow. Its message names the first failed step and that step's error."""
-    dead = [record for job in shard.steps.jobs[flow] if (record := shard.dead.get(job)) is not None and job != flow]
-    if not dead:
-        missing = sorted(number for number in step_of(shard, flow).needs if number not in graph.jobs)
-        step_name = f"step {missing[0]}" if missing else "a step"
-        return Failure(
-            STEP_FAILED, f"{step_name} was cancelled or discarded, or it was an at-most-once job and its worker died"
-        )
-    first = min(dead, key=lambda record: (record.ended_at_ms, step_of(shard, record.job).number))
-    failure = None if first.outcome is None else first.outcome.failure
-    reason = "unknown error" if failure is None else f"{failure.kind}: {failure.message}"
-    text = f"{first.header.task} ({format_job_id(first.job)}) failed: {reason}"
-    return Failure(STEP_FAILED, text, "" if failure is None else failure.traceback)

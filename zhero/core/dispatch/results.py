@@ -29,8 +29,8 @@ from ..schema.values import Header, Outcome, Progress, RunReport, Status
 from .dispatcher import Dispatcher
 from .dispositions import Dispositions
 from .fanout import FanOut
-from .graph import could_not_start
 from .scheduler import Scheduler
+from .step_results import could_not_start, is_not_kept
 from .waiters import Waiters
 
 EARLY_REPORT_MS = 5_000
@@ -250,10 +250,9 @@ class ReportRouter:
     ) -> None:
         if self._outbox.listening or outcome.status is not Status.SUCCEEDED:
             ran_ms = at_ms - started_at_ms if started_at_ms else 0
+            failure = None if header.step is not None and is_not_kept(outcome) else outcome.failure
             self._outbox.emit(
-                JobFinished(
-                    job, header.task, header.announce, attempt, outcome.status, ran_ms, outcome.failure, header.key
-                )
+                JobFinished(job, header.task, header.announce, attempt, outcome.status, ran_ms, failure, header.key)
             )
 
     def _notify_waiters(

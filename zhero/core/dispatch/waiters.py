@@ -19,7 +19,7 @@ from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberInfo
 from ..schema.requests import ActionResult, ChildResult, JobResult, Refusal, Refused
-from ..schema.values import JobState, Outcome, Status
+from ..schema.values import Outcome, Status
 
 COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled")
 
@@ -44,9 +44,8 @@ class Waiters:
         """
         for log in self._shards:
             shard = log.shard
-            outcome = shard.results.outcome(job)
-            if outcome is None:
-                outcome = shard.dead[job].outcome if shard.state(job) is JobState.DEAD else shard.step_outcome(job)
+            dead = shard.dead.get(job)  # A dead letter keeps its error even if the stored outcome was evicted.
+            outcome = (shard.results.outcome(job) or shard.step_outcome(job)) if dead is None else dead.outcome
             if outcome is not None:
                 self._outbox.reply(caller, self._build_result(job, outcome, shard.results.child_outcomes(job)))
                 return

@@ -60,4 +60,4 @@ def with_held_jobs(chunk: Chunk, occurrences: Container[JobId]) -> Chunk:
 def _could_start(record: JobRecord) -> bool:
     # A job for one member is lost with that member. So is an assigned job that is at-most-once or was cancelled.
     is_lost = record.target is not None or record.cancel_requested or (record.header.once and record.worker is not None)
-    return record.state in _HELD_STATES and not (is_lost or record.is_waiting_step or record.is_completed_step)
+    return record.state in _HELD_STATES and not is_lost

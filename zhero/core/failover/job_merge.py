@@ -40,7 +40,7 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
     state, local = shard.state(job), shard.record(job)
     if state not in (*_WAITING, *_IN_FLIGHT) or (local is not None and _rank(record) <= _rank(local)):
         return None
-    if any(item is not None and (item.is_waiting_step or item.is_completed_step) for item in (record, local)):
+    if any(item is not None and item.state in (JobState.WAITING, JobState.COMPLETED) for item in (record, local)):
         return None  # The workflow decides when such a step runs, and with which arguments.
     has_same_params = local is not None and (local.params_version, local.params) == _rank(record)[:2]
     if state in _WAITING:

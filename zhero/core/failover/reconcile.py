@@ -28,8 +28,8 @@ from ..schema.entries import (
     DoubtCleared,
     Imported,
     Replaced,
-    RetryAt,
     Revived,
+    StepCompleted,
 )
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, ShardId
@@ -39,8 +39,9 @@ from .job_merge import merge_cancel_requests, merge_changes, merge_transfers
 from .schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 
 _LOST = Outcome(Status.LOST)
-_WAITING = (JobState.READY, JobState.DELAYED)
+_WAITING = (JobState.READY, JobState.DELAYED, JobState.WAITING)
 NOT_STARTED = (*_WAITING, JobState.DOUBTFUL)
+_UNASSIGNED = (*NOT_STARTED, JobState.COMPLETED)
 _LIVE = (*NOT_STARTED, JobState.ASSIGNED, JobState.RUNNING)
 _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
 """The statuses of a failed attempt that can make the job a dead letter."""
@@ -78,7 +79,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     _finish_jobs(log, finished, now_ms)
     # Some jobs finished elsewhere, but their outcomes have expired. Drop them unless they have started here.
     forgotten = dict.fromkeys(job for job, _ in (*chunk.keyed_ids, *chunk.tombstones))
-    drop_silently(log, [job for job in forgotten if shard.state(job) in NOT_STARTED and not _is_child_job(shard, job)])
+    drop_silently(log, [job for job in forgotten if shard.state(job) in _UNASSIGNED and not _is_child_job(shard, job)])
     # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
     drop_silently(log, [item.job for item in chunk.broadcasts if shard.state(item.job) in _WAITING])
     progress: list[JobProgress] = []
@@ -93,8 +94,8 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
         is_earlier = record.job in known and shard.lineage.origins.get(record.job) not in (None, origins[record.job])
         if not is_earlier and (newer := merge_changes(log, record, now_ms)) is not None:
             progress.append(newer)
-        if record.is_completed_step and shard.state(record.job) in _LIVE:
-            _complete_step(log, record, source.primary)
+        if record.state is JobState.COMPLETED and shard.state(record.job) in _LIVE:
+            _complete_step(log, record, source.primary, now_ms)
         elif record.worker is not None and shard.state(record.job) in NOT_STARTED:
             set_step_params(log, record.job, record.params)
             log.append(Adopted([record.job], [record.attempt], record.worker))
@@ -131,12 +132,12 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     return len(live)
 
 
-def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation) -> None:
+def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation, now_ms: int) -> None:
     """Mark a local workflow step as succeeded, because it has succeeded in the shard that is being merged in."""
     assert record.outcome is not None
     if log.shard.state(record.job) in NOT_STARTED:
         log.append(Adopted([record.job], [record.attempt], primary))
-    log.append(RetryAt(record.job, record.outcome, record.due_at_ms, uses_retry=False))
+    log.append(StepCompleted(record.job, record.outcome, now_ms))
 
 
 def set_step_params(log: ShardLog, job: JobId, params: bytes) -> None:
@@ -145,7 +146,7 @@ def set_step_params(log: ShardLog, job: JobId, params: bytes) -> None:
     `params` includes the results of the earlier steps.
     """
     record = log.shard.records.get(job)
-    if record is not None and record.is_waiting_step:
+    if record is not None and record.state is JobState.WAITING:
         log.append(Replaced(job, params, record.due_at_ms))
 
 

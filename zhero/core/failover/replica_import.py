@@ -198,5 +198,6 @@ class ReplicaImports:
 
 
 def _is_unassigned(record: JobRecord) -> bool:
-    """Return whether the job is ready or delayed, may run on any member, and is not part of a broadcast."""
-    return record.state in (JobState.READY, JobState.DELAYED) and record.target is None and not record.parent
+    """Return whether the job is not assigned, may run on any member, and is not part of a broadcast."""
+    states = (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.COMPLETED)
+    return record.state in states and record.target is None and not record.parent

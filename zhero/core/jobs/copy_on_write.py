@@ -29,6 +29,7 @@ from ..schema.entries import (
     ScheduleAdvanced,
     ScheduleSet,
     ScheduleStopped,
+    StepCompleted,
     WorkerRejoined,
 )
 from ..schema.ids import JobId
@@ -80,6 +81,7 @@ class Snapshot:
             entry,
             Replaced
             | RetryAt
+            | StepCompleted
             | DeadLettered
             | CancelRequested
             | Revived

@@ -190,7 +190,7 @@ class JobQueue(JobStore):
     def is_retrying(self, job: JobId) -> bool:
         """Return whether `job` has run before and is now delayed or ready for another attempt."""
         record = self._records.get(job)
-        if record is None or not record.attempt or record.is_completed_step:
+        if record is None or not record.attempt:
             return False
         is_retried_dead_letter = record.outcome is not None and not (record.tries or record.due_at_ms)
         return record.state in (JobState.DELAYED, JobState.READY) and not is_retried_dead_letter
@@ -569,10 +569,7 @@ class JobQueue(JobStore):
         if chunk.known_logs:
             self.lineage.absorb(chunk.known_logs)
         for dead in chunk.dead:
-            self.dead[dead.job] = replace(dead)
-            self.steps.update(dead)
-            if len(self.dead) > self.limits.dead_max_count:
-                self._remove_dead_letter(next(iter(self.dead)))
+            self._add_dead_letter(replace(dead))
         self.schedule_table.merge(chunk.schedules, chunk.occurrences)
         self.limiter_states.add(chunk.limiter_states)
         self.limiter_states.merge(chunk.limit_histories)

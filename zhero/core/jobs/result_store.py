@@ -11,13 +11,16 @@ The store holds four kinds of data:
 
 Each replica removes expired data on its own, without a log entry. The store holds at most `results_max_count` outcomes
 and `ids_max_count` ids, and evicts the oldest first.
+
+Outcomes that are larger than `SMALL_OUTCOME_BYTES` count towards `max_bytes`. The primary decides which of them to
+evict (`dispatch/eviction.py`). The store then keeps only the job's status, so the job is still known to have finished.
 """
 
 from __future__ import annotations
 
 from bisect import insort
-from collections import deque
-from collections.abc import Collection
+from collections import OrderedDict, deque
+from collections.abc import Collection, Iterable, Iterator
 from itertools import groupby, islice, repeat
 from operator import is_
 
@@ -26,7 +29,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.records import Chunk, StoredResult, UniqueWindow
 from ..schema.timestamps import earliest
-from ..schema.values import Outcome
+from ..schema.values import SUCCEEDED, Failure, Outcome
 
 STALE_MAX_COUNT = 1000
 """The threshold for cleaning up the queues that track when job results expire.
@@ -34,6 +37,10 @@ STALE_MAX_COUNT = 1000
 When a result is deleted early, its job id stays in the queue. These leftover ids are removed when their count exceeds
 this threshold plus the number of stored results.
 """
+
+SMALL_OUTCOME_BYTES = 100
+"""The size up to which an outcome is bounded only by `results_max_count`, because its eviction would free no memory."""
+_EVICTED = "the node evicted the details, because it had reached max_bytes"
 
 # This must exceed the longest event loop stall that the cluster tolerates.
 TOMBSTONE_MIN_MS = 60_000
@@ -78,6 +85,8 @@ class ResultStore:
         self._tombstones: dict[JobId, int] = {}  # job -> expiry time in ms
         self._tombstone_queue: deque[tuple[int, JobId]] = deque()
         self._stale_count = 0
+        self._sizes = OrderedDict[JobId, int]()  # the outcomes that are not small, oldest first
+        self.bytes = 0  # the sum of `_sizes`
         self._imported_max_count = limits.jobs_max + limits.results_max_count + limits.ids_max_count
         self._imported: dict[JobId, int] = {}  # job -> number of its import batch, ascending
         self._import_batches: deque[tuple[int, int]] = deque()  # (batch number, expiry time in ms or 0 if not set yet)
@@ -110,31 +119,67 @@ class ResultStore:
         if child_outcomes is not None:
             self._child_outcomes[job] = child_outcomes
         self.add_all([job], [outcome], at_ms, ttl_ms)
+        if child_outcomes:
+            self._count_size(job)
 
     def add_all(self, jobs: list[JobId], outcomes: list[Outcome], at_ms: int, ttl_ms: int) -> None:
         """Store the outcomes of several jobs that all finished at `at_ms` with the same status.
 
         `jobs` must not contain duplicates. The store keeps a reference to the `jobs` list and does not copy it.
         """
-        group = _ResultGroup(at_ms + ttl_ms, jobs, outcomes[0], ttl_ms)
-        if len(outcomes) > 1 and not all(map(is_, outcomes, repeat(outcomes[0]))):
+        first = outcomes[0]
+        group = _ResultGroup(at_ms + ttl_ms, jobs, first, ttl_ms)
+        is_large = first is not SUCCEEDED and first.size > SMALL_OUTCOME_BYTES
+        if len(outcomes) > 1 and (is_large or not all(map(is_, outcomes, repeat(first)))):
             results = {
                 job: outcome.result for job, outcome in zip(jobs, outcomes, strict=True) if outcome.failure is None
             }
-            if len(results) < len(jobs):
+            # A large outcome needs a group of its own, so that it can be evicted alone.
+            if len(results) < len(jobs) or max(map(len, results.values())) > SMALL_OUTCOME_BYTES:
                 for job, outcome in zip(jobs, outcomes, strict=True):
                     self.add_all([job], [outcome], at_ms, ttl_ms)
                 return
-            group.outcome, group.results = Outcome(outcomes[0].status), results
+            group.outcome, group.results = Outcome(first.status), results
         # Each job needs one dict entry here, and a second entry in `group.results` if the return values differ.
         groups = self._groups
         for job in jobs:
             groups[job] = group
+        if self.bytes:  # A job that finishes for the second time replaces its earlier outcome.
+            for job in jobs:
+                self._forget_size(job)
+        if is_large:
+            self._count_size(jobs[0])
         if ttl_ms not in self._expiry_queues:
             self._expiry_queues[ttl_ms] = deque()
         self._expiry_queues[ttl_ms].append(group)
         while (excess := len(self._groups) - self._limits.results_max_count) > 0:
-            self._evict(excess)
+            self._remove_oldest(excess)
+
+    def _count_size(self, job: JobId) -> None:
+        """Add the stored outcome of `job` to `bytes`, unless it is small."""
+        self._forget_size(job)
+        outcomes = (self.outcome(job), *self._child_outcomes.get(job, {}).values())
+        size = sum([item.size for item in outcomes if item is not None and item.size > SMALL_OUTCOME_BYTES])
+        if size:
+            self._sizes[job] = size
+            self.bytes += size
+
+    def _forget_size(self, job: JobId) -> None:
+        self.bytes -= self._sizes.pop(job, 0)
+
+    def evictable(self) -> Iterator[tuple[JobId, int]]:
+        """Iterate over the jobs whose outcomes count towards `bytes`, oldest first, each with its size."""
+        return iter(self._sizes.items())
+
+    def evict(self, jobs: Iterable[JobId]) -> None:
+        """Replace the results and error texts of `jobs` with a short error that names the eviction."""
+        # A replica may have expired an outcome already, or may not have received it yet.
+        for job in filter(self._sizes.__contains__, jobs):
+            self._forget_size(job)
+            group = self._groups[job]
+            group.outcome = _evicted(group.outcome)
+            if children := self._child_outcomes.get(job):
+                self._child_outcomes[job] = {member: _evicted(outcome) for member, outcome in children.items()}
 
     def _export_result(self, job: JobId, group: _ResultGroup) -> StoredResult:
         child_outcomes = self._child_outcomes.get(job)
@@ -218,6 +263,7 @@ class ResultStore:
             elif result.child_outcomes and self._child_outcomes.get(result.job) == {}:
                 # The local result lacked the child outcomes.
                 self._child_outcomes[result.job].update(result.child_outcomes)
+                self._count_size(result.job)
         for job, expires_at_ms in ids:
             if job not in self._keyed_ids:
                 self._keyed_ids[job] = expires_at_ms
@@ -279,6 +325,7 @@ class ResultStore:
             del group.results[job]
         self._child_outcomes.pop(job, None)
         self._drop_unique_window(job)
+        self._forget_size(job)
         self._stale_count += 1
         if self._stale_count > STALE_MAX_COUNT + len(self._groups):
             self._stale_count = 0
@@ -336,7 +383,7 @@ class ResultStore:
         if self._import_batches:
             self._expire_imports(now_ms)
 
-    def _evict(self, count: int) -> None:
+    def _remove_oldest(self, count: int) -> None:
         """Evict up to `count` of the oldest job outcomes, to make space in the store."""
         queues = self._expiry_queues
         ttl_ms = (
@@ -355,7 +402,7 @@ class ResultStore:
         self._remove_from_group(evicted, group)
 
     def _remove_from_group(self, jobs: list[JobId], group: _ResultGroup) -> None:
-        groups, has_extras = self._groups, self._child_outcomes or self._unique_windows
+        groups, has_extras = self._groups, self._child_outcomes or self._unique_windows or self.bytes
         if group.results is not None:
             for job in jobs:
                 group.results.pop(job, None)
@@ -366,6 +413,7 @@ class ResultStore:
                 if has_extras:
                     self._child_outcomes.pop(job, None)
                     self._drop_unique_window(job)
+                    self._forget_size(job)
 
     def _pop_keyed_id(self) -> None:
         expires_at_ms, job = self._keyed_id_queue.popleft()
@@ -379,3 +427,10 @@ class ResultStore:
             self._tombstone_queue[0][0] if self._tombstone_queue else None,
             *[queue[0].expires_at_ms for queue in self._expiry_queues.values()],
         )
+
+
+def _evicted(outcome: Outcome) -> Outcome:
+    """Return what the store keeps of an evicted outcome."""
+    if outcome.size <= SMALL_OUTCOME_BYTES:
+        return outcome
+    return Outcome(outcome.status, b"", Failure(outcome.failure.kind if outcome.failure else "ResultEvicted", _EVICTED))

@@ -38,6 +38,7 @@ from ..schema.entries import (
     ScheduleAdvanced,
     ScheduleSet,
     ScheduleStopped,
+    StepCompleted,
     TransferStarted,
     Unassigned,
     WorkerRejoined,
@@ -54,9 +55,9 @@ from ..schema.records import (
     JobProgress,
     JobRecord,
 )
-from ..schema.values import SUCCEEDED, JobState, Outcome, Status
+from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION, Version
-from ..schema.workflows import FAR_FUTURE_MS
+from ..schema.workflows import is_never
 from .lineage import INDEX_BITS
 from .queue import JobQueue
 from .transitions import TRANSITIONS
@@ -82,6 +83,7 @@ class Shard(JobQueue):
             Adopted: self._apply_adopted,
             Done: self._apply_done,
             RetryAt: self._apply_retry,
+            StepCompleted: self._apply_step_completed,
             DeadLettered: self._apply_dead_lettered,
             CancelRequested: self._apply_cancel_requested,
             Replaced: self._apply_replaced,
@@ -205,7 +207,7 @@ class Shard(JobQueue):
         # Other jobs are stored as bytes that refer to the shard's table of headers. That table never shrinks, so a
         # header that is used only once must not be added to it.
         due_at_ms = entry.due_at_ms
-        state = JobState.DELAYED if due_at_ms else JobState.READY
+        state = _queued_state(entry.header, due_at_ms)
         for job, params in entry.jobs:
             if job in self:
                 self._require_transition(job, entry)
@@ -294,13 +296,17 @@ class Shard(JobQueue):
             self._require_transition(job, entry)
             record = self.records[job]
             record.target = None
-            if record.due_at_ms:
-                self._set_state(record, JobState.DELAYED)
-                self._due.push(record.due_at_ms, job)
-                self.steps.update(record)
-            else:
-                self._set_state(record, JobState.READY)
-                self._enqueue_ready(record.header, [job], None)
+            self._queue_by_due_time(record)
+
+    def _queue_by_due_time(self, record: JobRecord) -> None:
+        """Give an unassigned job the state that matches its due time, and add the job to the queue of that state."""
+        self._set_state(record, _queued_state(record.header, record.due_at_ms))
+        if record.state is JobState.READY:
+            self._enqueue_ready(record.header, [record.job], record.target)
+        elif record.state is JobState.DELAYED:
+            self._due.push(record.due_at_ms, record.job)
+            self._prune_if_needed()
+        self.steps.update(record)
 
     def _apply_done(self, entry: Done) -> None:
         match entry.jobs, entry.outcomes:
@@ -379,31 +385,38 @@ class Shard(JobQueue):
         self._set_state(record, JobState.DELAYED)
         self.bytes -= record.size
         record.tries += entry.uses_retry
-        started_at_ms, record.started_at_ms = record.started_at_ms, 0
+        record.started_at_ms = 0
         record.due_at_ms = entry.due_at_ms
         record.outcome = entry.outcome
         record.progress_version = Version(self.epoch, self.last_index)
         self.bytes += record.size
-        if record.is_completed_step:
-            self._complete_step(record, entry, started_at_ms)
-        else:
-            self._unassign_for_retry(record)
-            self._note_if_misplaced(record)
+        self._unassign_for_retry(record)
+        self._note_if_misplaced(record)
+        self.steps.update(record)
         self._due.push(entry.due_at_ms, job)
         self._prune_if_needed()
 
-    def _complete_step(self, record: JobRecord, entry: RetryAt, started_at_ms: int) -> None:
-        """Report that a workflow step has succeeded.
-
-        The step's job stays in the shard, because later steps need its result.
-        """
+    def _apply_step_completed(self, entry: StepCompleted) -> None:
+        job = entry.job
+        self._require_transition(job, entry)
+        record = self.records[job]
+        step = record.header.step
+        if step is None:
+            raise self._bug(f"job {job:032x} is not a workflow step")
+        self.finished.append(FinishedJob(replace(record), entry.outcome, entry.at_ms, None, 0))
         if self._limiter is not None:
-            self._limiter.release(record.job)
-        worker = self._unassign(record)
+            self._limiter.release(job)
+        self._unassign(record)
+        self._set_state(record, JobState.COMPLETED)
+        self.bytes -= record.size
+        record.outcome, record.checkpoint = entry.outcome, b""
+        record.due_at_ms = record.started_at_ms = 0
+        record.progress_version = Version(self.epoch, self.last_index)
+        # A step whose result is unusable can still fail and be retried, and needs its arguments for that.
+        if not step.each and (entry.outcome.failure is None or step.is_result_used is not None):
+            record.params = NO_PARAMS
+        self.bytes += record.size
         self.steps.update(record)
-        snapshot = JobRecord(record.job, record.header, b"", record.enqueued_at_ms, JobState.RUNNING, record.attempt)
-        snapshot.worker, snapshot.started_at_ms = worker, started_at_ms
-        self.finished.append(FinishedJob(snapshot, entry.outcome, entry.due_at_ms - FAR_FUTURE_MS, None, 0))
 
     def _apply_dead_lettered(self, entry: DeadLettered) -> None:
         job = entry.job
@@ -413,12 +426,9 @@ class Shard(JobQueue):
         keyed, origin = job in self.keyed, self.lineage.export([job])
         ending = self._finish(record, entry.outcome, entry.at_ms)
         self.lineage.import_origins(origin)
-        self.dead[job] = replace(
-            record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms
+        ending.evicted = self._add_dead_letter(
+            replace(record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms)
         )
-        self.steps.update(self.dead[job])
-        if len(self.dead) > self.limits.dead_max_count:
-            ending.evicted = self._remove_dead_letter(next(iter(self.dead)))
 
     def _apply_cancel_requested(self, entry: CancelRequested) -> None:
         self._require_transition(entry.job, entry)
@@ -440,17 +450,12 @@ class Shard(JobQueue):
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
         record.params_version = Version(self.epoch, self.last_index) if entry.version is None else entry.version
         record.progress_version = NO_VERSION
-        self._set_state(record, JobState.DELAYED if due_at_ms else JobState.READY)
-        if due_at_ms:
-            self._due.push(due_at_ms, job)
-            self._prune_if_needed()
-        else:
-            self._enqueue_ready(record.header, [job], record.target)
+        self._queue_by_due_time(record)
 
     def _apply_revived(self, entry: Revived) -> None:
         job = entry.job
         self._require_transition(job, entry)
-        record = self.dead.pop(job)
+        record = self._take_dead_letter(job)
         record.state = JobState.READY
         record.tries = 0
         record.worker = None
@@ -503,7 +508,8 @@ class Shard(JobQueue):
             job = child_job_id(entry.job, member.node)
             child = JobRecord(job, header, record.params, record.enqueued_at_ms, JobState.READY)
             child.parent, child.target = entry.job, member
-            self.dead.pop(job, None)  # a dead letter of an earlier broadcast with the same keyed id
+            if job in self.dead:  # a dead letter of an earlier broadcast with the same keyed id
+                self._remove_dead_letter(job)
             self.lineage.origins.pop(job, None)
             self.records[job] = child
             self._state_counts[JobState.READY] += 1
@@ -616,6 +622,7 @@ class Shard(JobQueue):
         for job in entry.jobs:
             self._require_transition(job, entry)
         self.remove_jobs(entry.jobs)
+        self.results.evict(entry.evicted_results)
 
     def remove_jobs(self, jobs: Iterable[JobId]) -> None:
         """Remove jobs that now belong to another primary.
@@ -642,3 +649,10 @@ class Shard(JobQueue):
                 self.steps.remove(record)
             self.schedule_table.remove_job(job)
             self.keyed.discard(job)
+
+
+def _queued_state(header: Header, due_at_ms: int) -> JobState:
+    """Return the state of an unassigned job that has this due time."""
+    if not due_at_ms:
+        return JobState.READY
+    return JobState.WAITING if header.step is not None and is_never(due_at_ms) else JobState.DELAYED

@@ -15,11 +15,63 @@ from itertools import islice
 from ..schema.ids import JobId, step_id
 from ..schema.records import JobRecord
 from ..schema.values import JobState, Progress
+from ..schema.workflows import StepSpec
 
 SHOWN_TASKS_MAX_COUNT = 3
 """Maximum number of task names that a job listing shows as the dependencies of a waiting workflow step."""
 SCANNED_STEPS_MAX_COUNT = 100
 """The maximum number of dependencies to examine when a job listing shows what a workflow step is waiting for."""
+_IDLE = (JobState.WAITING, JobState.COMPLETED)
+
+
+class FlowSize:
+    """The amount of data that a workflow holds in jobs that cannot run at the moment.
+
+    Attributes:
+        idle_bytes: The size of the waiting and completed jobs.
+        dead_bytes: The size of the dead letters.
+        root_state: The state of the root job when the index was last updated.
+        element_bytes: For each mapped step, by number, the size of its completed elements.
+    """
+
+    __slots__ = ("_counted", "dead_bytes", "element_bytes", "idle_bytes", "root_state")
+
+    def __init__(self) -> None:
+        self.idle_bytes = self.dead_bytes = 0
+        self.root_state = JobState.ABSENT
+        self.element_bytes: dict[int, int] = {}
+        self._counted: dict[JobId, tuple[JobState, int]] = {}
+
+    @property
+    def total_bytes(self) -> int:
+        return self.idle_bytes + self.dead_bytes
+
+    @property
+    def live_offset_bytes(self) -> int:
+        """The workflow's share of `StepIndex.live_offset_bytes`."""
+        if self.root_state is JobState.DEAD:
+            return -self.idle_bytes
+        return 0 if self.root_state is JobState.ABSENT else self.dead_bytes
+
+    def update(self, record: JobRecord, step: StepSpec, state: JobState) -> None:
+        """Count a job of the workflow in its new `state`."""
+        if record.job in self._counted:
+            old_state, old_size = self._counted.pop(record.job)
+            self._add(step, old_state, -old_size)
+        if state is JobState.DEAD or state in _IDLE:
+            size = record.dead_letter_size if state is JobState.DEAD else record.size
+            self._counted[record.job] = state, size
+            self._add(step, state, size)
+        if record.job == step.flow:
+            self.root_state = state
+
+    def _add(self, step: StepSpec, state: JobState, size: int) -> None:
+        if state is JobState.DEAD:
+            self.dead_bytes += size
+        else:
+            self.idle_bytes += size
+        if step.is_element and state is JobState.COMPLETED:
+            self.element_bytes[step.number] = self.element_bytes.get(step.number, 0) + size
 
 
 class StepIndex:
@@ -27,30 +79,63 @@ class StepIndex:
 
     Attributes:
         jobs: The live jobs and dead letters of each workflow, including the root job.
+        sizes: The amount of data that each workflow holds.
+        ended: The workflows whose root job has left the shard before its other jobs.
         completed: The steps that have succeeded and keep their results for later steps.
         changed: The jobs of each workflow that were added, finished or removed since the primary last processed them.
-        deferred: The workflows with work that did not fit into the last loop iteration.
+        deferred: The workflows with steps that must be started or removed later.
+        graphs: The primary's cached `WorkflowGraph` of each workflow. It is deleted with the workflow or the shard.
+        live_offset_bytes: The size of the data that cannot be evicted, minus the size of the shard's live jobs. The
+            dead letters of an unfinished workflow cannot be evicted, whereas all jobs of a failed workflow can.
     """
 
-    __slots__ = ("changed", "completed", "deferred", "jobs")
+    __slots__ = ("changed", "completed", "deferred", "ended", "graphs", "jobs", "live_offset_bytes", "sizes")
 
     def __init__(self) -> None:
         self.jobs: dict[JobId, dict[JobId, None]] = {}
+        self.sizes: dict[JobId, FlowSize] = {}
+        self.ended: dict[JobId, None] = {}
         self.completed: dict[JobId, None] = {}
         self.changed: dict[JobId, dict[JobId, None]] = {}
         self.deferred: dict[JobId, None] = {}
+        self.graphs: dict[JobId, object] = {}
+        self.live_offset_bytes = 0
 
     def update(self, record: JobRecord) -> None:
         """Update the index for a job or dead letter that is new or has changed. Jobs outside workflows are ignored."""
         step = record.header.step
         if step is None:
             return
-        self.jobs.setdefault(step.flow, {})[record.job] = None
+        if step.flow not in self.jobs:
+            self.jobs[step.flow], self.sizes[step.flow] = {}, FlowSize()
+        self.jobs[step.flow][record.job] = None
+        self._set_state(record, step, record.state)
+
+    def remove(self, record: JobRecord) -> None:
+        """Remove a job from the index after the job has left the shard."""
+        step = record.header.step
+        if step is None or record.job not in self.jobs.get(step.flow, ()):
+            return
+        del self.jobs[step.flow][record.job]
+        self._set_state(record, step, JobState.ABSENT)
+        if not self.jobs[step.flow]:
+            del self.jobs[step.flow], self.sizes[step.flow], self.ended[step.flow], self.changed[step.flow]
+            self.graphs.pop(step.flow, None)
+
+    def _set_state(self, record: JobRecord, step: StepSpec, state: JobState) -> None:
         self.changed.setdefault(step.flow, {})[record.job] = None
-        if record.is_completed_step:
+        size = self.sizes[step.flow]
+        self.live_offset_bytes -= size.live_offset_bytes
+        size.update(record, step, state)
+        self.live_offset_bytes += size.live_offset_bytes
+        if state is JobState.COMPLETED:
             self.completed[record.job] = None
         else:
             self.completed.pop(record.job, None)
+        if size.root_state is JobState.ABSENT:
+            self.ended[step.flow] = None
+        else:
+            self.ended.pop(step.flow, None)
 
     def awaited_tasks(self, record: JobRecord, live: Mapping[JobId, JobRecord]) -> tuple[str, ...]:
         """Return the names of the tasks that a workflow job is waiting for. Job listings show these names.
@@ -59,37 +144,16 @@ class StepIndex:
         progress.
         """
         step = record.header.step
-        if step is None or not record.is_waiting_step:
+        if step is None or record.state is not JobState.WAITING:
             return ()
         if step.number:
             jobs = [step_id(step.flow, number) for number in step.needs[:SCANNED_STEPS_MAX_COUNT]]
-            found = [live[job] for job in jobs if job in live and not live[job].is_completed_step]
+            found = [live[job] for job in jobs if job in live and live[job].state is not JobState.COMPLETED]
         else:
-            found = [live[job] for job in self.jobs[step.flow] if job in live]
-            found = [
-                other
-                for other in found
-                if other.state is not JobState.DELAYED or not (other.is_waiting_step or other.is_completed_step)
-            ]
+            found = [live[job] for job in self.jobs[step.flow] if job in live and live[job].state not in _IDLE]
         return tuple(islice(dict.fromkeys(other.header.task for other in found), SHOWN_TASKS_MAX_COUNT))
 
     def progress(self, flow: JobId) -> Progress:
         """Return how many jobs of the workflow `flow` have succeeded, and how many of its jobs exist so far."""
         jobs = self.jobs[flow].keys()
         return Progress(len(jobs & self.completed.keys()), len(jobs) - 1)
-
-    def remove(self, record: JobRecord) -> None:
-        """Remove a job from the index after the job has left the shard."""
-        step = record.header.step
-        if step is None:
-            return
-        self.completed.pop(record.job, None)
-        jobs = self.jobs.get(step.flow)
-        if jobs is None or record.job not in jobs:
-            return
-        del jobs[record.job]
-        if jobs:
-            self.changed.setdefault(step.flow, {})[record.job] = None
-        else:
-            del self.jobs[step.flow]
-            self.changed.pop(step.flow, None)

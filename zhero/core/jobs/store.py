@@ -16,6 +16,7 @@ The store counts the jobs by state and by worker, and tracks their total size. `
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -81,7 +82,11 @@ class JobStore:
         # Jobs on their first assignment that have no record yet.
         self.in_flight_batches: dict[JobId, InFlightBatch] = {}
         self.in_flight_jobs: dict[JobId, bytes] = {}  # the packed form of the jobs in `in_flight_batches`
-        self.dead: dict[JobId, JobRecord] = {}  # oldest first; at most `dead_max_count`
+        self.dead: dict[JobId, JobRecord] = {}  # oldest first
+        # The dead letters that can be evicted, oldest first; at most `dead_max_count`. The steps of a workflow are not
+        # included, because they are evicted only together with their workflow.
+        self.evictable_dead = OrderedDict[JobId, None]()
+        self.dead_bytes = 0  # total `dead_letter_size` of the dead letters
         self.broadcasts: dict[JobId, BroadcastState] = {}  # for each record in state BROADCAST
         self.schedule_table = ScheduleTable()
         self.schedules = self.schedule_table.by_task
@@ -116,6 +121,16 @@ class JobStore:
             self.in_flight_batches.clear()
             self.in_flight_jobs.clear()
         return self._records
+
+    @property
+    def live_bytes(self) -> int:
+        """The size of the data that must not be evicted: the unfinished jobs, and all jobs of unfinished workflows."""
+        return self.bytes + self.steps.live_offset_bytes
+
+    @property
+    def total_bytes(self) -> int:
+        """The size of all data that counts towards `max_bytes`: jobs, dead letters and results."""
+        return self.bytes + self.dead_bytes + self.results.bytes
 
     def peek_records(self) -> dict[JobId, JobRecord]:
         """Return a new dict of the job records by job id, without changing the store.
@@ -396,9 +411,9 @@ class JobStore:
         record = self._records.get(job)
         if record is None or record.header.step is None:
             return None
-        if record.is_completed_step:
+        if record.state is JobState.COMPLETED:
             return record.outcome
-        failed = self.dead.get(record.header.step.flow) if record.is_waiting_step else None
+        failed = self.dead.get(record.header.step.flow) if record.state is JobState.WAITING else None
         if failed is None:
             return None
         return Outcome(Status.CANCELLED, failure=None if failed.outcome is None else failed.outcome.failure)
@@ -406,10 +421,10 @@ class JobStore:
     def finished_step_count(self) -> int:
         """Count the workflow steps that will not run again but are still stored in the shard.
 
-        Either such a step has succeeded, or its workflow has ended.
+        Either such a step has succeeded, or its workflow has failed.
         """
         steps, live = self.steps, self._records
-        finished = {job for flow, jobs in steps.jobs.items() if flow not in live for job in jobs if job in live}
+        finished = {job for flow, jobs in steps.jobs.items() if flow in self.dead for job in jobs if job in live}
         return len(finished.union(steps.completed))
 
     def lookup(self, job: JobId) -> tuple[Header, bytes] | None:
@@ -553,7 +568,7 @@ class JobStore:
         If a periodic task's schedule was waiting for the job, also set the due time of the task's next run.
         """
         job = record.job
-        number, is_completed_step = self.occurrence_of(record), record.is_completed_step
+        number, is_completed_step = self.occurrence_of(record), record.state is JobState.COMPLETED
         if is_completed_step and record.outcome is not None:
             outcome = record.outcome  # a completed step keeps its own outcome when its workflow ends
         if record.parent:
@@ -591,8 +606,29 @@ class JobStore:
             self.finished.append(finished_job)
         return finished_job
 
-    def _remove_dead_letter(self, job: JobId) -> JobRecord:
+    def _add_dead_letter(self, record: JobRecord) -> JobRecord | None:
+        """Store a dead letter. If there are too many now, remove the oldest one and return it."""
+        if record.job in self.dead:
+            self._take_dead_letter(record.job)
+        self.dead[record.job] = record
+        self.dead_bytes += record.dead_letter_size
+        self.steps.update(record)
+        step = record.header.step
+        if step is None or step.flow == record.job:
+            self.evictable_dead[record.job] = None
+        # This limit is not a setting, so the primary and its replicas evict the same dead letter without a log entry.
+        if len(self.evictable_dead) > self.limits.dead_max_count:
+            return self._remove_dead_letter(next(iter(self.evictable_dead)))
+        return None
+
+    def _take_dead_letter(self, job: JobId) -> JobRecord:
         record = self.dead.pop(job)
+        self.dead_bytes -= record.dead_letter_size
+        self.evictable_dead.pop(job, None)
+        return record
+
+    def _remove_dead_letter(self, job: JobId) -> JobRecord:
+        record = self._take_dead_letter(job)
         self.steps.remove(record)
         self.lineage.origins.pop(job, None)
         return record
@@ -639,7 +675,9 @@ class JobStore:
         for parent, children in self.broadcasts.items():
             if any(child not in records or records[child].parent != parent for child in children.pending):
                 raise self._bug(f"broadcast {parent:032x} is waiting for a job that is not in the shard")
-        if len(self.dead) > self.limits.dead_max_count or len(self.results) > self.limits.results_max_count:
+        if self.dead_bytes != sum(record.dead_letter_size for record in self.dead.values()):
+            raise self._bug("the byte counter of the dead letters differs from their total size")
+        if len(self.evictable_dead) > self.limits.dead_max_count or len(self.results) > self.limits.results_max_count:
             raise self._bug("there are more dead letters or results than the limits allow")
 
     def _check_containers(self, all_records: dict[JobId, JobRecord]) -> None:

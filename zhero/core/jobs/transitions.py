@@ -15,6 +15,13 @@ entry is ignored. A missing combination is a `Bug`.
 ```
 
 `BroadcastStarted` moves a job from READY to BROADCAST. `Replaced` moves a waiting job between READY and DELAYED.
+
+The jobs of a workflow have two more states:
+
+```
+         Put            Replaced                              StepCompleted              Done
+  absent ----> WAITING ----------> READY --> ... --> RUNNING ---------------> COMPLETED ------> absent
+```
 """
 
 from __future__ import annotations
@@ -38,6 +45,7 @@ from ..schema.entries import (
     RetryAt,
     Revived,
     ScheduleAdvanced,
+    StepCompleted,
     TransferStarted,
     Unassigned,
 )
@@ -46,7 +54,7 @@ from ..schema.values import JobState
 S = JobState
 TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     # (current state, entry type): next state, or None if the entry is ignored
-    (S.ABSENT, Put): S.READY,  # or DELAYED, if the entry has a due time
+    (S.ABSENT, Put): S.READY,  # or DELAYED if the entry has a due time, or WAITING if that is `NEVER_MS`
     (S.ABSENT, ScheduleAdvanced): S.READY,
     (S.DELAYED, Due): S.READY,
     (S.READY, Assigned): S.ASSIGNED,
@@ -77,12 +85,25 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     (S.DEAD, Revived): S.READY,
     (S.DEAD, DeadLetterRemoved): S.ABSENT,
     **{(state, Moved): S.ABSENT for state in S if state is not S.ABSENT},
+    # Workflows. A `Replaced` entry with the due time `NEVER_MS` leads from READY or DELAYED back to WAITING.
+    (S.WAITING, Replaced): S.DELAYED,  # or READY, if the entry has no due time
+    (S.WAITING, Adopted): S.ASSIGNED,
+    (S.WAITING, Done): S.ABSENT,
+    (S.ASSIGNED, StepCompleted): S.COMPLETED,
+    (S.RUNNING, StepCompleted): S.COMPLETED,
+    (S.COMPLETED, Adopted): S.ASSIGNED,  # the primary is about to fail the step, because its result is unusable
+    (S.COMPLETED, Done): S.ABSENT,
     # At-most-once jobs whose primary became unreachable
-    (S.DOUBTFUL, DoubtCleared): S.READY,  # or DELAYED, if it has a due time
+    (S.DOUBTFUL, DoubtCleared): S.READY,  # or DELAYED or WAITING, depending on its due time
     (S.DOUBTFUL, Adopted): S.ASSIGNED,
     (S.DOUBTFUL, Done): S.ABSENT,
     # Combinations that a race can cause
     **{(state, DoubtCleared): None for state in S if state is not S.DOUBTFUL},
+    **{
+        (state, entry): None
+        for state in (S.WAITING, S.COMPLETED)
+        for entry in (Orphaned, RetryAt, DeadLettered, Unassigned, Revived, DeadLetterRemoved)
+    },
     (S.DOUBTFUL, Orphaned): None,
     (S.DOUBTFUL, RetryAt): None,
     (S.DOUBTFUL, DeadLettered): None,

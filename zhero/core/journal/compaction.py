@@ -41,6 +41,7 @@ from ..schema.entries import (
     ScheduleAdvanced,
     ScheduleSet,
     ScheduleStopped,
+    StepCompleted,
     TransferStarted,
     Unassigned,
     WorkerRejoined,
@@ -113,6 +114,11 @@ class Compaction:
         elif isinstance(entry, _MULTI_JOB_ENTRIES):
             changed.update(dict.fromkeys(entry.jobs))
             self.bytes += 20 * len(entry.jobs)
+            if isinstance(entry, Moved):
+                changed.update(dict.fromkeys(entry.evicted_results))
+        elif isinstance(entry, StepCompleted):
+            changed[entry.job] = None
+            self.bytes += 400 + len(entry.outcome.result)
         elif isinstance(entry, Done):
             changed.update(dict.fromkeys(entry.jobs))
             self.bytes += 40 * len(entry.jobs) + sum([len(outcome.result) for outcome in entry.outcomes])

@@ -212,7 +212,7 @@ class Replicas:
         # Do not count the jobs twice that are being merged into a local shard.
         replicas = (replica.shard for replica in self._replicas.values() if replica.role not in _READ_ONLY_ROLES)
         shards = [*(log.shard for log in self._shards), *replicas]
-        jobs, size = sum(map(len, shards)), sum(shard.bytes for shard in shards)
+        jobs, size = sum(map(len, shards)), sum(shard.live_bytes for shard in shards)
         return max(100 * jobs // self._limits.jobs_max, 100 * size // self._limits.jobs_max_bytes)
 
     def _get_mutable(self, shard_id: ShardId) -> Replica | None:

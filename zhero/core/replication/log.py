@@ -438,4 +438,4 @@ class LocalShards:
 
     @property
     def jobs_bytes(self) -> int:
-        return self.own.shard.bytes + (0 if self.delayed is None else self.delayed.shard.bytes)
+        return self.own.shard.bytes + (0 if self.delayed is None else self.delayed.shard.live_bytes)

@@ -133,6 +133,15 @@ class RetryAt:
 
 
 @dataclass(slots=True)
+class StepCompleted:
+    """A log entry: a workflow step has succeeded. The job stays in the shard, because later steps need its result."""
+
+    job: JobId
+    outcome: Outcome
+    at_ms: int
+
+
+@dataclass(slots=True)
 class DeadLettered:
     """A log entry: a job became a dead letter, because the job has no retries left or was discarded."""
 
@@ -267,9 +276,15 @@ class Imported:
 
 @dataclass(slots=True)
 class Moved:
-    """A log entry: these jobs were removed from this shard because they have moved to another primary."""
+    """A log entry: these jobs were removed from this shard because they have moved to another primary.
+
+    Attributes:
+        evicted_results: The finished jobs whose stored results the primary has evicted to stay within `max_bytes`.
+    """
 
     jobs: list[JobId]
+    # This is a field and not an entry type of its own, because a backup that runs zhero 0.2.0 can ignore only a field.
+    evicted_results: list[JobId] = field(default_factory=list[JobId])
 
 
 @dataclass(slots=True)
@@ -325,4 +340,5 @@ Entry = (
     | Replaced
     | CheckpointSaved
     | TransferStarted
+    | StepCompleted
 )

@@ -168,10 +168,18 @@ class TaskMixed:
 
 @dataclass(slots=True)
 class DeadLetterDropped:
-    """The oldest dead letter was dropped because the dead letter store is full."""
+    """The oldest dead letter was dropped because the node has too many dead letters or has reached `max_bytes`."""
 
     job: JobId
     task: str
+
+
+@dataclass(slots=True)
+class ResultsEvicted:
+    """Stored results were evicted before their `result_ttl` had passed, to keep the node within `max_bytes`."""
+
+    count: int
+    size_bytes: int
 
 
 @dataclass(slots=True)
@@ -462,6 +470,7 @@ EngineEvent = (
     | TaskMixed
     | FunctionMissing
     | DeadLetterDropped
+    | ResultsEvicted
     | ReportIgnored
     | PeerMisbehaved
 )

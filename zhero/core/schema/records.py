@@ -20,7 +20,6 @@ from .payloads import ENCODED_NONE
 from .schedules import CRON_FREQUENCY_MS
 from .values import Header, JobState, Outcome, Status
 from .versions import NO_VERSION, Version
-from .workflows import FAR_FUTURE_MS
 
 PREFIX_BYTES = 16
 """The size of the metadata that precedes the arguments when a queued job is stored as `bytes`.
@@ -28,6 +27,8 @@ PREFIX_BYTES = 16
 The metadata has three fields: the index of the job's `Header` in a list of headers (4 bytes), the enqueue time (6
 bytes), and the due time (6 bytes; 0 if the job is not delayed).
 """
+DEAD_LETTER_BYTES = 200
+"""The size that is counted for a dead letter in addition to its data, so that the number of dead letters is bounded."""
 
 
 @dataclass(slots=True)
@@ -71,30 +72,15 @@ class JobRecord:
     is_transferring: bool = False
 
     @property
-    def is_completed_step(self) -> bool:
-        """Whether the job is a workflow step that has succeeded.
-
-        Such a job stays in the shard, because later steps need its result.
-        """
-        return (
-            self.header.step is not None
-            and self.state is JobState.DELAYED
-            and self.outcome is not None
-            and self.outcome.status is Status.SUCCEEDED
-        )
-
-    @property
-    def is_waiting_step(self) -> bool:
-        """Whether the job is a workflow step that waits for other steps."""
-        # Half of the delay leaves a margin for clock differences between primaries.
-        is_parked = self.state is JobState.DELAYED and self.due_at_ms >= FAR_FUTURE_MS // 2
-        return is_parked and self.header.step is not None and not self.is_completed_step
-
-    @property
     def size(self) -> int:
         """The total size of the job's arguments, name-value headers, checkpoint and stored result, in bytes."""
         result = 0 if self.outcome is None else len(self.outcome.result)
         return len(self.params) + self.header.carried_bytes + len(self.checkpoint) + result
+
+    @property
+    def dead_letter_size(self) -> int:
+        """The number of bytes that the job counts towards `max_bytes` as a dead letter, including its traceback."""
+        return DEAD_LETTER_BYTES + self.size + (0 if self.outcome is None else self.outcome.size)
 
 
 @dataclass(slots=True)
@@ -372,7 +358,7 @@ class Chunk:
         chunk = self.with_records(is_doubtful)
         records = [
             replace(item, target=primary, state=item.state if item.worker is not None else JobState.DOUBTFUL)
-            if is_doubtful(item.job, item.header) and item.state is not JobState.DOUBTFUL and not item.is_completed_step
+            if is_doubtful(item.job, item.header) and item.state not in (JobState.DOUBTFUL, JobState.COMPLETED)
             else item
             for item in chunk.records
         ]

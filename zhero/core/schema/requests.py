@@ -64,6 +64,7 @@ class Enqueue:
         result_step: The number of the step whose result is the workflow's result; 0 means the last step.
         definition: The version of the task's code in the calling process (`Definition.text`). Empty if the caller has
             only the task's name.
+        result_ttl_ms: How long the result of the workflow is kept, or None for the default.
     """
 
     task: str
@@ -83,6 +84,7 @@ class Enqueue:
     steps: list[NewStep] = field(default_factory=list[NewStep])
     result_step: int = 0
     definition: str = ""
+    result_ttl_ms: int | None = None
 
 
 @dataclass(slots=True)

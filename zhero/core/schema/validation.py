@@ -53,6 +53,7 @@ from .entries import (
     Revived,
     ScheduleAdvanced,
     ScheduleSet,
+    StepCompleted,
 )
 from .events import PeerMisbehaved
 from .gossip import Heartbeat
@@ -66,7 +67,8 @@ SENSITIVE_MAX_LENGTH = 40_000
 LIMIT_NAME_MAX = 2 * NAME_MAX_LENGTH + 10
 """The maximum length of the name of a concurrency or rate limit. The name can have the form `task(param)`."""
 _IN_FLIGHT = (JobState.ASSIGNED, JobState.RUNNING)
-_LIVE = (JobState.READY, JobState.DELAYED, JobState.BROADCAST, JobState.DOUBTFUL, *_IN_FLIGHT)
+_STEP_STATES = (JobState.WAITING, JobState.COMPLETED)
+_LIVE = (JobState.READY, JobState.DELAYED, JobState.BROADCAST, JobState.DOUBTFUL, *_STEP_STATES, *_IN_FLIGHT)
 ERROR_TEXT_MAX_LENGTH = 200
 """The maximum length of the exception text in a `PeerMisbehaved` event."""
 
@@ -179,6 +181,8 @@ def is_valid_step(step: StepSpec) -> bool:
         and all(item.steps or item.is_list for item in step.inputs)
         and all(needs.issuperset(item.steps) for item in step.inputs)
         and (not step.each or step.each in [item.name for item in step.inputs])
+        and not (step.each and step.is_cleanup)
+        and (step.is_cleanup or not step.needs_failure)
         and 0 <= step.delay_ms <= DURATION_MAX_MS
         and (step.retries is None or 0 <= step.retries <= NUMBER_MAX)
     )
@@ -246,7 +250,7 @@ def is_valid_entry(entry: Entry) -> bool:
             return not entry.limiter_states or (
                 _are_valid_limiter_states(entry.limiter_states) and are_valid_numbers(entry.at_ms)
             )
-        case Done() | DeadLettered() | BroadcastStarted():
+        case Done() | DeadLettered() | BroadcastStarted() | StepCompleted():
             return _is_timestamp(entry.at_ms)
         case CheckpointSaved():
             return len(entry.state) <= CHECKPOINT_MAX_BYTES
@@ -279,6 +283,7 @@ def is_valid_chunk(chunk: Chunk) -> bool:
         and all(item.job in children_by_parent.get(item.parent, ()) for item in chunk.records if item.parent)
         and all((item.state in _IN_FLIGHT) == (item.worker is not None) for item in chunk.records)
         and all(item.state in _LIVE for item in chunk.records)
+        and all(item.header.step is not None for item in chunk.records if item.state in _STEP_STATES)
         and all(item.target is not None for item in chunk.records if item.state is JobState.DOUBTFUL)
         and are_valid_numbers(chunk.epoch)
         and all(map(is_valid_header, chunk.headers))

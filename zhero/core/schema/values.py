@@ -196,6 +196,12 @@ class Outcome:
     result: bytes = b""
     failure: Failure | None = None
 
+    @property
+    def size(self) -> int:
+        """The approximate size of the result and of the error text, in bytes."""
+        failure = self.failure
+        return len(self.result) + (0 if failure is None else len(failure.message) + len(failure.traceback))
+
 
 @dataclass(frozen=True, slots=True)
 class Pause:
@@ -306,6 +312,9 @@ class JobState(Enum):
 
     DOUBTFUL applies only to at-most-once jobs. It means that the job's primary became unreachable, so the other members
     do not know whether the job has started.
+
+    WAITING and COMPLETED apply only to the jobs of a workflow. A WAITING job waits for other steps. A COMPLETED step
+    has succeeded, and keeps its result for later steps until the workflow finishes.
     """
 
     DELAYED = "delayed"
@@ -316,6 +325,8 @@ class JobState(Enum):
     DEAD = "dead"
     ABSENT = "absent"
     DOUBTFUL = "doubtful"
+    WAITING = "waiting"
+    COMPLETED = "completed"
 
     # Enum members are singletons, and `Enum.__hash__` is Python code that would slow down every job.
     __hash__ = object.__hash__
@@ -342,6 +353,7 @@ QUEUE_BY_STATE: dict[JobState, Queue] = {
     JobState.ASSIGNED: Queue.LOCAL,
     JobState.DELAYED: Queue.DELAYED,
     JobState.DOUBTFUL: Queue.DELAYED,
+    JobState.WAITING: Queue.DELAYED,
     JobState.RUNNING: Queue.PROCESSING,
 }
 

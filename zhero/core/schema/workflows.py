@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 from ..lazy_dataclass import dataclass
 from .ids import JobId
 
@@ -11,27 +13,37 @@ WORKFLOW_TASK = "runFlow"
 Each workflow has one job of this task. That job finishes when none of the workflow's steps can run any more.
 """
 
-FAR_FUTURE_MS = 1 << 47
-"""A practically infinite delay, which keeps a workflow step stored without letting it run.
+NEVER_MS = 1 << 47
+"""The value of `due_at_ms` for a job that has no due time, because it waits for other steps of its workflow.
 
-A step gets this delay while it waits for other steps. A step also gets this delay after it has succeeded, because later
-steps need its result.
+A log entry with this value moves the job to the state WAITING.
 """
+
+InputKind = Literal["result", "partial", "failures"]
+
+
+def is_never(due_at_ms: int) -> bool:
+    """Return whether `due_at_ms` is `NEVER_MS`, possibly after a conversion to the clock of another primary."""
+    return due_at_ms >= NEVER_MS // 2
 
 
 @dataclass(frozen=True, slots=True)
 class StepInput:
-    """An argument of a workflow step whose value is the result of other steps.
+    """An argument of a workflow step that gets its value when the step starts.
 
     Attributes:
         name: The name of the parameter.
         steps: The numbers of the steps that produce the value.
         is_list: The value is the list of those steps' results, not a single result.
+        kind: "result" for the results of `steps`, with None for a step that has not succeeded. "partial" differs for a
+            mapped step that has not succeeded: the value is the list of its elements' results, with None for each
+            missing one. "failures" for the list of the workflow's failed jobs.
     """
 
     name: str
     steps: tuple[int, ...]
     is_list: bool = False
+    kind: InputKind = "result"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +59,13 @@ class StepSpec:
         each: If the step runs once for each item of a list, the name of the parameter that receives the item; otherwise
             empty.
         is_element: Whether this job processes one item of that list.
-        always: Whether the step runs even if a step in `needs` has failed. The result of the failed step is then passed
-            as None.
+        is_cleanup: Whether the step starts only after the other steps have finished, even if they have failed or the
+            workflow was cancelled.
         retries: Overrides the task's `retries` option, unless None.
         delay_ms: How long the step waits after its dependencies have finished.
+        needs_failure: Whether this cleanup step is skipped unless another step has failed.
+        is_result_used: Whether another step or the workflow's result needs the result of this step. None if zhero 0.2.0
+            stored the step.
     """
 
     flow: JobId
@@ -59,6 +74,8 @@ class StepSpec:
     inputs: tuple[StepInput, ...] = ()
     each: str = ""
     is_element: bool = False
-    always: bool = False
+    is_cleanup: bool = False
     retries: int | None = None
     delay_ms: int = 0
+    needs_failure: bool = False
+    is_result_used: bool | None = None

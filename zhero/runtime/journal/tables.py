@@ -180,16 +180,7 @@ class Tables:
         else:
             self._read_chunks(db, segments)
         self._read_headers(db, segments)
-        for id_, segment, forget_at_ms, body, crc in self.rows(
-            db, "SELECT id, shelf, forget_at_ms, body, crc FROM ended"
-        ):
-            self._ended_id = max(self._ended_id, id_)
-            if segment in segments and self.verify_row(crc, "outcomes", id_ ^ segment << 20 ^ forget_at_ms, body):
-                chunk = _unpack_chunk(body)
-                target = segments[segment].contents
-                target.results += chunk.results
-                target.keyed_ids += chunk.keyed_ids
-                target.tombstones += chunk.tombstones
+        self._read_results(db, segments)
         for id_, segment, body, crc in self.rows(db, "SELECT id, shelf, body, crc FROM log ORDER BY id"):
             self._log_id = max(self._log_id, id_)
             if segment in segments and self.verify_row(crc, "entries", id_ ^ segment << 20, body):
@@ -199,6 +190,25 @@ class Tables:
             if stored_segment.last_index >= 0:  # a negative index marks an incomplete replica
                 contents.segments.append(stored_segment)
         return contents
+
+    def _read_results(self, db: sqlite3.Connection, segments: dict[int, StoredSegment]) -> None:
+        # A later row replaces the result of a job that was evicted, which must not be loaded into memory again.
+        newest: dict[int, set[JobId]] = {segment: set() for segment in segments}
+        chunks: list[tuple[int, Chunk]] = []
+        for id_, segment, forget_at_ms, body, crc in self.rows(
+            db, "SELECT id, shelf, forget_at_ms, body, crc FROM ended ORDER BY id DESC"
+        ):
+            self._ended_id = max(self._ended_id, id_)
+            if segment in segments and self.verify_row(crc, "outcomes", id_ ^ segment << 20 ^ forget_at_ms, body):
+                chunk = _unpack_chunk(body)
+                chunk.results = [result for result in chunk.results if result.job not in newest[segment]]
+                newest[segment].update([result.job for result in chunk.results])
+                chunks.append((segment, chunk))
+        for segment, chunk in reversed(chunks):
+            target = segments[segment].contents
+            target.results += chunk.results
+            target.keyed_ids += chunk.keyed_ids
+            target.tombstones += chunk.tombstones
 
     def _read_rows(self, db: sqlite3.Connection, segments: dict[int, StoredSegment]) -> None:
         rows = (

@@ -309,7 +309,7 @@ class JobHistories:
             history = self.jobs.get(job)
             if history is None:
                 history = self.jobs[job] = JobHistory(job, new_step.task, "any", flow=call.jobs[0][0])
-                needs = () if new_step.step.always else new_step.step.needs
+                needs = () if new_step.step.is_cleanup else new_step.step.needs
                 history.needs = tuple([step_id(history.flow, number) for number in needs])
             history.enqueues.append(ObservedEnqueue(call, new_step.params, node, at_us))
             history.pending_count += 1

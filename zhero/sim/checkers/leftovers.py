@@ -29,7 +29,7 @@ _CACHES = {
     "Assignments._rejected": "remembers a bounded number of jobs that were returned unstarted",
 }
 """The fields that keep finished jobs or old shards on purpose, each with the reason."""
-KNOWN_LEAKS = ("WorkflowRunner._graphs",)
+KNOWN_LEAKS: tuple[str, ...] = ()
 """The fields that keep such things by mistake. Remove a field from this list together with the defect."""
 
 

@@ -181,6 +181,9 @@ class LossChecker:
         return not targets or targets[0] in able_nodes
 
 
+_IDLE_STEP_STATES = (JobState.WAITING, JobState.COMPLETED)
+
+
 def _waits_for_others(shard: Shard, job: JobId) -> bool:
     """Return whether the job is a workflow step that is not expected to run now.
 
@@ -188,7 +191,7 @@ def _waits_for_others(shard: Shard, job: JobId) -> bool:
     some other step of the workflow is neither waiting nor completed.
     """
     record = shard.peek_record(job)
-    if record is None or record.header.step is None or not (record.is_waiting_step or record.is_completed_step):
+    if record is None or record.header.step is None or record.state not in _IDLE_STEP_STATES:
         return False
     flow = record.header.step.flow
     if shard.state(flow) is JobState.DEAD:
@@ -196,4 +199,4 @@ def _waits_for_others(shard: Shard, job: JobId) -> bool:
     others = [
         step_record for step_job in shard.steps.jobs[flow] if (step_record := shard.peek_record(step_job)) is not None
     ]
-    return any(not (step_record.is_waiting_step or step_record.is_completed_step) for step_record in others)
+    return any(step_record.state not in _IDLE_STEP_STATES for step_record in others)

@@ -7,13 +7,18 @@ from typing import Any
 import pytest
 
 from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from zhero.codec.records import packer
 from zhero.codec.splicing import VALUES
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch.flows import STEPS_PER_ITERATION
+from zhero.core.limits import FRAME_MAX_BYTES
 from zhero.core.schema.ids import NO_JOB, JobId, step_id
+from zhero.core.schema.messages import AppendEntries
 from zhero.core.schema.requests import (
     Accepted,
+    ActionResult,
     AwaitResult,
+    CancelJob,
     Enqueue,
     JobResult,
     NewStep,
@@ -144,12 +149,47 @@ def test_cleanup_step_waits_for_an_earlier_cleanup_step_that_it_depends_on() -> 
     cluster.work = work
     peer = cluster.peers["a"]
     flow, request = enqueue_call(
-        cluster, step(1), step(2, 1), step(3, 2, always=True), step(4, 3, always=True), step(5, 4)
+        cluster, step(1), step(2, 1), step(3, 2, is_cleanup=True), step(4, 3, is_cleanup=True), step(5, 4)
     )
     assert isinstance(peer.ask_and_wait(request), Accepted)
     assert result_of(peer, flow).status is Status.FAILED
     ran = [item.run.header.step.number for item in cluster.started_runs if item.run.header.step is not None]
     assert ran == [1, 3, 4, 5]
+
+
+@pytest.mark.parametrize(("task_ttl_ms", "kept_ms"), [(0, 60_000), (200_000, 200_000)])
+def test_workflow_keeps_its_result_as_long_as_its_last_step_would(task_ttl_ms: int, kept_ms: int) -> None:
+    cluster = form_cluster("a", specs=(TaskSpec(WORKFLOW_TASK), TaskSpec("last", result_ttl_ms=task_ttl_ms)))
+    peer = cluster.peers["a"]
+    flow, request = enqueue_call(cluster, step(1), step(2, 1, task="last"))
+    assert isinstance(peer.ask_and_wait(request), Accepted)
+    cluster.run(kept_ms - 5_000)
+    assert result_of(peer, flow).status is Status.SUCCEEDED
+    cluster.run(10_000)
+    assert isinstance(peer.ask_and_wait(AwaitResult(flow)), Refused)
+
+
+def test_cleanup_step_of_a_cancelled_workflow_runs_although_the_leader_dies() -> None:
+    cluster = form_cluster("a", "b", "c", specs=(FLOW,))
+    owner = owner_of(cluster)
+    flow, request = enqueue_call(cluster, step(1, delay_ms=60_000), step(2, 1), step(3, is_cleanup=True, delay_ms=500))
+    assert isinstance(owner.ask_and_wait(request), Accepted)
+    assert owner.ask_and_wait(CancelJob(flow)) == ActionResult(True)
+    cluster.kill(owner.name)
+    cluster.run(70_000)
+    assert [item.run.job for item in cluster.started_runs] == [step_id(flow, 3)]
+    assert not any(log.shard.steps.jobs or log.shard.steps.graphs for log in owner_of(cluster).engine.shards)
+
+
+def test_large_results_of_simultaneous_steps_are_replicated_in_frames_that_fit() -> None:
+    cluster = form_cluster("a", "b", specs=(FLOW,), slots=8)
+    cluster.work = lambda run: (Disposition.DONE, Outcome(Status.SUCCEEDED, encode("x" * 900_000, "result")))
+    consumers = [step(number, 1, inputs=(StepInput("x", (1,)),)) for number in range(2, 8)]
+    flow, request = enqueue_call(cluster, step(1), *consumers)
+    assert isinstance(owner_of(cluster).ask_and_wait(request), Accepted)
+    assert result_of(owner_of(cluster), flow).status is Status.SUCCEEDED
+    pack, _ = packer(AppendEntries, "message")
+    assert max(len(pack(message)) for message in cluster.sent(AppendEntries)) < FRAME_MAX_BYTES
 
 
 # --- values -------------------------------------------------------------------------------------------------------

@@ -31,6 +31,7 @@ from zhero.core.schema.entries import (
     Revived,
     ScheduleAdvanced,
     ScheduleSet,
+    StepCompleted,
     TransferStarted,
     Unassigned,
 )
@@ -39,12 +40,14 @@ from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.records import Chunk, JobRecord
 from zhero.core.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
+from zhero.core.schema.workflows import NEVER_MS, StepSpec
 from zhero.errors import Bug
 
 ME = Incarnation(NodeId(b"n" * 16), 1, 0)
 OTHER = Incarnation(NodeId(b"o" * 16), 1, 0)
 JOB = JobId(7)
 HEADER = Header("mail")
+STEP = Header("mail", step=StepSpec(JobId(1), 2, (1,)))
 FAILED = Outcome(Status.FAILED)
 
 ENTRIES: dict[type[Entry], Entry] = {
@@ -67,6 +70,7 @@ ENTRIES: dict[type[Entry], Entry] = {
     TransferStarted: TransferStarted([JOB]),
     Replaced: Replaced(JOB, b"new", 20),
     CheckpointSaved: CheckpointSaved(JOB, b"state"),
+    StepCompleted: StepCompleted(JOB, SUCCEEDED, 10),
 }
 """One example of each entry type that affects a job."""
 
@@ -80,15 +84,17 @@ ENTRIES_TO_REACH: dict[JobState, list[Entry]] = {
     JobState.BROADCAST: [Put(Header("mail", "all"), [(JOB, NO_PARAMS)], 1), ENTRIES[BroadcastStarted]],
     JobState.DEAD: [ENTRIES[Put], ENTRIES[Assigned], ENTRIES[DeadLettered]],
     JobState.DOUBTFUL: [Imported(ShardId("own", OTHER, 1), Chunk(records=[DOUBTFUL_RECORD]))],
+    JobState.WAITING: [Put(STEP, [(JOB, NO_PARAMS)], 1, NEVER_MS)],
+    JobState.COMPLETED: [Put(STEP, [(JOB, NO_PARAMS)], 1), ENTRIES[Assigned], ENTRIES[StepCompleted]],
 }
 """For each state, the entries that bring a job into it."""
 
 
-def shard_with_job_in(state: JobState) -> Shard:
+def shard_with_job_in(state: JobState, *, is_step: bool = False) -> Shard:
     shard = Shard("own", ME, 1, Limits())
     shard.apply(ScheduleSet("mail", 1000, False, 4, 10))  # so that `ScheduleAdvanced` is valid
     for entry in ENTRIES_TO_REACH[state]:
-        shard.apply(entry)
+        shard.apply(replace(entry, header=STEP) if is_step and isinstance(entry, Put) else entry)
     if state is JobState.RUNNING:
         shard.mark_started(JOB, 5)
     shard.check()
@@ -111,7 +117,7 @@ def test_transition_table_covers_every_log_entry_type_that_changes_a_job() -> No
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is not None])
 def test_each_transition_leads_to_the_state_given_in_the_transition_table(state: JobState, kind: type[Entry]) -> None:
-    shard = shard_with_job_in(state)
+    shard = shard_with_job_in(state, is_step=kind is StepCompleted)
     assert shard.allows(JOB, kind)
     shard.apply(ENTRIES[kind])
     shard.check()
@@ -130,6 +136,16 @@ def test_job_recovered_after_a_failover_still_waits_for_its_due_time() -> None:
     assert shard.state(JOB) is JobState.DELAYED
     assert shard.take_due(49) == []
     assert shard.take_due(50) == [JOB]
+
+
+def test_step_in_doubt_still_waits_for_its_dependencies() -> None:
+    shard = Shard("own", ME, 1, Limits())
+    step = replace(DOUBTFUL_RECORD, header=replace(STEP, once=True), due_at_ms=NEVER_MS)
+    shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[step])))
+    shard.apply(DoubtCleared([JOB]))
+    shard.check()
+    assert shard.state(JOB) is JobState.WAITING
+    assert shard.take_due(2 * NEVER_MS) == []
 
 
 def test_job_is_not_requeued_if_its_former_primary_might_still_start_it() -> None:

@@ -1,0 +1,115 @@
+"""Eviction of results and dead letters, which keeps the data in this node's shards within `max_bytes`.
+
+Unfinished jobs and unfinished workflows are never evicted; `api/admission.py` refuses new jobs instead. Results and
+dead letters use the space that is left. A failed workflow is evicted as a whole, like one dead letter.
+
+Only the primary evicts, and it appends each eviction to the log. A replica therefore has the same contents as its
+primary, even if the two nodes have different settings.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from ..jobs.shard import Shard
+from ..limits import Limits
+from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
+from ..schema.effects import Outbox
+from ..schema.entries import Moved
+from ..schema.events import DeadLetterDropped, ResultsEvicted
+from ..schema.ids import JobId
+from ..schema.records import JobRecord
+from .flows import remove_dead_letter
+
+HEADROOM_PERCENT = 5
+"""The share of the space for results and dead letters that an eviction leaves free, so that evictions are batched."""
+RESULTS_PER_ENTRY_MAX_COUNT = 1_000
+"""The maximum number of results that one log entry evicts."""
+REPORT_INTERVAL_MS = 10_000
+"""The minimum time between two `ResultsEvicted` events. An event includes the evictions since the previous event."""
+
+
+class Eviction:
+    """The component that evicts the oldest results and dead letters when the node exceeds `max_bytes`."""
+
+    def __init__(self, shards: LocalShards, limits: Limits, outbox: Outbox) -> None:
+        self._shards = shards
+        self._max_bytes = limits.jobs_max_bytes
+        self._outbox = outbox
+        self._evicted_flows: list[JobId] = []  # `WorkflowRunner` removes their steps over several loop iterations
+        self._unreported = ResultsEvicted(0, 0)
+        self._report_at_ms = 0
+
+    def process_pending(self, now_ms: int) -> None:
+        """Evict results and dead letters if the node's shards hold more than `max_bytes`."""
+        shards = [log.shard for log in self._shards.logs]
+        excess = sum([shard.total_bytes for shard in shards]) - self._max_bytes
+        if excess <= 0 or (excess := excess - self._bytes_being_removed(shards)) <= 0:
+            return
+        excess += max(0, self._max_bytes - sum([shard.live_bytes for shard in shards])) * HEADROOM_PERCENT // 100
+        logs = [log for log in self._shards.logs if log.role is Role.SERVING]
+        while excess > 0 and (freed := self._evict_next(logs, excess)):
+            excess -= freed
+        if self._unreported.count and now_ms >= self._report_at_ms:
+            self._outbox.emit(self._unreported)
+            self._unreported, self._report_at_ms = ResultsEvicted(0, 0), now_ms + REPORT_INTERVAL_MS
+
+    def _bytes_being_removed(self, shards: list[Shard]) -> int:
+        sizes = {
+            flow: shard.steps.sizes[flow].total_bytes
+            for shard in shards
+            for flow in self._evicted_flows
+            if flow in shard.steps.ended
+        }
+        self._evicted_flows = list(sizes)
+        return sum(sizes.values())
+
+    def _evict_next(self, logs: list[ShardLog], excess: int) -> int:
+        """Evict some results or one dead letter, and return the number of bytes that this frees."""
+        result_bytes = sum([log.shard.results.bytes for log in logs])
+        dead_bytes = sum([log.shard.total_bytes - log.shard.live_bytes for log in logs]) - result_bytes
+        # Evict the kind that uses more space, so that a burst of one kind cannot displace all of the other kind.
+        if dead_bytes > result_bytes:
+            if freed := self._evict_dead_letter(logs):
+                return freed
+        elif dead_bytes:
+            excess = min(excess, result_bytes - dead_bytes + 1)
+        return self._evict_results(max(logs, key=lambda log: log.shard.results.bytes), excess) if result_bytes else 0
+
+    def _evict_results(self, log: ShardLog, wanted_bytes: int) -> int:
+        jobs, freed = list[JobId](), 0
+        for job, size in islice(log.shard.results.evictable(), RESULTS_PER_ENTRY_MAX_COUNT):
+            jobs.append(job)
+            freed += size
+            if freed >= wanted_bytes:
+                break
+        log.append(Moved([], evicted_results=jobs))
+        self._unreported.count += len(jobs)
+        self._unreported.size_bytes += freed
+        return freed
+
+    def _evict_dead_letter(self, logs: list[ShardLog]) -> int:
+        candidates = [(log, record) for log in logs if (record := self._oldest_dead_letter(log.shard)) is not None]
+        if not candidates:
+            return 0
+        log, record = min(candidates, key=lambda candidate: candidate[1].ended_at_ms)
+        freed = record.dead_letter_size
+        if record.job in log.shard.steps.sizes:
+            freed = log.shard.steps.sizes[record.job].total_bytes
+            self._evicted_flows.append(record.job)
+        remove_dead_letter(log, record.job)
+        self._outbox.emit(DeadLetterDropped(record.job, record.header.task))
+        return freed
+
+    def _oldest_dead_letter(self, shard: Shard) -> JobRecord | None:
+        if shard.evictable_dead:
+            return shard.dead[next(iter(shard.evictable_dead))]
+        # The failed cleanup steps of a cancelled workflow outlive their workflow.
+        for flow in shard.steps.ended:
+            if shard.steps.sizes[flow].dead_bytes and flow not in self._evicted_flows:
+                for job in shard.steps.jobs[flow]:
+                    record = shard.dead.get(job)
+                    if record is not None and record.header.step is not None and record.header.step.is_cleanup:
+                        return record
+        return None

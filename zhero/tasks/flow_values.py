@@ -1,0 +1,73 @@
+"""Placeholders for values that exist only when a workflow runs, and the failures that a cleanup step receives."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cache
+from typing import Literal, NoReturn
+
+from ..diagnostics.logger import LOG
+
+
+class Placeholder:
+    """A value that is known only when a workflow runs. It cannot be used while the workflow is being built."""
+
+    __slots__ = ()
+
+    def __str__(self) -> NoReturn:
+        raise TypeError(
+            f"{self!r} has no value yet, so you cannot put it into a string: pass it to the task as an argument of its "
+            "own, and build the string there"
+        )
+
+    def __format__(self, format_spec: str) -> NoReturn:
+        self.__str__()
+
+    def __bool__(self) -> bool:
+        # This does not raise, because `if previous:` is also a common way to tell a step from None.
+        _warn_of_truth_test()
+        return True
+
+
+@cache
+def _warn_of_truth_test() -> None:
+    LOG.warning(
+        "! a workflow step was used as a condition: a step has no result yet and is always true. Test the result "
+        "inside a task, or write `is not None`"
+    )
+
+
+class CleanupInput(Placeholder):
+    """The placeholder that `Flow.failures` or `Flow.partial` returns. `step` is the argument of `Flow.partial`."""
+
+    __slots__ = ("kind", "step")
+
+    def __init__(self, kind: Literal["failures", "partial"], step: object = None) -> None:
+        self.kind: Literal["failures", "partial"] = kind
+        self.step = step
+
+    def __repr__(self) -> str:
+        return "flow.failures" if self.kind == "failures" else f"flow.partial({self.step!r})"
+
+
+@dataclass(frozen=True, slots=True)
+class StepFailure:
+    """A job of a workflow that has not succeeded. A cleanup step receives a list of them through `Flow.failures`.
+
+    Annotate the parameter as `list[zhero.StepFailure]`. Without the annotation, the task receives dicts.
+
+    Attributes:
+        job_id: The id of the job, which `node.retry` and `zhero job` accept.
+        task: The name of the task. None if the step was cancelled, discarded or lost, and its job no longer exists.
+        element: For a job of `Flow.map`, the zero-based position of its element in the list. Otherwise None.
+        status: The job's status, such as "failed", "timed_out" or "cancelled".
+        kind: The name of the exception's class.
+        message: The exception's message, cut to 500 characters.
+    """
+
+    job_id: str
+    task: str | None
+    element: int | None
+    status: str
+    kind: str
+    message: str
