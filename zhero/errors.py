@@ -216,11 +216,12 @@ class Snooze(Signal):
 class TooMany(Snooze):
     """A signal that an external service is overloaded, as after the HTTP status "429 Too Many Requests".
 
-    The job runs again after a delay, and its rate limits or concurrency limits are paused in the whole cluster.
+    The job runs again after a delay, and one of its limits is paused in the whole cluster.
 
-    No job that shares a paused limit starts until the delay has passed. If the job has rate limits, only those are
-    paused; otherwise all of its limits are. For a job without limits, this signal is equivalent to `Snooze`. The
-    current run does not count against the task's `retries`.
+    No job that shares the paused limit starts until the delay has passed or the task is resumed. The job's rate limit
+    is paused or, if it has none, its most specific concurrency limit. The setting `max_running` is never paused. For a
+    job without limits, this signal is equivalent to `Snooze`. The current run does not count against the task's
+    `retries`.
 
     Args:
         why: A reason, which is shown when the job is inspected.
