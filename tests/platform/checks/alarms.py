@@ -8,6 +8,7 @@ ALWAYS_TRUE = (
     # The application causes these on purpose.
     r"PlannedFailure",
     r"^! task paused task=paused ",
+    r"^! task definitions differ task=(tightened|loosened)\b",
     # A busy machine causes these.
     r"^event loop (blocked|resumed) ",
     r"^! node stalled duration=",

@@ -3,7 +3,7 @@
 import time
 
 from ..rig.waiting import wait_for
-from .scenario import roll, scenario, web
+from .scenario import NEW_LIMITS, roll, scenario, web
 
 
 def split(cluster):
@@ -35,7 +35,7 @@ def rolling_surge(cluster):
 def blue_green(cluster):
     """A second set of instances starts, then all old ones stop at once."""
     old = cluster.live()
-    cluster.start(len(old))
+    cluster.start(len(old), **NEW_LIMITS)
     time.sleep(2)
     cluster.stop(old)
 
@@ -81,7 +81,7 @@ def split_zero(cluster):
 def versions(cluster):
     """Old and new code run side by side. The new code passes an argument that the old tasks do not have."""
     old = cluster.live()
-    cluster.start(2, SHOP_VERSION="2")
+    cluster.start(2, SHOP_VERSION="2", **NEW_LIMITS)
     time.sleep(5)
     cluster.stop(old)
 

@@ -7,7 +7,7 @@ from functools import partial
 
 from ..rig.servers import PROGRAMS, SERVERS
 from ..rig.waiting import wait_for
-from .scenario import scenario, web
+from .scenario import NEW_LIMITS, scenario, web
 
 on_host = partial(scenario, platforms=("host",))
 WITH_WORKERS = tuple(name for name, server in SERVERS.items() if server.has_workers)
@@ -45,7 +45,7 @@ def restart(cluster):
     """The server stops, and starts again in a new release folder. Only the journals keep the jobs."""
     cluster.stop(cluster.live())
     cluster.platform.release()
-    cluster.start(workers=3)
+    cluster.start(workers=3, **NEW_LIMITS)
 
 
 @on_host("one-by-one", web(3, workers=1), server="uvicorn")
@@ -54,7 +54,7 @@ def one_by_one(cluster):
     """Each of three servers stops and starts again in turn."""
     for instance in cluster.live():
         cluster.stop([instance])
-        cluster.start(workers=1)
+        cluster.start(workers=1, **NEW_LIMITS)
 
 
 @on_host("release", web(1), server="gunicorn-threads")
@@ -62,7 +62,7 @@ def release(cluster):
     """A new release starts beside the old one, whose folder is deleted while it still runs jobs."""
     old, folder = cluster.live(), cluster.platform.current
     cluster.platform.release()
-    cluster.start()
+    cluster.start(**NEW_LIMITS)
     shutil.rmtree(folder)
     time.sleep(4)
     cluster.stop(old)

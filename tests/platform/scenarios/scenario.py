@@ -7,6 +7,8 @@ from ..findings import Known
 from ..rig.waiting import wait_for
 
 SCENARIOS = {}
+NEW_LIMITS = {"SHOP_LIMITS": "changed"}
+"""The variables of an instance whose release adds one limit and raises another."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +81,7 @@ def roll(cluster, *, surge, unavailable, roles=("web",)):
             while old and len(old) + ready > wanted - unavailable:
                 cluster.terminate([old.pop(0)])
             while len(new) < wanted and len(old) + len(new) < wanted + surge:
-                new.append(cluster.launch(role, **templates[role]))
+                new.append(cluster.launch(role, **templates[role] | NEW_LIMITS))
             finished &= not old and ready == wanted
         return finished
 
