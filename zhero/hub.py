@@ -318,7 +318,7 @@ class Hub(ScheduleApi):
             job_id: The id of the job.
 
         Returns:
-            True if the job was requeued, or False if it is not a dead letter.
+            True if the job was requeued, or False if it is not a dead letter or a newer unique job has replaced it.
 
         Raises:
             JobNotFound: The job is unknown.

@@ -25,7 +25,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from random import Random
 
-from zhero.codec.matching import read_param, unique_key
+from zhero.codec.matching import earlier_unique_keys, read_param, unique_key
 from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
 from zhero.core.engine import Engine
 from zhero.core.limits import Limits
@@ -111,6 +111,7 @@ class Node:
             matches=matches,
             read_param=read_param,
             key_of=unique_key,
+            earlier_keys_of=earlier_unique_keys,
         )
         self.runs: dict[JobId, Run] = {}  # The last run of each job.
         self.effects: list[Effect] = []  # The effects of the last input.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import permutations
 
 from hypothesis import given
@@ -9,10 +10,12 @@ from hypothesis import strategies as st
 
 from tests.property.searching import search_settings
 from zhero.core.failover.shard_merge import ShardMerge
+from zhero.core.jobs.aliases import unpack_aliases
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_schedules
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
+from zhero.core.schema.constraints import UniqueKey
 from zhero.core.schema.entries import Assigned, CheckpointSaved, Done, Due, Put, Replaced, RetryAt, TransferStarted
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation
@@ -21,10 +24,11 @@ from zhero.core.schema.values import SUCCEEDED, Header, JobState, Outcome, Statu
 HEADER = Header("t", "any", 0, result_ttl_ms=0)
 JOBS = [JobId(number) for number in range(1, 4)]
 DUE_MS = 10**9
+KINDS = ["enqueue", "replace", "checkpoint", "retry", "finish", "cancel", "transfer", "resubmit", "alias", "supersede"]
 
 changes = st.lists(
     st.tuples(
-        st.sampled_from(["enqueue", "replace", "checkpoint", "retry", "finish", "cancel", "transfer"]),
+        st.sampled_from(KINDS),
         st.sampled_from(JOBS),
         st.sampled_from([b"x", b"y", b"z"]),
     ),
@@ -66,6 +70,13 @@ def changed(name: str, base: ShardLog, steps: list[tuple[str, JobId, bytes]]) ->
             log.append(TransferStarted([job]))
         elif kind == "replace":
             log.append(Replaced(job, value, DUE_MS))
+        elif kind == "resubmit":
+            header = replace(HEADER, priority=value[0] - 120, carried=(("user", name),), unique=UniqueKey(b"key"))
+            log.append(Replaced(job, b"x", DUE_MS, header=header))
+        elif kind == "alias":
+            log.append(Done([], [], 1_000, ((JobId(1_000 * job + value[0]), job),)))
+        elif kind == "supersede":
+            log.append(Done([], [], 1_000, ((job, JobId(value[0])),)))
         elif kind == "cancel":
             log.append(Done([job], [Outcome(Status.CANCELLED)], 1_000))
         else:
@@ -80,11 +91,13 @@ def changed(name: str, base: ShardLog, steps: list[tuple[str, JobId, bytes]]) ->
 
 
 def contents(log: ShardLog) -> dict[JobId, tuple[object, ...]]:
-    """Return the state, arguments, used retries, checkpoint and transfer of each live job."""
+    """Return the state, arguments, options, progress, successor, aliases and transfer of each live job."""
     shard, found = log.shard, {}
     for job in list(shard.live()):
         info, record = shard.info(job), shard.record(job)
-        found[job] = (info.state, info.params, info.tries, b"" if record is None else record.checkpoint)
+        extra = (b"", 0, b"") if record is None else (record.checkpoint, record.superseded_by, record.aliases)
+        options = info.priority, info.carried
+        found[job] = (info.state, info.params, options, info.tries, *extra[:2], set(unpack_aliases(extra[2])))
         found[job] += (shard.is_transferring(job),)
     return found
 

@@ -17,7 +17,7 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
-from zhero.codec.matching import read_param, unique_key
+from zhero.codec.matching import earlier_unique_keys, read_param, unique_key
 from zhero.codec.schedules import SCHEDULES
 from zhero.codec.splicing import VALUES
 from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
@@ -109,6 +109,7 @@ class Peer:
             calendar=cluster.calendar,
             read_param=read_param,
             key_of=unique_key,
+            earlier_keys_of=earlier_unique_keys,
             values=VALUES,
             schedules=SCHEDULES,
         )

@@ -409,7 +409,8 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
             "run again"
         )
         return True
-    return _report_if_failed(await client.retry(args.id), f"job {args.id} is not in the list of failed jobs")
+    problem = f"job {args.id} is not in the list of failed jobs, or a newer unique job has replaced it"
+    return _report_if_failed(await client.retry(args.id), problem)
 
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:

@@ -5,13 +5,19 @@ The engine needs this to match jobs against pause rules, to apply per-argument l
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import chain, combinations, islice
 from typing import Any, cast
 
 from ..core.schema.constraints import UniqueRule
 from ..errors import ParamsInvalid
 from .values import decode, encode
+
+EARLIER_KEYS_MAX_COUNT = 32
+_NOT_COMPARABLE = (ParamsInvalid, TypeError, RecursionError)
+"""The errors for arguments that are not a dict, or are nested too deeply."""
 
 
 def matches(params: bytes, where: bytes) -> bool:
@@ -65,8 +71,32 @@ def unique_key(task: str, params: bytes, rule: UniqueRule) -> bytes:
         compared = encode(
             [canonical(decoded.get(name)) for name in rule.by] if rule.by else canonical(decoded), "params"
         )
-    except (ParamsInvalid, TypeError, RecursionError):  # The arguments are not a dict, or are nested too deeply.
+    except _NOT_COMPARABLE:
         compared = params
+    return _hash_key(task, rule, compared)
+
+
+def earlier_unique_keys(task: str, params: bytes, rule: UniqueRule) -> Iterator[bytes]:
+    """Yield the keys that a job with equal arguments had before its task got some of its parameters with defaults.
+
+    The most likely keys come first: those without the last parameters, and then those without a few others.
+    """
+    if rule.by:  # Such a key does not depend on the other parameters.
+        return
+    try:
+        defaults = {name: canonical(value) for name, value in _decode_dict(rule.defaults).items()}
+        values: dict[str, Any] = canonical({**defaults, **decode(params)})
+        names = [name for name in defaults if encode(values[name], name) == encode(defaults[name], name)][::-1]
+        counts = range(1, len(names) + 1)
+        last = [tuple(names[:count]) for count in counts]
+        others = (added for count in counts for added in combinations(names, count) if added not in last)
+        for added in islice(chain(last, others), EARLIER_KEYS_MAX_COUNT):
+            yield _hash_key(task, rule, encode({name: values[name] for name in values if name not in added}, "params"))
+    except _NOT_COMPARABLE:
+        return
+
+
+def _hash_key(task: str, rule: UniqueRule, compared: bytes) -> bytes:
     hashed = blake2b(task.encode("utf-8", "surrogatepass"), digest_size=16)
     hashed.update("\0".join(("", *rule.by, "")).encode("utf-8", "surrogatepass"))
     hashed.update(compared)

@@ -14,7 +14,6 @@ from .api.calls import Calls
 from .api.inspection import Inspection
 from .api.tasks import TaskTables
 from .api.transfers import Transfers
-from .api.unique import KeyOf
 from .dispatch.assignments import Assignments
 from .dispatch.calendar import NextCronTime
 from .dispatch.dispatcher import Dispatcher
@@ -27,6 +26,7 @@ from .dispatch.results import ReportRouter
 from .dispatch.scheduler import Scheduler
 from .dispatch.start_gate import StartGate
 from .dispatch.step_inputs import ValueCodec
+from .dispatch.unique import KeyFunctions, UniqueUpkeep
 from .dispatch.waiters import Waiters
 from .draining import Draining
 from .failover.context import FailoverContext
@@ -64,7 +64,7 @@ class Components:
         calendar: NextCronTime,
         matches: ParamsMatcher,
         read_param: ReadParam,
-        key_of: KeyOf,
+        keys: KeyFunctions,
         values: ValueCodec,
         schedules: ScheduleCodec,
     ) -> None:
@@ -90,12 +90,13 @@ class Components:
             lambda: sum(map(len, placement.takeover.shards_without_primary())),
         )
         self.replicas = Replicas(shards, limits, outbox)
+        self.unique = UniqueUpkeep(keys)
         self.admission = Admission(
             *(member_list, shards, member_list.specs, majority, limits, outbox),
             lambda: self.replicas.disk_is_full,
             self.replication.full_backup_name,
             lambda: placement.imports.shards(),
-            key_of,
+            self.unique,
             member_list.signatures,
         )
         self.starts = StartGate(outbox, self.replicas.is_acked)

@@ -34,11 +34,10 @@ from functools import partial
 from random import Random
 
 from ..errors import Bug
-from .api.unique import KeyOf
-from .api.unique import key_of_bytes as key_of_bytes
 from .components import Components
 from .dispatch.calendar import NextCronTime, no_cron_times
 from .dispatch.step_inputs import NO_VALUE_CODEC, ValueCodec
+from .dispatch.unique import EarlierKeysOf, KeyFunctions, KeyOf, key_of_bytes, no_earlier_keys
 from .jobs.permits import ReadParam, read_no_param
 from .limits import PROFILES, Limits, Profile
 from .membership.lifecycle import Stage
@@ -84,6 +83,7 @@ class Engine:
         matches: ParamsMatcher = matches_never,
         read_param: ReadParam = read_no_param,
         key_of: KeyOf = key_of_bytes,
+        earlier_keys_of: EarlierKeysOf = no_earlier_keys,
         values: ValueCodec = NO_VALUE_CODEC,
         schedules: ScheduleCodec = NO_SCHEDULE_CODEC,
     ) -> None:
@@ -97,6 +97,7 @@ class Engine:
             matches: Decides whether a pause rule applies to a job's arguments.
             read_param: Reads the value of a limit's `by` argument from a job's encoded arguments.
             key_of: Computes the deduplication key of a job.
+            earlier_keys_of: Yields the keys that the job had before its task got parameters with default values.
             values: Passes the results of workflow steps to later steps.
             schedules: Reads and writes the records of runtime schedules.
         """
@@ -111,7 +112,7 @@ class Engine:
             calendar=calendar,
             matches=matches,
             read_param=read_param,
-            key_of=key_of,
+            keys=KeyFunctions(key_of, earlier_keys_of),
             values=values,
             schedules=schedules,
         )
@@ -140,6 +141,7 @@ class Engine:
         self._transfers = components.transfers
         self._flows = components.flows
         self._eviction = components.eviction
+        self._unique = components.unique
         self._reports = components.reports
         self._journal = components.journal
         self._recovery = components.recovery
@@ -577,6 +579,8 @@ class Engine:
                 shard = log.shard
                 if shard.dead or shard.results.bytes:
                     self._eviction.process_pending(now_ms)
+                if shard.unique.is_dirty:
+                    self._unique.process_pending(log, now_ms)
                 if shard.steps.changed or shard.steps.deferred:
                     self._flows.process_pending(log, now_ms)
                 if shard.has_queued or (shard.uncommitted.queues and not is_single):

@@ -162,6 +162,8 @@ LIMITS_MAX_COUNT = 10
 """The maximum number of concurrency limits and rate limits on one task."""
 SENSITIVE_MAX_COUNT = 100
 """The maximum number of sensitive parameters of one task."""
+ALIASES_MAX_COUNT = 10_000
+"""The maximum number of ids of duplicates that refer to one unique job."""
 UNIQUE_BY_MAX_COUNT = 100
 """The maximum number of parameters that a deduplication rule compares."""
 UNIQUE_DEFAULTS_MAX_BYTES = 110_000

@@ -23,7 +23,7 @@ PARAMS_MAX_BYTES = 64 * 1024
 
 Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 
-SHARED_FIELDS = ("task", "priority", "announce", "function", "definition", "carried")
+SHARED_FIELDS = ("task", "priority", "announce", "function", "definition", "carried", "is_id_exposed")
 """Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
 UNBATCHABLE_FIELDS = ("delay_ms", "keyed", "key", "typed", "replaces", "follows", "unique", "steps", "result_step")
 """Fields of `Enqueue` that prevent batching: a call that sets any of these fields is submitted alone."""

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..cluster.cluster import Cluster
 from ..cluster.identity import new_id
-from ..codec.matching import matches, read_param, unique_key
+from ..codec.matching import earlier_unique_keys, matches, read_param, unique_key
 from ..codec.schedules import SCHEDULES
 from ..codec.splicing import VALUES
 from ..core.engine import Engine
@@ -225,6 +225,7 @@ class Driver:
             matches=matches,
             read_param=read_param,
             key_of=unique_key,
+            earlier_keys_of=earlier_unique_keys,
             values=VALUES,
             schedules=SCHEDULES,
         )

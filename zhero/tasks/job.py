@@ -395,6 +395,7 @@ def enqueue_soon(
 def enqueue_encoded_soon(channel: Channel, task: str, data: bytes, job_options: JobOptions) -> Job[Any]:
     """Enqueue a job whose arguments are already encoded, without waiting until it is accepted."""
     call = _build_single_enqueue(channel, task, data, job_options)
+    call.is_id_exposed = True
     if not (channel.around or job_options.around):
         return Job(channel, task, call.jobs[0][0], channel.ask_soon(call), call.key)
     with run_enqueue_hooks(call, (*channel.around, *job_options.around)):
@@ -474,7 +475,11 @@ class Job(Generic[R_co]):
 
     @property
     def id(self) -> str:
-        """The job's id: the one chosen with `options(id=...)`, or else 32 hexadecimal digits."""
+        """The job's id: the one chosen with `options(id=...)`, or else 32 hexadecimal digits.
+
+        If `enqueue_soon` enqueued a duplicate of a unique job, the id changes to that job's id after a wait for the
+        reply. Both ids refer to the existing job.
+        """
         return display_id(self._id, self._parse_id)
 
     async def result(self, timeout: float | None = None) -> R_co:

@@ -41,8 +41,8 @@ class Unique:
         then: What happens when a duplicate of an existing job is enqueued.
 
             - "keep": The existing job is returned unchanged.
-            - "replace": If the existing job is waiting, it gets the new arguments and start time. If the existing job
-              is running, a second job is created.
+            - "replace": If the existing job is waiting, it gets the new arguments, options and start time. If the
+              existing job is running, a second job is created, and the existing job is not retried.
             - "again": Like "replace", but the second job starts only after the running job has finished.
             - "raise": The enqueue call raises `AlreadyQueued`.
         per: The deduplication window, in seconds or as a `timedelta`. The window starts when a job is enqueued, and

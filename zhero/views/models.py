@@ -18,12 +18,12 @@ from ..core.schema.ids import NO_JOB, display_id, format_job_id
 from ..core.schema.members import Incarnation, MemberState
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS
-from ..core.schema.values import QUEUE_BY_STATE, JobInfo, Progress, Scope
+from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Scope
 from ..core.schema.workflows import is_never
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.cron import in_zone, split_zone
 from .pauses import PauseView
-from .redaction import redact_params, safe_repr
+from .redaction import Redactor, redact_params, safe_repr
 
 QueueName = Literal["global", "local", "delayed", "processing"]
 
@@ -97,11 +97,19 @@ class JobView:
         """
         queue = QUEUE_BY_STATE.get(info.state)
         failure = info.outcome.failure if info.outcome is not None else None
+        params, progress = _decode_params(info.params), info.progress
+        if info.sensitive and (failure is not None or progress is not None):
+            # The worker has not redacted these texts if a deploy marked the argument as sensitive after they were made.
+            redact = Redactor(params, info.sensitive).redact
+            if failure is not None:
+                failure = Failure(failure.kind, redact(failure.message), redact(failure.traceback))
+            if progress is not None:
+                progress = Progress(progress.done, progress.total, redact(progress.text))
         return cls(
             id=display_id(info.job, info.key),
             name=info.task,
             scope=info.scope,
-            params=redact_params(_decode_params(info.params), info.sensitive),
+            params=redact_params(params, info.sensitive),
             state=info.state.value,
             queue=queue.value if queue is not None else None,
             priority=info.priority,
@@ -117,7 +125,7 @@ class JobView:
             error=f"{failure.kind}: {failure.message}" if failure is not None else None,
             traceback=(failure.traceback or None) if failure is not None else None,
             ended_at=_to_datetime(info.ended_at_ms),
-            progress=info.progress,
+            progress=progress,
             waits_for=info.waits_for,
         )
 

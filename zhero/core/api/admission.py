@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from operator import itemgetter
 
+from ..dispatch.unique import KeyFunctions, UniqueUpkeep, append_successors
 from ..jobs.batches import split_batch
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
@@ -36,7 +37,7 @@ from ..schema.validation import is_valid_unique
 from ..schema.values import Header, TaskSpec
 from ..schema.workflows import WORKFLOW_TASK
 from .flows import flow_entries, total_params_bytes, validate_flow
-from .unique import KeyOf, deduplicate, key_of_bytes
+from .unique import deduplicate
 
 HANDED_OFF_MAX_COUNT = 4
 _ID = itemgetter(0)
@@ -56,7 +57,7 @@ class Admission:
         disk_is_full: Callable[[], bool],
         full_backup: Callable[[ShardLog], str],
         incoming_shards: Callable[[], list[Shard]] = list,
-        key_of: KeyOf = key_of_bytes,
+        unique: UniqueUpkeep | None = None,
         signatures: Mapping[str, Definition] | None = None,
     ) -> None:
         """Initialize the admission checks for new jobs.
@@ -64,12 +65,12 @@ class Admission:
         Args:
             incoming_shards: Returns the shards of other nodes whose jobs this node is still merging into its own
                 shards.
-            key_of: Computes the deduplication key of a job.
+            unique: Computes the deduplication keys of jobs.
             signatures: Maps a task's name to all parameters that the task has on any member. Only tasks whose
                 parameters differ between members are included.
         """
         self._signatures: Mapping[str, Definition] = {} if signatures is None else signatures
-        self._key_of = key_of
+        self._unique = unique or UniqueUpkeep(KeyFunctions())
         self._incoming_shards = incoming_shards
         self._disk_is_full = disk_is_full
         self._full_backup = full_backup
@@ -219,24 +220,24 @@ class Admission:
         self, log: ShardLog, call: Enqueue, rule: UniqueRule, new: dict[JobId, bytes], now_ms: int
     ) -> tuple[Accepted | Refused, int]:
         header = self._header(call)
-        merged = deduplicate(
-            *(log.shard, header, rule, call.jobs, new, self._key_of, now_ms, call.delay_ms),
-        )
+        self._unique.process_pending(log, now_ms)
+        merged = deduplicate(log.shard, header, rule, call, new, self._unique.keys, now_ms)
         if isinstance(merged, Refused):
             return merged, 0
-        size = sum([len(params) + carried_size(call.carried) for _, _, params in merged.puts])
+        size = sum([len(params) + carried_size(call.carried) for _, params in merged.puts.values()])
         refused = self.check_capacity(len(merged.puts), size, log)
         if refused is not None and (merged.puts or merged.replaced):
             return refused, 0
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
         for entry in merged.entries(now_ms, due_at_ms, keyed=header.once):
             log.append(entry)
+        append_successors(log, merged.successors, now_ms)
         if self._outbox.listening:
-            for _, job, _ in merged.puts:
+            for job in merged.puts:
                 self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms))
             for job, (requested, _) in zip(merged.jobs, call.jobs, strict=True):
                 if job != requested:
-                    self._outbox.emit(JobMerged(job, call.task, header.announce, replaced=rule.then != "keep"))
+                    self._outbox.emit(JobMerged(job, call.task, header.announce, replaced=rule.replaces))
         return merged.answer(call.jobs), len(merged.puts)
 
     def check_capacity(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:

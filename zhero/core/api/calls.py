@@ -8,6 +8,7 @@ limits on the number and size of queued jobs. A call that exceeds these limits i
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from ..dispatch.limit_pauses import LimitPauses
@@ -52,6 +53,8 @@ from .routing import Routing
 from .schedule_calls import ScheduleCalls
 
 _OWNER_CALLS = (Enqueue, StopTask, StartTask, PauseJobs)
+_ALIAS_CALLS = (AwaitResult, CancelJob, RetryDeadLetter, DiscardDeadLetter)
+"""The calls that accept the id of a duplicate in place of the id of the unique job."""
 _FAST_PATH_CALLS = (Enqueue, AwaitResult)
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
 
@@ -224,6 +227,9 @@ class Calls:
                 return False
         else:
             job = JobId(getattr(call, "job", 0))
+            delayed = self._shards.delayed
+            if delayed is not None and (target := delayed.shard.resolve(job)) != job and isinstance(call, _ALIAS_CALLS):
+                job, call = target, replace(call, job=target)
             log = self._shards.find_job(job)
             is_known = log is not None or any(item.shard.results.outcome(job) is not None for item in self._shards)
             # The owner may already have started a job that is being transferred, so only the owner can cancel it.

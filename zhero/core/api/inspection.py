@@ -71,13 +71,20 @@ class Inspection:
         self._shards = shards
         self._counters = counters
         self._since_ms = now_ms
-        self._orphaned_shards = orphaned_shards
+        self._orphans = orphaned_shards
         self.dropped: dict[str, int] = {}
         self.stack_of: Callable[[JobId], str] = lambda job: ""
         self.waits: Mapping[str, Sequence[int]] = {}
         self.loop_lags_ms: Sequence[int] = ()
         self.minutes = MinuteHistory(counters, now_ms)
         self.durations: Mapping[str, Sequence[float]] = {}
+
+    def _orphaned_shards(self) -> list[Shard]:
+        """Return the shards of dead primaries. They get the task policies, so that they redact the same arguments."""
+        shards = list(self._orphans())
+        for shard in shards:
+            shard.policies = self._shards.own.shard.policies
+        return shards
 
     # --- lists ----------------------------------------------------------------------------------------------------
 
@@ -97,7 +104,7 @@ class Inspection:
 
     def _find(self, job: JobId) -> JobInfo | None:
         for log in self._shards:
-            info = None if job in log.shard.steps.completed else log.shard.info(job)
+            info = None if job in log.shard.steps.completed else log.shard.info(log.shard.resolve(job))
             if info is not None:
                 return info
         return next((info for shard in self._orphaned_shards() if (info := shard.info(job)) is not None), None)

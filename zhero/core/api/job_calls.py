@@ -7,6 +7,7 @@ from functools import partial
 
 from ..dispatch.flows import remove_dead_letter, revive_flow
 from ..dispatch.scheduler import Scheduler
+from ..dispatch.unique import newer_duplicate
 from ..dispatch.waiters import Waiters
 from ..limits import CHECKPOINT_MAX_BYTES, Limits
 from ..membership.member_list import MemberList
@@ -192,6 +193,8 @@ class JobCalls:
         elif entry is DeadLetterRemoved:
             remove_dead_letter(log, job)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
+        elif newer_duplicate(log.shard, log.shard.dead[job]) is not None:
+            self._replies.send(caller, ActionResult(False))  # The old arguments would overwrite the newer job's work.
         else:
             step = log.shard.dead[job].header.step
             log.append(Revived(job, self._new_target(log, job)))

@@ -9,29 +9,18 @@ A resent enqueue call is not treated as a duplicate. It is recognized by its job
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Container
 from dataclasses import fields
 from typing import NamedTuple
 
+from ..dispatch.unique import KeyFunctions, rule_hash
 from ..jobs.shard import Shard
-from ..schema.constraints import UniqueKey, UniqueRule
+from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
 from ..schema.entries import Entry, Put, Replaced
 from ..schema.ids import JobId, format_job_id
-from ..schema.requests import Accepted, Refusal, Refused
+from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, JobState
-
-KeyOf = Callable[[str, bytes, UniqueRule], bytes]
-"""A function that computes `UniqueKey.key` from the task name, the encoded arguments and the rule."""
-
-
-def key_of_bytes(task: str, params: bytes, rule: UniqueRule) -> bytes:
-    """Return a deduplication key that consists of the task name and the encoded arguments.
-
-    With this key, two jobs are duplicates only if their arguments have identical bytes. The engine uses this function
-    unless it is given another key function.
-    """
-    return task.encode() + b"\0" + params
 
 
 class Deduplication(NamedTuple):
@@ -40,21 +29,24 @@ class Deduplication(NamedTuple):
     Attributes:
         jobs: For each requested job, in order: its own id, or the id of the existing job that it duplicates.
         puts: The jobs that are not duplicates, with their headers.
-        replaced: The entries that give existing jobs new arguments.
+        replaced: The entries that give existing jobs new arguments and options.
+        successors: The older jobs that the call supersedes, and the requested ids that become aliases. Each is paired
+            with the job that takes its place.
     """
 
     jobs: list[JobId]
-    puts: list[tuple[Header, JobId, bytes]]
-    replaced: list[Replaced]
+    puts: dict[JobId, tuple[Header, bytes]]
+    replaced: dict[JobId, Replaced]
+    successors: list[tuple[JobId, JobId]]
 
     def entries(self, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Entry]:
         """Return the log entries that update the existing jobs and then add the new jobs as one atomic batch."""
         last = len(self.puts) - 1
         puts = [
             Put(header, [(job, params)], now_ms, due_at_ms, keyed, number < last)
-            for number, (header, job, params) in enumerate(self.puts)
+            for number, (job, (header, params)) in enumerate(self.puts.items())
         ]
-        return [*self.replaced, *puts]
+        return [*self.replaced.values(), *puts]
 
     def answer(self, requested: list[tuple[JobId, bytes]]) -> Accepted:
         """Return the `Accepted` answer to the enqueue call, with one job id for each requested job.
@@ -70,13 +62,12 @@ def deduplicate(
     shard: Shard,
     header: Header,
     rule: UniqueRule,
-    jobs: list[tuple[JobId, bytes]],
-    new: Mapping[JobId, bytes],
-    key_of: KeyOf,
+    call: Enqueue,
+    new: Container[JobId],
+    keys: KeyFunctions,
     now_ms: int,
-    delay_ms: int,
 ) -> Deduplication | Refused:
-    """Decide which jobs are new and which are duplicates, without changing the shard.
+    """Decide which jobs of an enqueue call are new and which are duplicates, without changing the shard.
 
     Args:
         header: The header of all the jobs, without a deduplication key.
@@ -85,38 +76,56 @@ def deduplicate(
     # Read the fields once; `replace` would do it for each job.
     header_fields = {field.name: getattr(header, field.name) for field in fields(header)}
     header_fields["result_ttl_ms"] = max(header.result_ttl_ms, rule.per_ms)
-    new_by_key: dict[bytes, JobId] = {}  # The new job that has each key.
-    puts: dict[JobId, tuple[Header, bytes]] = {}
-    replaced: dict[JobId, Replaced] = {}
-    resolved: list[JobId] = []
-    for job, params in jobs:
-        if job not in new:
-            resolved.append(job)
+    source = rule_hash(rule) if call.unique is None else CALLERS_RULE
+    result = Deduplication([], {}, {}, [])
+    by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
+    for job, params in call.jobs:
+        if (target := shard.resolve(job)) != job or job not in new:
+            result.jobs.append(target)
             continue
-        key = key_of(header.task, params, rule)
-        existing = new_by_key.get(key)
-        if existing is None:
-            existing = _find_existing(shard, rule, key, now_ms)
-        if existing is None:
-            header_fields["unique"] = UniqueKey(key, rule.per_ms, rule.then == "again")
-            puts[job], new_by_key[key] = (Header(**header_fields), params), job
-        elif rule.then == "raise":
+        key = _choose_key(shard, call, rule, params, keys, now_ms)
+        existing = by_key.get(key) or _find_existing(shard, rule, key, now_ms)
+        if existing is not None and rule.then == "raise":
             return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
-        elif existing in puts:
-            if rule.then != "keep":
-                puts[existing] = (puts[existing][0], params)
-        elif rule.then != "keep":
-            replaced[existing] = Replaced(existing, params, _due_at_ms(shard, rule, existing, now_ms, delay_ms))
-        resolved.append(job if existing is None else existing)
-    new_jobs = [(header, job, params) for job, (header, params) in puts.items()]
-    return Deduplication(resolved, new_jobs, list(replaced.values()))
+        target = existing or job
+        if existing is None or rule.replaces:
+            header_fields["unique"] = UniqueKey(key, rule.per_ms, rule.then == "again", source)
+            if existing is None or existing in result.puts:
+                result.puts[target] = Header(**header_fields), params
+            else:
+                due_at_ms = _due_at_ms(shard, rule, existing, now_ms, call.delay_ms)
+                result.replaced[existing] = Replaced(existing, params, due_at_ms, header=Header(**header_fields))
+        if rule.replaces and key not in by_key:
+            result.successors.extend((older, target) for older in shard.unique.jobs_with(key) if older != target)
+        if target != job and call.is_id_exposed:
+            result.successors.append((job, target))
+        by_key[key] = target
+        result.jobs.append(target)
+    return result
+
+
+def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, keys: KeyFunctions, now_ms: int) -> bytes:
+    """Return the deduplication key of a new job, or the earlier form of that key that an existing job still has."""
+    key = keys.current(call.task, params, rule)
+    # The keys of other jobs follow the task's definition. Those of finished jobs and of a caller's own rule cannot.
+    if not rule.per_ms and call.unique is None:
+        return key
+
+    def is_used(key: bytes) -> bool:
+        is_live = call.unique is not None and shard.unique.has_key(key)
+        return is_live or (rule.per_ms > 0 and shard.results.find_duplicate(key, now_ms) is not None)
+
+    if is_used(key) or shard.unique.has_key(key):
+        return key
+    return next(filter(is_used, keys.earlier(call.task, params, rule)), key)
 
 
 def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int) -> JobId | None:
     """Return the existing job that a new job with this key would duplicate, or None."""
-    if rule.then in ("keep", "raise"):
+    if not rule.replaces:
         return shard.unique.first_live(key) or shard.results.find_duplicate(key, now_ms)
-    return shard.unique.last_waiting(key)
+    newest = shard.unique.newest(key)
+    return newest.job if newest is not None and newest.state in (JobState.READY, JobState.DELAYED) else None
 
 
 def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms: int) -> int:

@@ -133,8 +133,15 @@ class Waiters:
             del self._job_by_caller[caller]
             if cancel:
                 self._outbox.reply(caller, ActionResult(outcome.status is Status.CANCELLED))
+            elif outcome.failure is not None and (successor := self._successor_of(job)) != job:
+                self.handle_await(caller, successor, is_next_occurrence=False)
             else:
                 self._outbox.reply(caller, self._build_result(job, outcome, child_outcomes))
+
+    def _successor_of(self, job: JobId) -> JobId:
+        """Return the newer unique job into which a finished job was merged, or else `job` itself."""
+        delayed = self._shards.delayed
+        return job if delayed is None else delayed.shard.resolve(job)
 
     def handle_cannot_cancel(self, job: JobId) -> None:
         """Notify the callers that tried to cancel `job` that the job cannot be stopped.

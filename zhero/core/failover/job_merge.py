@@ -1,10 +1,11 @@
 """The rules for merging two copies of an unfinished job, when two shards that both contain the job are merged.
 
-- The arguments with the higher version are kept. If a user has replaced the arguments, the merge does not undo that.
+- The arguments and options with the higher version are kept. If a user has replaced them, the merge does not undo that.
 - If the arguments are equal, the progress with the higher version is kept. Progress means the checkpoint, the number of
   retries used and the time of the next retry.
 - If either copy has a cancellation request, the merged job has one.
 - If either copy is being transferred to the delayed shard, the merged job is too, unless a worker has it.
+- If either copy is superseded by a newer unique job, the merged job is. It has the aliases of both copies.
 
 Each change gets a higher version than the previous change (see `Version`). The two sides of a network partition can
 produce equal versions. In that case the greater value is kept.
@@ -16,10 +17,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from ..dispatch.unique import append_successors
+from ..jobs.aliases import unpack_aliases
 from ..replication.log import ShardLog
 from ..schema.entries import CancelRequested, Replaced, TransferStarted
+from ..schema.ids import NO_JOB, JobId
 from ..schema.records import JobProgress, JobRecord
-from ..schema.values import JobState
+from ..schema.values import Header, JobState
 from ..schema.versions import NO_VERSION, Version
 
 _WAITING = (JobState.READY, JobState.DELAYED)
@@ -42,19 +46,43 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
         return None
     if any(item is not None and item.state in (JobState.WAITING, JobState.COMPLETED) for item in (record, local)):
         return None  # The workflow decides when such a step runs, and with which arguments.
-    has_same_params = local is not None and (local.params_version, local.params) == _rank(record)[:2]
+    has_same_params = local is not None and _rank(local)[:3] == _rank(record)[:3]
     if state in _WAITING:
         is_due_later = record.worker is None and (record.state is JobState.DELAYED or record.due_at_ms > now_ms)
         due_at_ms = record.due_at_ms if is_due_later else 0
         if not has_same_params or is_due_later or state is JobState.DELAYED:
-            log.append(Replaced(job, record.params, due_at_ms, record.params_version))
+            log.append(Replaced(job, record.params, due_at_ms, record.params_version, _replacing_header(record)))
     elif not has_same_params:
         return None
     return JobProgress(job, record.progress_version, record.checkpoint, record.tries, record.attempt)
 
 
-def _rank(record: JobRecord) -> tuple[Version, bytes, Version, bytes, int]:
-    return record.params_version, record.params, record.progress_version, record.checkpoint, record.tries
+def _replacing_header(record: JobRecord) -> Header | None:
+    """Return the header that came with the job's latest arguments, or None if the job still has its first header."""
+    return None if record.params_version == NO_VERSION else record.header
+
+
+def _rank(record: JobRecord) -> tuple[Version, bytes, str, Version, bytes, int]:
+    options = repr(_replacing_header(record))
+    return record.params_version, record.params, options, record.progress_version, record.checkpoint, record.tries
+
+
+def merge_successors(log: ShardLog, records: Iterable[JobRecord], now_ms: int) -> None:
+    """Give each local job or dead letter the successor and the aliases that its copy in `records` has."""
+    shard = log.shard
+    successors: list[tuple[JobId, JobId]] = []
+    for record in records:
+        if not (record.superseded_by or record.aliases):
+            continue
+        local = shard.record(record.job) or shard.dead.get(record.job)
+        if record.job in shard and record.superseded_by > (NO_JOB if local is None else local.superseded_by):
+            successors.append((record.job, record.superseded_by))
+        target = shard.resolve(record.job)
+        aliases = [alias for alias in unpack_aliases(record.aliases) if shard.resolve(alias) == alias]
+        if target in shard or target in shard.results:
+            # A local job with the id of an alias has not been merged into its successor yet, or was accepted here.
+            successors += [(alias, target) for alias in aliases if alias not in shard]
+    append_successors(log, successors, now_ms)
 
 
 def merge_cancel_requests(log: ShardLog, records: Iterable[JobRecord]) -> None:

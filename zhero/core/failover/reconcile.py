@@ -35,7 +35,7 @@ from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, JobProgress, JobRecord, broadcast_outcome
 from ..schema.values import JobState, Outcome, Status
-from .job_merge import merge_cancel_requests, merge_changes, merge_transfers
+from .job_merge import merge_cancel_requests, merge_changes, merge_successors, merge_transfers
 from .schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 
 _LOST = Outcome(Status.LOST)
@@ -101,6 +101,7 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
             log.append(Adopted([record.job], [record.attempt], record.worker))
     merge_cancel_requests(log, chunk.records)
     merge_transfers(log, chunk.records)
+    merge_successors(log, (*chunk.records, *chunk.dead), now_ms)
 
     def is_new(job: JobId) -> bool:
         return job not in shard and job not in finished_here and not shard.is_gone(job)

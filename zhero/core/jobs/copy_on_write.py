@@ -19,6 +19,7 @@ from ..schema.entries import (
     CheckpointSaved,
     DeadLettered,
     DeadLetterRemoved,
+    Done,
     Entry,
     Imported,
     PrimaryRejoined,
@@ -75,6 +76,8 @@ class Snapshot:
         elif isinstance(entry, Imported):
             self._mark_new(entry.chunk.jobs)
             self._preserve([item.job for item in entry.chunk.progress])
+        elif isinstance(entry, Done):
+            self._preserve([*entry.jobs, *[job for pair in entry.successors for job in pair]])
         elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
             self.is_invalid = True
         elif isinstance(

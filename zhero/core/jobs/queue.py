@@ -25,7 +25,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from ..limits import Limits
-from ..schema.constraints import TAKE_TASK_PREFIX, RateLimiterState
+from ..schema.constraints import TAKE_TASK_PREFIX, RateLimiterState, UniqueKey
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
 from ..schema.policies import Policies, TaskPolicy, limits_of, priority_of
@@ -138,7 +138,7 @@ class JobQueue(JobStore):
     def set_policies(self, policies: Policies) -> None:
         """Replace the task policies, and apply them to the jobs that are already queued or assigned."""
         outdated = self._outdated_tasks(policies)
-        self.policies = policies
+        self.policies, self.unique.is_dirty = policies, True
         self.coordinated_tasks = {task for task, policy in policies.items() if policy.needs_owner}
         if outdated:
             self._requeue(outdated)
@@ -415,7 +415,12 @@ class JobQueue(JobStore):
         """
         groups, ready = self.uncommitted.take_committed(commit_index), self.ready
         for group in groups:
-            jobs = [job for job in group.jobs if job in ready or self.is_ready(job)]
+            # A job that has got another header in the meantime is also in a later group.
+            jobs = [
+                job
+                for job in group.jobs
+                if job in ready or (self.is_ready(job) and self._records[job].header == group.header)
+            ]
             self._push(group.header, jobs, group.target, group.front, is_old=group.index <= self._last_import_index)
         return bool(groups)
 
@@ -559,6 +564,7 @@ class JobQueue(JobStore):
         for number, group in groupby(ready, lambda item: item[1][:4]):
             self._enqueue_ready(self.headers.header_of(number), [job for job, _ in group])
         self._due.push_all((int.from_bytes(packed[10:PREFIX_BYTES]), job) for job, packed in delayed)
+        self.unique.add_packed(chunk)
         for item in chunk.broadcasts:
             self.broadcasts[item.job] = BroadcastState(dict(item.pending), dict(item.finished))
         for record in chunk.records:
@@ -588,6 +594,7 @@ class JobQueue(JobStore):
         if record.header.task == SCHEDULE_TASK:
             self.runtime_schedules.add(record)
         self.unique.add(record)
+        self._withdraw_blocked(record)
         self.steps.update(record)
         if record.worker is not None:
             self._assign_to(record, record.worker)
@@ -601,10 +608,26 @@ class JobQueue(JobStore):
             self._note_if_misplaced(record)
 
     def _release_next_unique(self, record: JobRecord) -> None:
-        following = self.unique.remove(record)
-        if following is not None:
-            ready = self.records[following]
-            self._enqueue_ready(ready.header, [following], ready.target)
+        self._enqueue_unblocked(self.unique.remove(record))
+
+    def set_unique_key(self, record: JobRecord, unique: UniqueKey | None) -> None:
+        """Change or remove the deduplication key of a job, and queue the jobs that the old key has blocked."""
+        if self.unique.keys.get(record.job) != unique:
+            was_blocked = record.state is JobState.READY and self.unique.is_blocked(record)
+            self._enqueue_unblocked(self.unique.set_key(record, unique))
+            self._enqueue_unblocked(record.job if was_blocked else None)
+            self._withdraw_blocked(record)
+
+    def _withdraw_blocked(self, record: JobRecord) -> None:
+        """Take the jobs that the key of `record` now blocks out of the limiter, where they would hold up other jobs."""
+        if self._limiter is not None and self.unique.keys:
+            for job in self.unique.blocked_near(record):
+                self._limiter.withdraw(job)
+
+    def _enqueue_unblocked(self, job: JobId | None) -> None:
+        if job is not None and self.is_ready(job):
+            record = self._records[job]
+            self._enqueue_ready(record.header, [job], record.target)
 
     # --- invariants ---------------------------------------------------------------------------------------------------
 

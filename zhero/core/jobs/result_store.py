@@ -30,6 +30,7 @@ from ..schema.members import Incarnation
 from ..schema.records import Chunk, StoredResult, UniqueWindow
 from ..schema.timestamps import earliest
 from ..schema.values import SUCCEEDED, Failure, Outcome
+from .aliases import AliasIndex
 
 STALE_MAX_COUNT = 1000
 """The threshold for cleaning up the queues that track when job results expire.
@@ -79,6 +80,7 @@ class ResultStore:
         self._child_outcomes: dict[JobId, dict[Incarnation, Outcome]] = {}  # only for broadcast jobs
         self._unique_windows: dict[JobId, UniqueWindow] = {}  # only for unique jobs
         self._by_unique_key: dict[bytes, JobId] = {}  # unique key -> the last finished job with that key
+        self.aliases = AliasIndex()  # the aliases in `_unique_windows`
         self._expiry_queues: dict[int, deque[_ResultGroup]] = {}  # TTL -> groups in order of expiry; no queue is empty
         self._keyed_ids: dict[JobId, int] = {}  # job -> expiry time in ms
         self._keyed_id_queue: deque[tuple[int, JobId]] = deque()
@@ -193,8 +195,17 @@ class ResultStore:
         The call has no effect if the job's outcome is not stored.
         """
         if job in self._groups:
+            self._drop_unique_window(job)
             self._unique_windows[job] = window
             self._by_unique_key[window.key] = job
+            self.aliases.add(job, window.aliases)
+
+    def add_alias(self, alias: JobId, job: JobId) -> None:
+        """Make `alias` refer to the finished `job`. The call has no effect if the job's outcome is not stored."""
+        if job in self._groups:
+            window = self._unique_windows.get(job) or UniqueWindow(b"", 0)
+            aliases = self.aliases.extend(job, window.aliases, alias)
+            self._unique_windows[job] = UniqueWindow(window.key, window.until_ms, aliases)
 
     def find_duplicate(self, key: bytes, now_ms: int) -> JobId | None:
         """Return the finished job whose deduplication `key` still blocks new jobs at `now_ms`, or None."""
@@ -203,7 +214,10 @@ class ResultStore:
 
     def _drop_unique_window(self, job: JobId) -> None:
         window = self._unique_windows.pop(job, None)
-        if window is not None and self._by_unique_key.get(window.key) == job:
+        if window is None:
+            return
+        self.aliases.remove(job, window.aliases)
+        if self._by_unique_key.get(window.key) == job:
             del self._by_unique_key[window.key]
 
     def export(self, job: JobId, chunk: Chunk) -> int:
@@ -213,6 +227,8 @@ class ResultStore:
         if group is not None:
             chunk.results.append(self._export_result(job, group))
             size += 80 + len(chunk.results[-1].outcome.result)
+            if job in self._unique_windows:
+                size += len(self._unique_windows[job].aliases)
         if job in self._keyed_ids:
             chunk.keyed_ids.append((job, self._keyed_ids[job]))
             size += 40

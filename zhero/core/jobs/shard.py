@@ -319,6 +319,11 @@ class Shard(JobQueue):
                 )
             case _:
                 self._apply_done_many(entry)
+        for job, successor in entry.successors:
+            if job in self:
+                self._supersede(job, successor)
+            else:
+                self._add_alias(job, successor)
 
     def _apply_done_many(self, entry: Done) -> None:
         in_flight_batches, in_flight_jobs, occurrences, at_ms = (
@@ -446,8 +451,12 @@ class Shard(JobQueue):
         self._require_transition(job, entry)
         record = self._ensure_record(job)
         self._withdraw(record)
-        self.bytes += len(entry.params) - len(record.params) - len(record.checkpoint)
+        self.bytes -= record.size
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
+        if entry.header is not None:
+            record.header, record.tries, record.crash_count = entry.header, 0, 0
+            self._enqueue_unblocked(self.unique.update_header(record))
+        self.bytes += record.size
         record.params_version = Version(self.epoch, self.last_index) if entry.version is None else entry.version
         record.progress_version = NO_VERSION
         self._queue_by_due_time(record)
@@ -472,6 +481,7 @@ class Shard(JobQueue):
             self.lineage.absorb([(entry.log_id, self.last_index)])
         self.records[job] = record
         self.unique.add(record)
+        self._withdraw_blocked(record)
         self.steps.update(record)
         self._state_counts[JobState.READY] += 1
         self.bytes += record.size

@@ -190,6 +190,11 @@ class JobStore:
             or job in self.dead
         )
 
+    def resolve(self, job: JobId) -> JobId:
+        """Return the job that `job` refers to if `job` is an alias, and otherwise `job` itself."""
+        target = self.unique.aliases.jobs.get(job) or self.results.aliases.jobs.get(job)
+        return job if target is None or job in self else target
+
     def is_live(self, job: JobId) -> bool:
         """Return whether `job` is in this shard and has not finished."""
         return job in self.ready or job in self.in_flight_batches or job in self.delayed or job in self._records
@@ -250,11 +255,19 @@ class JobStore:
         for job in jobs:
             packed = self.ready.get(job) or self.delayed.get(job)
             if packed is not None:
-                if packed.find(data, PREFIX_BYTES) >= 0 and not self.headers.header_of(packed).sensitive:
+                if packed.find(data, PREFIX_BYTES) >= 0 and not self._sensitive(self.headers.header_of(packed)):
                     found.append(job)
             elif (info := self.info(job)) is not None and has_text(info, text):
-                found.append(job)
+                header = (self.dead.get(job) or self.record_of(job)).header
+                # The stored error can contain a value that was marked as sensitive only after the job was enqueued.
+                if info.sensitive == header.sensitive:
+                    found.append(job)
         return found
+
+    def _sensitive(self, header: Header) -> tuple[str, ...]:
+        """Return the names of the arguments that were sensitive when the job was enqueued, or are sensitive now."""
+        policy, marked = self.policies.get(header.task), header.sensitive
+        return marked if policy is None else (*marked, *[name for name in policy.sensitive if name not in marked])
 
     def oldest_wait_ms(self, now_ms: int) -> int:
         """Return how long the oldest ready job has been waiting, or 0 if no job is ready.
@@ -395,7 +408,7 @@ class JobStore:
             parent=parent,
             number=self.occurrence_of(record),
             outcome=outcome,
-            sensitive=header.sensitive,
+            sensitive=self._sensitive(header),
             key=header.key,
             ended_at_ms=record.ended_at_ms,
             progress=progress,
@@ -557,7 +570,7 @@ class JobStore:
                 self.results.add_tombstone(job, at_ms)
         if header.result_ttl_ms > 0:
             self.results.add_all(jobs, batch.outcomes, at_ms, header.result_ttl_ms)
-        if header.unique is not None:
+        if batch.records:
             for record, outcome in zip(batch.records, batch.outcomes, strict=False):
                 self._finish_unique(record, outcome, at_ms)
         self.finished.append(batch)
@@ -596,8 +609,7 @@ class JobStore:
             self.results.add_keyed_id(job, at_ms)
         if record.header.result_ttl_ms < TOMBSTONE_MIN_MS:
             self.results.add_tombstone(job, at_ms)
-        if record.header.unique is not None:
-            self._finish_unique(record, outcome, at_ms)
+        self._finish_unique(record, outcome, at_ms)
         if record.header.step is not None:
             self.steps.remove(record)
         self.schedule_table.handle_job_finished(job, at_ms)
@@ -612,6 +624,7 @@ class JobStore:
             self._take_dead_letter(record.job)
         self.dead[record.job] = record
         self.dead_bytes += record.dead_letter_size
+        self.unique.add(record)
         self.steps.update(record)
         step = record.header.step
         if step is None or step.flow == record.job:
@@ -625,6 +638,7 @@ class JobStore:
         record = self.dead.pop(job)
         self.dead_bytes -= record.dead_letter_size
         self.evictable_dead.pop(job, None)
+        self.unique.remove(record)
         return record
 
     def _remove_dead_letter(self, job: JobId) -> JobRecord:
@@ -637,13 +651,15 @@ class JobStore:
         """Release the deduplication key of a finished job.
 
         If the job succeeded, its duplicates are still rejected for the period that the deduplication rule specifies
-        (`per_ms`).
+        (`per_ms`). The job's aliases move to its result.
         """
-        unique = record.header.unique
+        unique, until_ms = record.header.unique, 0
         if unique is not None and outcome.status is Status.SUCCEEDED:
             until_ms = record.enqueued_at_ms + unique.per_ms
-            if until_ms > at_ms:
-                self.results.add_unique_window(record.job, UniqueWindow(unique.key, until_ms))
+        if unique is not None and until_ms > at_ms:
+            self.results.add_unique_window(record.job, UniqueWindow(unique.key, until_ms, record.aliases))
+        elif record.aliases:
+            self.results.add_unique_window(record.job, UniqueWindow(b"", at_ms, record.aliases))
         self._release_next_unique(record)
 
     def _release_next_unique(self, record: JobRecord) -> None:
@@ -652,6 +668,24 @@ class JobStore:
         `JobQueue` overrides this method so that it also queues the next job with the same key.
         """
         self.unique.remove(record)
+
+    def _supersede(self, job: JobId, successor: JobId) -> None:
+        record = self.dead.get(job) or self._ensure_record(job)
+        record.superseded_by = max(record.superseded_by, successor)  # Any newer job will do, and merges need one rule.
+        if successor:
+            self.unique.mark_superseded(record)
+
+    def _add_alias(self, alias: JobId, job: JobId) -> None:
+        if job not in self:
+            self.results.add_alias(alias, job)
+            return
+        record = self.dead.get(job) or self._ensure_record(job)
+        aliases = self.unique.aliases.extend(job, record.aliases, alias)
+        if record.state is JobState.DEAD:
+            self.dead_bytes += len(aliases) - len(record.aliases)
+        else:
+            self.bytes += len(aliases) - len(record.aliases)
+        record.aliases = aliases
 
     def _record_child_outcome(self, child: JobRecord, outcome: Outcome) -> None:
         children = self.broadcasts.get(child.parent)
@@ -711,10 +745,9 @@ class JobStore:
                 raise self._bug(f"an unfinished child job is not listed as pending in its parent broadcast: {record}")
             if worker is not None:
                 assigned_counts[worker] = assigned_counts.get(worker, 0) + 1
-        if sum(record.header.unique is not None for record in records.values()) != len(self.unique):
-            raise self._bug(
-                "the size of the deduplication index differs from the number of jobs with a deduplication key"
-            )
+        indexed = (*self.unique.keys, *self.unique.superseded, *self.unique.aliases.jobs.values())
+        if any(job not in records and job not in self.dead for job in indexed):
+            raise self._bug("the deduplication index contains a job that is not in the shard")
         if state_counts != self._state_counts:
             raise self._bug(f"the job counts by state are {self._state_counts}, but should be {state_counts}")
         if assigned_counts != self.assigned_counts:

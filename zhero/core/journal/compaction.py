@@ -122,6 +122,9 @@ class Compaction:
         elif isinstance(entry, Done):
             changed.update(dict.fromkeys(entry.jobs))
             self.bytes += 40 * len(entry.jobs) + sum([len(outcome.result) for outcome in entry.outcomes])
+            if entry.successors:
+                changed.update(dict.fromkeys([job for pair in entry.successors for job in pair]))
+                self.bytes += 40 * len(entry.successors)
         elif isinstance(entry, ScheduleAdvanced):
             self._track_new([entry.job], is_delayed=False)
         elif isinstance(entry, BroadcastStarted):

@@ -81,6 +81,15 @@ class UniqueRule:
     max_wait_ms: int = 0
     defaults: bytes = NO_PARAMS
 
+    @property
+    def replaces(self) -> bool:
+        """Whether a new job takes the place of the existing job."""
+        return self.then in ("replace", "again")
+
+
+UNKNOWN_RULE, CALLERS_RULE = 0, 1
+"""The values of `UniqueKey.rule_hash` for a job that zhero 0.2.0 stored, and for a rule that the caller chose."""
+
 
 @dataclass(frozen=True, slots=True)
 class UniqueKey:
@@ -90,11 +99,13 @@ class UniqueKey:
         key: A hash of the task name and the compared arguments.
         per_ms: A copy of `UniqueRule.per_ms`.
         is_sequential: The job does not start until the previous job with this key has finished.
+        rule_hash: A hash of the task's rule from which the key was computed, or `UNKNOWN_RULE` or `CALLERS_RULE`.
     """
 
     key: bytes
     per_ms: int = 0
     is_sequential: bool = False
+    rule_hash: int = UNKNOWN_RULE
 
 
 class RateLimiterState(NamedTuple):

@@ -108,11 +108,19 @@ class Adopted:
 
 @dataclass(slots=True)
 class Done:
-    """A log entry: these jobs have finished and will not run again. `outcomes[i]` is the outcome of `jobs[i]`."""
+    """A log entry: these jobs have finished and will not run again. `outcomes[i]` is the outcome of `jobs[i]`.
+
+    Attributes:
+        successors: Pairs of an id and the unique job that takes its place. If the shard still has a job with that id,
+            the job becomes superseded. Otherwise the id becomes an alias. A pair with `NO_JOB` only gives a packed job
+            a `JobRecord`.
+    """
 
     jobs: list[JobId]
     outcomes: list[Outcome]
     at_ms: int
+    # This is not an entry type of its own, because a backup that runs zhero 0.2.0 could not decode that.
+    successors: tuple[tuple[JobId, JobId], ...] = ()
 
 
 @dataclass(slots=True)
@@ -192,12 +200,15 @@ class Replaced:
         due_at_ms: When the job is due; 0 means immediately.
         version: The version of the new arguments, if they were copied from another shard during a merge. None if a
             caller supplied them.
+        header: The options of the enqueue call that replaces the job, which then gets all its retries again. None if
+            the job keeps its options and its retry count.
     """
 
     job: JobId
     params: bytes
     due_at_ms: int = 0
     version: Version | None = None
+    header: Header | None = None
 
 
 @dataclass(slots=True)

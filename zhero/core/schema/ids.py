@@ -50,6 +50,11 @@ def parse_job_id(text: str) -> JobId | None:
     return JobId(int(text, 16))
 
 
+def is_derived(job: JobId) -> bool:
+    """Return whether an id is a hash, such as a custom id. One hash in 16 million looks like a counter instead."""
+    return (job & 0xFFFF_FFFF_FFFF_FFFF) >> 40 != 0
+
+
 def _digest(kind: bytes, *parts: bytes) -> JobId:
     hashed = blake2b(kind, digest_size=16)
     for part in parts:

@@ -47,6 +47,8 @@ class JobRecord:
         params_version: The log position at which the job's arguments were last replaced.
         progress_version: The log position of the job's latest checkpoint or retry with the current arguments.
         is_transferring: Whether the job is being moved to the delayed shard, which may already have it.
+        superseded_by: The newer unique job that has taken this job's place. This job never starts again.
+        aliases: The ids that also refer to this job (see `jobs/aliases.py`).
     """
 
     job: JobId
@@ -70,12 +72,14 @@ class JobRecord:
     params_version: Version = NO_VERSION
     progress_version: Version = NO_VERSION
     is_transferring: bool = False
+    superseded_by: JobId = NO_JOB
+    aliases: bytes = b""
 
     @property
     def size(self) -> int:
-        """The total size of the job's arguments, name-value headers, checkpoint and stored result, in bytes."""
+        """The size of the job's arguments, name-value headers, checkpoint, aliases and stored result, in bytes."""
         result = 0 if self.outcome is None else len(self.outcome.result)
-        return len(self.params) + self.header.carried_bytes + len(self.checkpoint) + result
+        return len(self.params) + self.header.carried_bytes + len(self.checkpoint) + len(self.aliases) + result
 
     @property
     def dead_letter_size(self) -> int:
@@ -211,11 +215,13 @@ class UniqueWindow:
 
     Attributes:
         key: The job's deduplication key.
-        until_ms: The end of the period.
+        until_ms: The end of the period. It has already passed if the window exists only for its aliases.
+        aliases: The ids that also refer to the finished job (see `jobs/aliases.py`).
     """
 
     key: bytes
     until_ms: int
+    aliases: bytes = b""
 
 
 @dataclass(slots=True)
@@ -239,7 +245,7 @@ class StoredResult:
         unique_window = (
             None
             if self.unique_window is None
-            else UniqueWindow(self.unique_window.key, self.unique_window.until_ms + offset_ms)
+            else replace(self.unique_window, until_ms=self.unique_window.until_ms + offset_ms)
         )
         return replace(self, at_ms=self.at_ms + offset_ms, unique_window=unique_window)
 

@@ -65,6 +65,8 @@ class Enqueue:
         definition: The version of the task's code in the calling process (`Definition.text`). Empty if the caller has
             only the task's name.
         result_ttl_ms: How long the result of the workflow is kept, or None for the default.
+        is_id_exposed: Whether the application gets the job's id before the answer. If the job is a duplicate, that id
+            becomes an alias of the existing job.
     """
 
     task: str
@@ -85,6 +87,7 @@ class Enqueue:
     result_step: int = 0
     definition: str = ""
     result_ttl_ms: int | None = None
+    is_id_exposed: bool = False
 
 
 @dataclass(slots=True)

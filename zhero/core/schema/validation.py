@@ -255,7 +255,8 @@ def is_valid_entry(entry: Entry) -> bool:
         case CheckpointSaved():
             return len(entry.state) <= CHECKPOINT_MAX_BYTES
         case Replaced():
-            return are_valid_numbers(entry.due_at_ms, *(entry.version or ()))
+            has_valid_header = entry.header is None or is_valid_header(entry.header)
+            return has_valid_header and are_valid_numbers(entry.due_at_ms, *(entry.version or ()))
         case Revived():
             return entry.log_id >= 0
         case RetryAt():

@@ -181,7 +181,7 @@ class ChangeChecker:
         for entry in entries:
             if isinstance(entry, DeadLettered):
                 self._lineages.pop(entry.job, None)
-            elif isinstance(entry, Done):
+            elif isinstance(entry, Done) and entry.jobs:
                 is_cancelled = entry.outcomes[0].status is Status.CANCELLED
                 change = self._begin_change("cancellation" if is_cancelled else "completion", node, log)
                 for job in entry.jobs:

@@ -13,6 +13,7 @@ import { elapsedMs, formatCount, formatDuration, formatTime, formatValue, plural
 const QUEUE_LABELS = { global: "Waiting", delayed: "Scheduled", local: "Assigned", "": "All" };
 const NO_STACK = "No response. A job that blocks the event loop keeps its node from responding. The node's log names that job.";
 const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
+const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a newer unique job has replaced it.";
 
 // Describe the steps that a workflow step waits for.
 const waitingFor = (job) => (job.waits_for?.length ? `waiting for ${job.waits_for.join(", ")}` : null);
@@ -89,7 +90,7 @@ function* actionButtons(job) {
   const ids = [job.id];
   if (job.state === "running") yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
   if (job.state === "dead") {
-    yield button("Retry", actionHandler("retry", { ids }, (count) => (count ? "The job will run again." : NO_LONGER_FAILED)), "main");
+    yield button("Retry", actionHandler("retry", { ids }, (count) => (count ? "The job will run again." : NOT_RETRIED)), "main");
     yield button("Discard", actionHandler("discard", { ids }, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger");
   } else if (!["succeeded", "failed"].includes(job.state) && !job.number) {
     yield button("Cancel", cancelHandler(ids), "danger");

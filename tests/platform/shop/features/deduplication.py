@@ -2,7 +2,7 @@
 
 import zhero
 
-from ..recording import accepting, running
+from ..recording import PlannedFailure, accepting, running
 from ..routes import follow_up, route
 
 
@@ -10,6 +10,18 @@ from ..routes import follow_up, route
 async def unique(key: str) -> None:
     with running("unique", key):
         pass
+
+
+@zhero.task(unique=zhero.Unique("page", then="again"), retries=1, backoff=0.1)
+async def newest(page: str, key: str) -> None:
+    """Enqueue a newer job and fail. The newer job must run in place of the retry."""
+    job = zhero.current()
+    with running("newest", key):
+        if key == page:
+            assert job.tries == 1, "a superseded job was retried"
+            with accepting("newest", f"{page} {job.attempt}", expect="anything"):
+                await job.node.enqueue(newest, {"page": page, "key": f"{page} {job.attempt}"})
+            raise PlannedFailure
 
 
 @zhero.task
@@ -28,6 +40,12 @@ async def send_unique(node, key):
 async def repeat_unique(node, key):
     with accepting("unique", key, delay_s=2):
         await node.enqueue(unique, {"key": key}, run_in=2)
+
+
+@route(every_s=2)
+async def send_newest(node, key):
+    if all(member.version != "0.2.0" for member in node.members()):
+        await node.enqueue(newest, {"page": key, "key": key})
 
 
 @route(every_s=1.5)

@@ -280,16 +280,16 @@ def test_duplicates_of_a_running_job_can_be_combined_into_one_later_job() -> Non
     assert len(node.runs) == 3
 
 
-def test_queued_duplicate_waits_for_all_retries_of_the_first_job() -> None:
+@pytest.mark.parametrize("disposition", [Disposition.RETRY, Disposition.SNOOZE])
+def test_queued_duplicate_takes_the_place_of_the_first_jobs_next_run(disposition: Disposition) -> None:
     node = Node(AGAIN, capacity=10)
     first, _ = enqueue_one(node, "again", customer=7, number=0)
     second, _ = enqueue_one(node, "again", customer=7, number=1)
-    node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
-    assert enqueue_one(node, "again", customer=7, number=2) == (second, True)
+    node.finished(first, disposition, FAILURE, delay_ms=100)
+    assert params_of(node, second) == params(customer=7, number=1)
+    node.finished(second)
     node.tick(101)
-    assert node.runs.keys() == {first}
-    node.finished(first, Disposition.DEAD, FAILURE)
-    assert params_of(node, second) == params(customer=7, number=2)
+    assert node.runs[first].attempt == 1
 
 
 def test_queued_duplicate_of_a_broadcast_waits_for_all_child_jobs() -> None:
@@ -470,7 +470,7 @@ def test_queued_duplicate_still_waits_for_the_first_job_after_the_leader_dies() 
     assert last_params(cluster, second) == params(customer=7, number=2)
 
 
-def test_queued_duplicate_keeps_its_arguments_and_order_after_a_restart() -> None:
+def test_queued_duplicate_takes_the_place_of_the_interrupted_job_after_a_restart() -> None:
     cluster = Cluster()
     node = cluster.start("a", has_disk=True)
     node.run_duration_ms = 600_000
@@ -485,8 +485,7 @@ def test_queued_duplicate_keeps_its_arguments_and_order_after_a_restart() -> Non
     again.define(AGAIN)
     assert again.outcomes([first, second]) == {"succeeded": 2}
     runs = cluster.runs_of([first, second])[1:]
-    assert [item.run.job for item in runs] == [first, second]
-    assert runs[1].at_ms >= runs[0].at_ms + 500
+    assert [item.run.job for item in runs] == [second]
     assert last_params(cluster, second) == params(customer=7, number=2)
 
 

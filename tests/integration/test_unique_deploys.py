@@ -1,0 +1,136 @@
+"""Unique keys and sensitive arguments follow the current definition of a task, also for jobs that already wait."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zhero
+from zhero.testing import TestNode
+
+from .released import released_zhero
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+def first_version(**options: Any) -> Any:
+    async def sync(customer: int, day: str = "today") -> None:
+        if day.startswith("bad"):
+            raise ValueError(f"no such day: {day}")
+
+    return zhero.task(**options)(sync)
+
+
+def second_version(**options: Any) -> Any:
+    async def sync(customer: int, region: str = "eu", day: str = "today") -> None: ...
+
+    return zhero.task(**options)(sync)
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+@pytest.mark.parametrize("is_chosen_by_caller", [False, True])
+async def test_new_parameter_with_a_default_does_not_change_the_key(
+    has_finished: bool, is_chosen_by_caller: bool
+) -> None:
+    rule = {"unique": zhero.Unique(per=3600)}
+    defined, chosen = ({}, rule) if is_chosen_by_caller else (rule, {})
+    old, new = first_version(**defined), second_version(**defined)
+    async with TestNode([old]) as node:
+        job = await old.options(run_in=60, **chosen).enqueue(7)
+        await node.advance(60 * has_finished)
+        node.set_tasks([new])
+        assert (await new.options(**chosen).enqueue(7)).id == job.id
+        assert (await new.options(**chosen).enqueue(7, "eu")).id == job.id
+        assert not (await new.options(**chosen).enqueue(7, "us")).existed
+
+
+@pytest.mark.parametrize("run_in", [0, 60])
+async def test_added_or_changed_rule_applies_to_waiting_jobs(run_in: int) -> None:
+    async with TestNode([first_version()], workers=0) as node:
+        job = await node.enqueue("sync", {"customer": 7, "day": "monday"}, run_in=run_in)
+        await node.enqueue("sync", {"customer": 8}, id="mine" * 500)
+        node.set_tasks([first_version(unique="customer")])
+        await node.advance(1)
+        assert (await node.enqueue("sync", {"customer": 7})).id == job.id
+        assert not (await node.enqueue("sync", {"customer": 8})).existed, "a job with a custom id is never a duplicate"
+        node.set_tasks([first_version(unique="day")])
+        assert (await node.enqueue("sync", {"customer": 9, "day": "monday"})).id == job.id
+
+
+async def test_removed_rule_no_longer_blocks_a_waiting_job() -> None:
+    async with TestNode([first_version()]) as node:
+        await node.pause("sync")
+        await node.enqueue("sync", {"customer": 7}, run_in=3600)
+        await node.advance(1)
+        second = await node.enqueue("sync", {"customer": 7}, run_in=1)
+        node.set_tasks([first_version(unique=zhero.Unique("customer", "again"))])
+        await node.resume("sync")
+        assert await node.advance(10) == []
+        node.set_tasks([first_version()])
+        assert [event.id for event in await node.advance()] == [second.id]
+
+
+async def test_rule_that_the_caller_chose_survives_a_deploy() -> None:
+    old, new = first_version(), first_version(unique=zhero.Unique("customer", "replace"))
+    async with TestNode([old], workers=0) as node:
+        job = await old.options(unique="day").enqueue(7, "monday")
+        node.set_tasks([new])
+        assert not (await new.enqueue(7, "tuesday")).existed
+        assert (await new.options(unique="day").enqueue(8, "monday")).id == job.id
+
+
+PROGRAM = """
+import asyncio, json, sys, zhero
+
+@zhero.task(unique=zhero.Unique(per=3600))
+async def sync(customer: int, day: str = "today") -> None: ...
+
+async def main():
+    async with zhero.Node([sync], cluster="upgrade", data_dir=sys.argv[1]):
+        finished, waiting = await sync.enqueue(7), await sync.options(run_in=3600).enqueue(8)
+        await finished.result()
+        print(json.dumps([finished.id, waiting.id]))
+
+asyncio.run(main())
+"""
+
+
+async def test_keys_that_0_2_0_stored_survive_a_new_parameter(tmp_path: Path) -> None:
+    env = {**os.environ, **released_zhero(tmp_path / "released", "0.2.0")}
+    command = [sys.executable, "-c", PROGRAM, tmp_path / "data"]
+    output = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, timeout=60, check=True).stdout
+    new = second_version(unique=zhero.Unique(per=3600))
+    async with zhero.Node([new], cluster="upgrade", data_dir=tmp_path / "data"):
+        assert [(await new.enqueue(customer)).id for customer in (7, 8)] == json.loads(output)
+
+
+async def test_value_that_is_marked_later_is_hidden_in_stored_jobs() -> None:
+    async with TestNode([first_version()]) as node:
+        waiting = await node.enqueue("sync", {"customer": 7, "day": "a-secret"}, run_in=3600)
+        failed = await node.enqueue("sync", {"customer": 7, "day": "bad-secret"})
+        await node.advance()
+        assert len(await node.all_jobs(text="secret")) == len(await node.failed_jobs(text="secret")) == 1
+        node.set_tasks([first_version(sensitive=["day"])])
+        for job in (waiting, failed):
+            assert "-secret" not in repr(await job.view())
+        assert len(await node.all_jobs(text="secret")) == len(await node.failed_jobs(text="secret")) == 0
+
+
+async def test_value_stays_hidden_after_the_mark_is_removed() -> None:
+    async with TestNode([first_version(sensitive=["day"])]) as node:
+        job = await node.enqueue("sync", {"customer": 7, "day": "bad-secret"}, run_in=60)
+        node.set_tasks([first_version()])
+        (event,) = await node.advance(60)
+        assert event.error == "ValueError: no such day: (hidden)"
+        assert "bad-secret" not in repr(await job.view())

@@ -1,0 +1,157 @@
+"""Upkeep of the unique jobs in the delayed shard: their keys follow the task definitions, and the newest enqueue wins.
+
+With `then="replace"` or `"again"`, an enqueue *supersedes* the older jobs with its key. A superseded job may finish the
+run that it has started, but it never starts again. When it would have to, it is merged into the newer job: it finishes,
+and its id becomes an alias of the newer job.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from itertools import chain
+from typing import NamedTuple
+
+from ..jobs.aliases import unpack_aliases
+from ..jobs.shard import Shard
+from ..replication.log import ShardLog
+from ..replication.roles import Role
+from ..schema.constraints import CALLERS_RULE, UNKNOWN_RULE, UniqueKey, UniqueRule
+from ..schema.entries import Done
+from ..schema.ids import NO_JOB, JobId, format_job_id, is_derived
+from ..schema.records import JobRecord
+from ..schema.values import Failure, JobState, Outcome, Status
+
+SUCCESSORS_PER_ENTRY = 1_000
+
+
+def key_of_bytes(task: str, params: bytes, rule: UniqueRule) -> bytes:
+    """Return a deduplication key that consists of the task name and the encoded arguments.
+
+    With this key, two jobs are duplicates only if their arguments have identical bytes. The engine uses this function
+    unless it is given another key function.
+    """
+    return task.encode() + b"\0" + params
+
+
+def no_earlier_keys(task: str, params: bytes, rule: UniqueRule) -> Iterator[bytes]:
+    """Yield no keys. This goes with `key_of_bytes`, which does not depend on default values."""
+    yield from ()
+
+
+KeyOf = Callable[[str, bytes, UniqueRule], bytes]
+"""A function that computes `UniqueKey.key` from the task name, the encoded arguments and the rule."""
+EarlierKeysOf = Callable[[str, bytes, UniqueRule], Iterator[bytes]]
+"""A function that yields the keys that equal arguments had before the task got parameters with default values."""
+
+
+class KeyFunctions(NamedTuple):
+    """The functions that decode arguments for deduplication. The core itself treats arguments as opaque bytes."""
+
+    current: KeyOf = key_of_bytes
+    earlier: EarlierKeysOf = no_earlier_keys
+
+
+@lru_cache(maxsize=1_000)
+def rule_hash(rule: UniqueRule) -> int:
+    """Return the `UniqueKey.rule_hash` of a task's rule. It covers the parts of the rule that keys depend on."""
+    digest = blake2b("\0".join((*rule.by, "")).encode(errors="replace") + rule.defaults, digest_size=6).digest()
+    return CALLERS_RULE + 1 + int.from_bytes(digest)
+
+
+def append_successors(log: ShardLog, successors: Sequence[tuple[JobId, JobId]], now_ms: int) -> None:
+    """Log that the second job of each pair takes the place of the first. See `Done.successors`."""
+    for first in range(0, len(successors), SUCCESSORS_PER_ENTRY):
+        log.append(Done([], [], now_ms, tuple(successors[first : first + SUCCESSORS_PER_ENTRY])))
+
+
+class UniqueUpkeep:
+    """Keeps the deduplication keys of a shard current, and merges its superseded jobs into their successors."""
+
+    def __init__(self, keys: KeyFunctions) -> None:
+        self.keys = keys
+
+    def process_pending(self, log: ShardLog, now_ms: int) -> None:
+        """Bring the index of unique jobs up to date. Call this before jobs are dispatched or deduplicated."""
+        shard, index = log.shard, log.shard.unique
+        if log.role is not Role.SERVING:
+            return
+        if shard.name == "delayed":
+            self._follow_policies(shard)
+            self._check_keys(log, now_ms)
+        for job in [job for job in index.superseded if shard.state(job) in (JobState.READY, JobState.DELAYED)]:
+            _merge_into_successor(log, shard.record_of(job), now_ms)
+        index.is_dirty = bool(index.superseded)
+
+    def _follow_policies(self, shard: Shard) -> None:
+        """Mark the jobs of each task whose rule has changed as unchecked."""
+        index = shard.unique
+        if index.policies is shard.policies:
+            return
+        old, index.policies = index.rules, shard.policies
+        index.rules = {task: policy.unique for task, policy in shard.policies.items()}
+        changed = {task for task, rule in index.rules.items() if task not in old or old[task] != rule}
+        now_unique = {task for task in changed if index.rules[task] is not None}
+        if now_unique or (changed and index.keys):
+            records = (*shard.peek_records().values(), *shard.dead.values())
+            index.unchecked.update({record.job: None for record in records if record.header.task in changed})
+        if prefixes := {prefix for task in now_unique for prefix in shard.headers.prefixes_of(task)}:
+            for table in (shard.ready, shard.delayed):
+                index.unchecked.update({job: None for job, packed in table.items() if packed[:4] in prefixes})
+
+    def _check_keys(self, log: ShardLog, now_ms: int) -> None:
+        shard, index = log.shard, log.shard.unique
+        unchecked, index.unchecked = index.unchecked, {}
+        packed = [job for job in unchecked if job in shard.ready or job in shard.delayed]
+        # The index needs records. A job is still packed if it was enqueued before its task became unique.
+        append_successors(log, [(job, NO_JOB) for job in packed if index.rules.get(shard.header_of(job).task)], now_ms)
+        records = [record for job in unchecked if (record := shard.record(job) or shard.dead.get(job)) is not None]
+        for record in records:
+            shard.set_unique_key(record, self._current_key(record, index.rules))
+        outdated: dict[JobId, JobId] = {}
+        for record in records:
+            # No enqueue has marked this job if it was stored by an earlier version or under another definition.
+            if record.attempt and not record.superseded_by and (newer := newer_duplicate(shard, record)) is not None:
+                outdated[record.job] = newer
+        append_successors(log, list(outdated.items()), now_ms)
+
+    def _current_key(self, record: JobRecord, rules: Mapping[str, UniqueRule | None]) -> UniqueKey | None:
+        header, stored = record.header, record.header.unique
+        if header.task not in rules or (stored is not None and stored.rule_hash == CALLERS_RULE):
+            return stored
+        rule = rules[header.task]
+        is_from_old_version = stored is not None and stored.rule_hash == UNKNOWN_RULE
+        if rule is None:
+            return stored if is_from_old_version else None
+        if stored is None and (header.key or header.step is not None or is_derived(record.job)):
+            return None  # `unique` does not apply to custom ids, workflow steps and the child jobs of a broadcast.
+        current_hash = rule_hash(rule)
+        if stored is not None and stored.rule_hash == current_hash:
+            key = stored.key
+        else:
+            key = self.keys.current(header.task, record.params, rule)
+        # zhero 0.2.0 did not record whether the caller chose the rule. If the task's rule does not explain the key,
+        # keep the key, so that an enqueue under the task's rule cannot replace unrelated work.
+        explained = chain([key], self.keys.earlier(header.task, record.params, rule))
+        if stored is not None and is_from_old_version and stored.key not in explained:
+            return stored
+        return UniqueKey(key, rule.per_ms, rule.then == "again", current_hash)
+
+
+def newer_duplicate(shard: Shard, record: JobRecord) -> JobId | None:
+    """Return the job that supersedes a live job or a dead letter, or None."""
+    if record.superseded_by:
+        return record.superseded_by
+    unique, rule = shard.unique.keys.get(record.job), shard.unique.rules.get(record.header.task)
+    if unique is None or rule is None or not rule.replaces or unique.rule_hash != rule_hash(rule):
+        return None
+    newest = shard.unique.newest(unique.key)
+    return newest.job if newest is not None and newest.enqueued_at_ms > record.enqueued_at_ms else None
+
+
+def _merge_into_successor(log: ShardLog, record: JobRecord, now_ms: int) -> None:
+    successor = log.shard.resolve(record.superseded_by)
+    failure = Failure("Superseded", f"the newer job {format_job_id(successor)} has replaced this job")
+    aliases = tuple([(alias, successor) for alias in (*unpack_aliases(record.aliases), record.job)])
+    log.append(Done([record.job], [Outcome(Status.CANCELLED, failure=failure)], now_ms, aliases))
