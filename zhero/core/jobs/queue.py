@@ -105,7 +105,7 @@ class JobQueue(JobStore):
         The jobs in `jobs` are tried first. If a limit blocks a job, another job from the ready queues is tried instead.
         """
         assert self._limiter is not None
-        taken: list[JobId] = []
+        taken: dict[JobId, None] = {}  # A job without limits can be queued twice, for example after a replay.
         refused: list[JobId] = []
         while jobs:
             refused_count = len(refused)
@@ -115,12 +115,12 @@ class JobQueue(JobStore):
                 elif self.header_of(job).task.startswith(TAKE_TASK_PREFIX):
                     self._granted.append(job)
                 else:
-                    taken.append(job)
+                    taken[job] = None
             # If refused jobs counted, they could always use up the turn of the lower priorities.
             self._ready_queues.uncount(len(refused) - refused_count)
             jobs = self._ready_queues.take(count - len(taken), member, runnable)
         self._limiter.take_back(refused)
-        return taken
+        return list(taken)
 
     def take_granted(self) -> list[JobId]:
         """Remove and return the permit requests (`Limit.take`) that their limits allow now. They need no worker.
