@@ -5,9 +5,10 @@ and this number, so it is the same on every node. A schedule's `number` is the t
 schedule's `due_at_ms` is recomputed when the task definition, the wall clock or the leader changes.
 
 - If runs were missed because no node was running, only the latest missed run is made up. It is skipped too if it is
-  more than `max_late_ms` late.
+  more than `max_late_ms` late. The worker checks that limit again when the run starts.
 - A run that becomes due while the previous run is in progress is skipped, and an event is emitted. For a broadcast
   task, which runs on every node, only the nodes that are still busy skip the run.
+- A run that keeps failing becomes a dead letter when the next run is due (see `RETRY_PRECEDENCE_MS`).
 - When the cron expression changes, only future times that match the new expression are scheduled.
 
 A leader without cron support starts no cron runs. It keeps the schedules unchanged for a later leader.
@@ -16,6 +17,7 @@ A leader without cron support starts no cron runs. It keeps the schedules unchan
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from ..jobs.shard import Shard
 from ..schema.effects import Outbox
@@ -23,9 +25,10 @@ from ..schema.entries import Entry, ScheduleAdvanced, ScheduleSet
 from ..schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
 from ..schema.ids import NO_JOB, JobId, occurrence_id
 from ..schema.records import ScheduleState
+from ..schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
 from ..schema.schedules import CRON_FREQUENCY_MS, scheduled_at_ms
 from ..schema.timestamps import time_until
-from ..schema.values import TaskSpec
+from ..schema.values import Header, Status, TaskSpec
 from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar, NextCronTime
 
 
@@ -162,9 +165,20 @@ class CronScheduler:
                 self._skipped.append(occurrence_id(spec.name, first))
             next_time_ms = calendar.next_time(spec, latest) if spec.scope == "all" else None
             due_at_ms = 0 if next_time_ms is None else calendar.due_at_ms(spec, next_time_ms)
-            self._append(ScheduleAdvanced(spec.header(), job, latest, now_ms, due_at_ms))
+            self._append(ScheduleAdvanced(self._header(spec, latest), job, latest, now_ms, due_at_ms))
 
-    def handle_occurrence_finished(self, spec: TaskSpec, number: int, now_ms: int) -> None:
+    def _header(self, spec: TaskSpec, time_ms: int) -> Header:
+        """Return the header of the job for the run at `time_ms`."""
+        start_by_ms = spec.max_late_ms and self._calendar.due_wall_ms(spec, time_ms) + spec.max_late_ms
+        times = ScheduledRun(time_ms, start_by_ms, spec.cron.rpartition(" ")[2])
+        return replace(spec.header(), carried=((SCHEDULED_RUN_HEADER, times.text),))
+
+    def next_due_at_ms(self, spec: TaskSpec, schedule: ScheduleState) -> int | None:
+        """Return when the run after the current one is due on the engine clock, or None if there is no such run."""
+        time_ms = self.next_time(spec, schedule)
+        return self._calendar.due_at_ms(spec, time_ms) if time_ms else None
+
+    def handle_occurrence_finished(self, spec: TaskSpec, number: int, status: Status, now_ms: int) -> None:
         """Schedule a cron task's next run after its run `number` has finished.
 
         Runs that became due while that run was in progress are skipped.
@@ -172,7 +186,10 @@ class CronScheduler:
         schedule = self._schedules().get(spec.name)
         if schedule is None or not schedule.is_waiting or schedule.number != number or spec.scope == "all":
             return
-        self.skip_due(spec, now_ms, "the previous run was still running")
+        if status is Status.SKIPPED:  # the run was too late to start, so it has not been in the way of a later run
+            self.schedule_after(spec, number, now_ms)
+        else:
+            self.skip_due(spec, now_ms, "the previous run was still running")
 
     def skip_due(self, spec: TaskSpec, now_ms: int, reason: str = "the task was paused") -> None:
         """Skip all runs of the cron task that are already due, and schedule the task's next run."""

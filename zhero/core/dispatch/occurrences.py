@@ -14,6 +14,8 @@ from ..schema.entries import Adopted, DeadLettered, Moved
 from ..schema.ids import JobId
 from ..schema.values import JobState, Status
 
+RETRY_PRECEDENCE_MS = 15 * 60 * 1000
+"""How long after a scheduled run was enqueued its retries take precedence over the next run of the schedule."""
 _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED)
 
 
@@ -39,12 +41,13 @@ def is_unstarted(shard: Shard, job: JobId) -> bool:
     return shard.state(job) is JobState.READY and (record is None or not record.attempt)
 
 
-def is_awaiting_retry(shard: Shard, job: JobId) -> bool:
-    """Return whether the last attempt of `job` has failed, and the job is waiting for the time of its retry."""
+def is_failing_for_long(shard: Shard, job: JobId) -> bool:
+    """Return whether `job` has failed, and is waiting for a retry that is too late to hold up the next run."""
     record = shard.peek_record(job)
     if record is None or record.state is not JobState.DELAYED or record.outcome is None:
         return False
-    return record.tries > 0 and record.outcome.status in _FAILURES
+    is_late = record.due_at_ms - record.enqueued_at_ms > RETRY_PRECEDENCE_MS
+    return is_late and record.tries > 0 and record.outcome.status in _FAILURES
 
 
 def give_up_retries(log: ShardLog, job: JobId, now_ms: int) -> None:

@@ -27,7 +27,7 @@ from ..schema.schedule_records import ScheduleCodec, ScheduleRecord, ScheduleReq
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, JobState, TaskSpec
-from .occurrences import drop_silently, give_up_retries, is_awaiting_retry
+from .occurrences import drop_silently, give_up_retries, is_failing_for_long
 
 SCHEDULES_PER_ITERATION = 100
 """The number of runtime schedules that the owner advances or examines in one loop iteration."""
@@ -198,11 +198,11 @@ class RuntimeScheduler:
         self.store(log, rules.advance(record, due_ms, self._next_cron_time, key), now_ms)
 
     def _end_failing_run(self, log: ShardLog, record: ScheduleRecord, now_ms: int) -> ScheduleRecord:
-        """End the previous run if it has failed and is waiting for a retry, so that it does not block the next run."""
+        """End the previous run if it keeps failing, so that it does not block the next run."""
         job = keyed_id(record.definition.task, record.cursor.last)
-        if is_awaiting_retry(log.shard, job):
+        if is_failing_for_long(log.shard, job):
             give_up_retries(log, job, now_ms)
-        is_trigger_failing = is_awaiting_retry(log.shard, _trigger_id(record.cursor.last))
+        is_trigger_failing = is_failing_for_long(log.shard, _trigger_id(record.cursor.last))
         return self._withdraw_trigger(log, record) if is_trigger_failing else record
 
     def _obstacle(self, log: ShardLog, record: ScheduleRecord) -> str:

@@ -36,6 +36,7 @@ from ..schema.timestamps import deadline_after, earliest, time_until
 from ..schema.values import JobInfo, JobState, Status, TaskSpec
 from .calendar import NextCronTime, no_cron_times
 from .cron_scheduler import CronScheduler
+from .occurrences import give_up_retries, is_failing_for_long
 from .runtime_scheduler import SCHEDULES_PER_ITERATION, RuntimeScheduler
 
 DUE_MAX_COUNT = 1_000
@@ -234,7 +235,7 @@ class Scheduler:
         if status in _FAILURE_STATUSES and not spec.reenqueue_on_error:
             self.stop(task, f"a scheduled run ended with status {status.value} and reenqueue_on_error is off")
         if spec.cron:
-            self._cron.handle_occurrence_finished(spec, finished_job.number, now_ms)
+            self._cron.handle_occurrence_finished(spec, finished_job.number, status, now_ms)
 
     def handle_clock_change(self, wall_offset_ms: int, now_ms: int) -> None:
         """Recompute the cron schedules after the system's wall clock has changed.
@@ -256,6 +257,11 @@ class Scheduler:
 
         If `run_schedules` is true, also enqueue the runs of periodic tasks that are due.
         """
+        for due_at_ms, spec, job in self._failing_runs() if run_schedules else ():
+            if due_at_ms <= now_ms:
+                give_up_retries(self._log, job, now_ms)
+                if spec.scope == "any" and self._schedules[spec.name].is_waiting:
+                    self._cron.advance(spec, now_ms)
         for log in self._shards:
             due = [] if log.role is not Role.SERVING else self._take_due(log, now_ms, run_schedules=run_schedules)
             if due:
@@ -264,6 +270,24 @@ class Scheduler:
             for schedule in self._waiting_schedules():
                 if schedule.due_at_ms <= now_ms:
                     self._advance(schedule, now_ms)
+
+    def _failing_runs(self) -> list[tuple[int, TaskSpec, JobId]]:
+        """Return the jobs of cron tasks that keep failing, each with the due time of the task's next run."""
+        log = self._owned_log
+        if log is None:
+            return []
+        shard, failing = log.shard, list[tuple[int, TaskSpec, JobId]]()
+        for run, (task, number) in shard.occurrences.items():
+            spec, schedule = self._specs.get(task), shard.schedules[task]
+            if spec is None or not (spec.cron and scheduled_at_ms(number) and scheduled_at_ms(schedule.number)):
+                continue
+            # With `reenqueue_on_error=False`, no later run may start until this run has succeeded.
+            if not spec.reenqueue_on_error or schedule.stopped or task in self._paused:
+                continue
+            for job in shard.broadcasts[run].pending if run in shard.broadcasts else (run,):
+                if is_failing_for_long(shard, job) and (due_at_ms := self._cron.next_due_at_ms(spec, schedule)):
+                    failing.append((due_at_ms, spec, job))
+        return failing
 
     def _take_due(self, log: ShardLog, now_ms: int, *, run_schedules: bool) -> list[JobId]:
         """Advance the runtime schedules that are due, and return the delayed jobs that are due."""
@@ -299,6 +323,8 @@ class Scheduler:
         due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if log.role is Role.SERVING])
         if not run_schedules:
             return due_at_ms
+        if owned is not None and owned.shard.occurrences:
+            due_at_ms = earliest(due_at_ms, *[at_ms for at_ms, _, _ in self._failing_runs()])
         return earliest(due_at_ms, *[schedule.due_at_ms for schedule in self._waiting_schedules()])
 
     def _waiting_schedules(self) -> list[ScheduleState]:

@@ -34,6 +34,7 @@ from typing import Any
 from ...core.limits import MIB
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.requests import DURATION_BUCKETS_MS, ActionResult, Answer, Refused, SaveCheckpoint
+from ...core.schema.scheduled_runs import scheduled_run_of
 from ...core.schema.values import Disposition, Failure, Outcome, Progress, Run, RunReport, Status, interrupted_report
 from ...views.failure_reports import report_run
 from ...views.log import printable
@@ -524,6 +525,8 @@ class Executor:
                 if handler is None:
                     self._report_missing_task(run)
                     continue
+                if run.header.carried and self._skip_if_late(run):
+                    continue
                 active = self._active[run.job] = _ActiveRun(run, self._node, handler, worker, now)
                 if handler.timeout_ms is not None:
                     active.deadline = now + handler.timeout_ms / 1000
@@ -622,6 +625,24 @@ class Executor:
         active.is_start_reported = True
         self.started.append(active.run.job)
         self._wake_once()
+
+    def _skip_if_late(self, run: Run) -> bool:
+        """Skip a scheduled run whose latest start time has passed, and return whether it was skipped."""
+        times = scheduled_run_of(run.header.carried)
+        if (
+            times is None
+            or run.attempt > 1
+            or not times.start_by_ms
+            or self._node.time_of_day_ms() <= times.start_by_ms
+        ):
+            return False
+        reason = "no worker was free before the limit that `max_late` or `until` sets"
+        job_id = display_id(run.job, run.header.key)
+        self._log.warning("! scheduled run skipped task=%s id=%r: %s", run.header.task, job_id, reason)
+        outcome = Outcome(Status.SKIPPED, failure=Failure("TooLate", reason))
+        self.finished.append(RunReport(run.job, run.attempt, Disposition.DONE, outcome))
+        self._wake_once()
+        return True
 
     def _report_missing_task(self, run: Run) -> None:
         """Fail a job permanently, because its task was removed from this node while the job was waiting to start."""
