@@ -16,7 +16,7 @@ import pytest
 PACKAGE = Path(__file__).parents[1] / "zhero"
 
 LAYERS = """
-errors _version diagnostics.logger diagnostics.spelling core.lazy_dataclass
+errors _version diagnostics.logger diagnostics.spelling runtime.cron_syntax core.lazy_dataclass
 core.limits
 core.schema
 core.jobs core.membership

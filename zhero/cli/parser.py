@@ -326,9 +326,7 @@ def _add_plan(plan: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="time between two jobs, such as 90s, 10m, 1h or 2d",
     )
-    plan.add_argument(
-        "--tz", default="UTC", metavar="ZONE", help="time zone of --cron, such as Europe/Berlin; default: UTC"
-    )
+    plan.add_argument("--tz", metavar="ZONE", help="time zone of --cron, such as Europe/Berlin; default: UTC")
     plan.add_argument(
         "--until", type=_parse_time, metavar="TIME", help="end the schedule at this time, such as 2030-01-31T12:00:00"
     )

@@ -6,7 +6,8 @@ The `cronsim` package does the calculation. It handles daylight saving time like
 - If the clocks go back and repeat a job's scheduled time, the job runs only once.
 - An expression with `*` in its minute or hour field keeps its usual interval during a clock change.
 
-This module adds nicknames such as `@daily`, and supports clock changes of half an hour.
+This module adds nicknames such as `@daily`, and supports clock changes of half an hour. `cron_syntax.py` adds
+the spellings of other schedulers.
 
 An expression and its time zone are stored as one string, such as `0 9 * * mon-fri Europe/Berlin`. Every node receives
 that string, but only the cluster's elected leader evaluates it.
@@ -16,9 +17,12 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import lru_cache
+from itertools import pairwise
 
+from ..core.limits import DURATION_MAX_MS
 from ..diagnostics.spelling import closest_match
 from ..errors import TaskInvalid
+from .cron_syntax import oversized_step_notes, split_zone_prefix, translate, without_oversized_steps
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)
@@ -33,45 +37,86 @@ _NICKNAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
+_NICKNAME_HINTS = {
+    "@reboot": "; to run a task at startup, use the task options `frequency` and `run_on_start`",
+    "@every": "; for a fixed interval, use the option `frequency` instead, such as frequency=timedelta(minutes=5)",
+}
+_SAMPLED_GAPS_COUNT = 60
+"""How many consecutive runs are examined to find the shortest time between two runs."""
 _CRONSIM_MISSING = "cron tasks need a package that is not installed: pip install cronsim tzdata"
 _TZDATA_MISSING = "this system has no time zone data: pip install tzdata"
 
 
-def parse_expression(value: object) -> str:
+def parse_expression(value: object) -> tuple[str, str | None]:
     """Validate and normalize a cron expression: five fields, or a nickname such as `@daily`.
+
+    Returns:
+        The expression, and the time zone from its `CRON_TZ=` prefix or None.
 
     Raises:
         ValueError: The expression is invalid or never matches.
     """
-    if not isinstance(value, str) or not value.strip():
+    text, zone = split_zone_prefix(value) if isinstance(value, str) else ("", None)
+    if not text.strip():
         raise ValueError(
             "a cron expression must have five fields (minute, hour, day of month, month, day of week), such as "
             '"0 9 * * mon-fri"'
         )
-    fields = value.lower().split()
+    fields = text.lower().split()
     if fields[0].startswith("@"):
         if fields[0] not in _NICKNAMES or len(fields) > 1:
-            hint = (
-                "; to run a task at startup, use the task options `frequency` and `run_on_start`"
-                if fields[0] == "@reboot"
-                else ""
-            )
+            hint = _NICKNAME_HINTS.get(fields[0], "")
             raise ValueError(f"unknown nickname for a cron expression; use one of {', '.join(_NICKNAMES)}{hint}")
     elif len(fields) > 5 and fields[-1][0].isalpha() and ("/" in fields[-1] or fields[-1] in ("utc", "gmt")):
-        raise ValueError(f"pass the time zone as a separate option: tz={value.split()[-1]!r}")
+        raise ValueError(f"pass the time zone as a separate option: tz={text.split()[-1]!r}")
     elif len(fields) != 5:
         # A sixth field is refused because it turns off cronsim's handling of clock changes.
-        hint = ", without seconds; for intervals under a minute, use frequency" if len(fields) == 6 else ""
+        hint = ", without seconds or a year; for intervals under a minute, use frequency" if len(fields) > 5 else ""
         raise ValueError(
             f"a cron expression must have five fields (minute, hour, day of month, month, day of week){hint}"
         )
+    else:
+        fields = translate(fields)
     normalized = " ".join(fields)
     try:
         if next_occurrence_ms(f"{normalized} UTC", (datetime.now(UTC) - _EPOCH) // _MS) is None:
             raise ValueError("this cron expression never matches any date")
     except TaskInvalid as error:
         raise ValueError(str(error)) from None
-    return normalized
+    return normalized, None if zone is None else parse_zone(zone)
+
+
+def with_zone(expression: str, prefix_zone: str | None, zone: str | None) -> str:
+    """Return the stored form of a schedule: the expression followed by its time zone, which is UTC by default.
+
+    Raises:
+        ValueError: The zone from the expression's prefix differs from the option `tz`.
+    """
+    if prefix_zone and zone and prefix_zone != zone:
+        raise ValueError(f"the cron expression has the time zone {prefix_zone}, but tz is {zone}: remove one of them")
+    return f"{expression} {prefix_zone or zone or 'UTC'}"
+
+
+def find_surprises(text: str, jitter_ms: int = 0) -> list[str]:
+    """Explain where a valid schedule does something other than it seems to. `text` includes the time zone."""
+    expression = split_zone(text)[0]
+    surprises = [
+        f"{note}, so the schedule runs {describe(text)}; for a fixed interval, use `frequency`"
+        for note in oversized_step_notes(expression)
+    ]
+    if jitter_ms > 60_000 and jitter_ms > (gap_ms := _shortest_gap_ms(expression)):
+        surprises.append(
+            f"a jitter of {jitter_ms / 1000:g} s is longer than the {gap_ms // 1000} s between two runs, so a run "
+            "can be delayed past the next one, and some runs are skipped; use a shorter jitter"
+        )
+    return surprises
+
+
+def _shortest_gap_ms(expression: str) -> int:
+    times = [(datetime.now(UTC) - _EPOCH) // _MS]
+    while len(times) <= _SAMPLED_GAPS_COUNT and (time_ms := next_occurrence_ms(f"{expression} UTC", times[-1])):
+        times.append(time_ms)
+    return min((later - earlier for earlier, later in pairwise(times[1:])), default=DURATION_MAX_MS)
 
 
 def parse_zone(value: object) -> str:
@@ -88,11 +133,17 @@ def parse_zone(value: object) -> str:
     try:
         load_zone(name)
     except TaskInvalid:
-        known = {zone.lower(): zone for zone in available_timezones()}
+        known = {zone.lower(): zone for zone in available_timezones() - {"localtime"}}
         if not known:
             raise ValueError(_TZDATA_MISSING) from None
+        if name.lower() in ("local", "localtime"):
+            raise ValueError(
+                'the local time zone can differ between hosts; use a name such as "Europe/Berlin"'
+            ) from None
         # An abbreviation such as "CEST" resembles only other abbreviations, which belong to other parts of the world.
-        suggestion = None if name.isupper() and name.lower() not in known else closest_match(name.lower(), known)
+        is_abbreviation = len(name) <= 5 and "/" not in name and name.lower() not in known
+        suggestion = None if is_abbreviation else closest_match(name.lower(), known)
+        suggestion = "utc" if name.lower() == "z" else suggestion
         hint = f"; did you mean {known[suggestion]!r}?" if suggestion else '; use a name such as "Europe/Berlin"'
         raise ValueError(f"unknown time zone{hint}") from None
     return name
@@ -141,14 +192,14 @@ def describe(text: str) -> str:
         from cronsim.explain import explain
     except ModuleNotFoundError:
         return fields
-    words = explain(_NICKNAMES.get(fields, fields))
+    words = explain(without_oversized_steps(_NICKNAMES.get(fields, fields)))
     return words[0].lower() + words[1:]
 
 
 def _add_hint(message: str) -> str:
     """Add a hint about the most common mistake to an error message from cronsim."""
     if message.endswith("day-of-week"):
-        return f"{message}: use 0-7 or sun-sat; ranges must ascend, so write sat,sun for the weekend"
+        return f"{message}: use 0-7, or names such as mon-fri"
     if message.endswith("day-of-month"):
         return f"{message}: use 1-31, and a day that exists in the given months"
     return message

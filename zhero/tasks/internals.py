@@ -303,6 +303,8 @@ class TaskInternals:
         if unknown_key is not None:
             raise TaskInvalid(f"{label}: unique: {unknown_key}")
         with_param_limits(definition.spec, self._signature, is_final=False)
+        if definition.spec.is_periodic:
+            self._warn_about_required_params(definition.spec.name)
         self.function_name = function_name(declaration)
         code = Code(self.function_name, *identify_code(function), definition.spec.version)
         self._job_options = JobOptions(
@@ -323,6 +325,17 @@ class TaskInternals:
                 "such as a dict",
                 label,
                 unsendable_type,
+            )
+
+    def _warn_about_required_params(self, name: str) -> None:
+        # This is a warning and not an error, because zhero 0.2.0 accepted such a task.
+        try:
+            self._signature.check(name, {})
+        except ParamsInvalid as error:
+            LOG.warning(
+                "! %s, so every scheduled run will fail: give the parameter a default, or schedule the task with "
+                "`node.plan`, which passes arguments",
+                error,
             )
 
     def _unique_rule(self, value: object) -> UniqueRule:

@@ -317,8 +317,8 @@ def _discard_on(value: object) -> tuple[type[Exception], ...]:
     return () if value == () else _exceptions(value)
 
 
-def _cron(value: object) -> str:
-    return "" if value is None else cron.parse_expression(value)
+def _cron(value: object) -> tuple[str, str | None] | None:
+    return None if value is None else cron.parse_expression(value)
 
 
 def _max_late_ms(value: object) -> int:
@@ -465,11 +465,10 @@ def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition
             "! %s: frequency=%s runs the task every %s ms; %s", label, period_ms, period_ms, _seconds_hint(period_ms)
         )
     once = values.get("delivery") == "at_most_once"
-    expression = values.get("cron")
     spec = TaskSpec(
         **{spec_field: values[field] for field, spec_field in _SPEC_FIELDS.items() if field in values},
         once=once,
-        cron=f"{expression} {values.get('tz', 'UTC')}" if expression else "",
+        cron=_cron_with_zone(values, label),
         limits=limits.limits_from_options(values, label),
     )
     return TaskDefinition(
@@ -483,6 +482,20 @@ def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition
         values.get("discard_on", ()),
         values.get("middleware", ()),
     )
+
+
+def _cron_with_zone(values: Mapping[str, Any], label: str) -> str:
+    """Return the task's cron expression with its time zone, and warn if it does not mean what it seems to."""
+    if not values.get("cron"):
+        return ""
+    expression, prefix_zone = values["cron"]
+    try:
+        text = cron.with_zone(expression, prefix_zone, values.get("tz"))
+    except ValueError as error:
+        raise TaskInvalid(f"{label}: {error}") from None
+    for surprise in cron.find_surprises(text, values.get("jitter", 0)):
+        _log.warning("! %s: cron=%r: %s", label, expression, surprise)
+    return text
 
 
 def _check_conflicts(values: Mapping[str, Any], label: str) -> None:

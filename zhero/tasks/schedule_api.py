@@ -16,7 +16,15 @@ from ..core.schema.requests import Enqueue, Refusal, Refused
 from ..core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, ParamsInvalid, TaskNotFound
-from ..runtime.cron import in_zone, next_occurrence_ms, parse_expression, parse_zone, split_zone
+from ..runtime.cron import (
+    find_surprises,
+    in_zone,
+    next_occurrence_ms,
+    parse_expression,
+    parse_zone,
+    split_zone,
+    with_zone,
+)
 from ..views.models import to_json_value
 from . import options
 from .internals import internals
@@ -122,7 +130,7 @@ class ScheduleApi(Channel):
         params: Mapping[str, Any] | None = None,
         *,
         cron: str | None = None,
-        tz: str | tzinfo = "UTC",
+        tz: str | tzinfo | None = None,
         frequency: float | timedelta = 0,
         until: float | datetime | timedelta | None = None,
         times: int | None = None,
@@ -146,7 +154,7 @@ class ScheduleApi(Channel):
             task: A task or its name. The options `priority` and `announce` of `Task.options` apply to each job.
             params: The keyword arguments of each job. Sensitive arguments are not allowed.
             cron: A cron expression, as for the task option `cron`.
-            tz: The time zone of `cron`, as a name or a `ZoneInfo`.
+            tz: The time zone of `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
             frequency: A period to use instead of `cron`, in milliseconds or as a `timedelta`. The first job is due
                 after one period.
             until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
@@ -293,11 +301,12 @@ def _parse_timing(
         field_name, value = "frequency", frequency
         every_ms = options.frequency_ms(frequency)
         field_name, value = "cron", cron
-        fields = "" if cron is None else parse_expression(cron)
-        if bool(fields) == bool(every_ms):
+        expression, prefix_zone = ("", None) if cron is None else parse_expression(cron)
+        if bool(expression) == bool(every_ms):
             raise ValueError("a schedule needs either `cron` or `frequency`, but not both")
         field_name, value = "tz", tz
-        zone = parse_zone(tz)
+        zone = None if tz is None else parse_zone(tz)
+        cron_text = expression and with_zone(expression, prefix_zone, zone)
         field_name, value = "times", times
         if times is not None and (not isinstance(times, int) or isinstance(times, bool) or times < 1):
             raise ValueError("expected an integer of at least 1, or None for no maximum")
@@ -310,4 +319,8 @@ def _parse_timing(
             options.until_ms(until_ms, now_ms)  # refuses a timestamp in the wrong unit
     except ValueError as error:
         raise ParamsInvalid(f"plan {name}: {field_name}={value!r}: {error}") from None
-    return Timing(f"{fields} {zone}" if fields else "", every_ms, times or 0, until_ms, duration_ms)
+    for surprise in find_surprises(cron_text) if cron_text else ():
+        LOG.warning("! plan %s: cron=%r: %s", name, cron, surprise)
+    if every_ms and zone not in (None, "UTC"):
+        LOG.warning("! plan %s: tz=%r has no effect with `frequency`: use `cron` for a time of day", name, zone)
+    return Timing(cron_text, every_ms, times or 0, until_ms, duration_ms)

@@ -218,7 +218,7 @@ def test_periodic_task_can_use_at_most_once_delivery() -> None:
         ("run_on_start", [1]),
         (
             "cron",
-            ["", "0 9 * *", "0 9 * * * *", "60 9 * * *", "0 9 * * sat-sun", "0 0 30 2 *", "@reboot", 5, b"@daily"],
+            ["", "0 9 * *", "0 9 * * * *", "60 9 * * *", "0 9 * * sat-son", "0 0 30 2 *", "@reboot", 5, b"@daily"],
         ),
         ("tz", ["", "Europe/Berlim", "Europe", "../etc/passwd", "localtime", None, 1]),
         ("jitter", [-1, "30", None, True]),
@@ -279,7 +279,7 @@ def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
     [
         ({"cron": "0 9 * * * Europe/Berlin"}, "tz='Europe/Berlin'"),
         ({"cron": "*/5 * * * * *"}, "for intervals under a minute, use frequency"),
-        ({"cron": "0 9 * * sat-sun"}, "write sat,sun"),
+        ({"cron": "0 9 * * sat-son"}, "use 0-7, or names such as mon-fri"),
         ({"cron": "0 0 30 feb *"}, "a day that exists in the given months"),
         ({"cron": "@daily", "tz": "europe/berlin"}, "did you mean 'Europe/Berlin'"),
         ({"cron": "@daily", "tz": "CEST"}, "use a name such as"),
