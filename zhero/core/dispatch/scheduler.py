@@ -138,7 +138,10 @@ class Scheduler:
             elif schedule.frequency_ms != spec.frequency_ms or schedule.fixed_rate != spec.fixed_rate:
                 # While an occurrence runs, `due_at_ms` is still its own due time, and advances when it finishes.
                 shift_ms = spec.frequency_ms - schedule.frequency_ms if schedule.is_waiting else 0
-                self._put_schedule(spec, schedule.number, schedule.due_at_ms + shift_ms)
+                due_at_ms = schedule.due_at_ms + shift_ms
+                if shift_ms < 0:  # a skipped run has postponed the schedule by a further, longer period
+                    due_at_ms = min(due_at_ms, deadline_after(now_ms, spec.frequency_ms))
+                self._put_schedule(spec, schedule.number, due_at_ms)
                 if schedule.is_waiting:
                     self._emit_scheduled(spec.name, now_ms)
             elif schedule.is_waiting and (old is None or not old.is_periodic):

@@ -235,6 +235,15 @@ def test_next_scheduled_run_can_be_awaited_and_cancelled() -> None:
     assert following.run_at_ms == info.run_at_ms + 1000
 
 
+def test_shorter_period_applies_at_once_after_a_skipped_run() -> None:
+    node = Node(replace(TICK, frequency_ms=1_000_000), capacity=1)
+    (info,) = node.jobs()
+    node.ask(CancelJob(info.job))
+    node.define(TICK)
+    node.tick(1001)
+    assert len(node.started_jobs) == 1
+
+
 def test_stopping_a_schedule_notifies_callers_that_wait_for_its_next_run() -> None:
     node = Node(TICK, capacity=1)
     (info,) = node.jobs()
