@@ -77,9 +77,9 @@ def split_zero(cluster):
     cluster.start(2, "worker")
 
 
-@scenario("versions", web(2), warnings=(r"^! task definitions differ task=(un)?versioned",))
+@scenario("versions", web(2), warnings=(r"^! task definitions differ task=(versioned|unversioned|retimed_tick)",))
 def versions(cluster):
-    """Old and new code run side by side. The new code passes an argument that the old tasks do not have."""
+    """Old and new code run side by side. The new code passes a new argument, and shortens two schedules."""
     old = cluster.live()
     cluster.start(2, SHOP_VERSION="2", **NEW_LIMITS)
     time.sleep(5)

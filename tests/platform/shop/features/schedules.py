@@ -1,11 +1,16 @@
-"""A periodic task, a cron task and a schedule that is created at runtime."""
+"""A periodic task, a cron task and runtime schedules. Version 2 of the application shortens two periods."""
 
 import time
+from datetime import timedelta
 
 import zhero
 
 from ..recording import record, running
 from ..routes import route
+from .versions import VERSION
+
+HOUR = timedelta(hours=1)
+CAN_REPEAT_PLAN = hasattr(zhero.Plan, "ended")  # in zhero 0.2.0, new arguments restart the timer
 
 
 @zhero.task(frequency=1000)
@@ -26,12 +31,44 @@ async def planned() -> None:
         pass
 
 
+@zhero.task
+async def replanned(key: str) -> None:
+    with running("replanned", zhero.current().job_id):
+        pass
+
+
+@zhero.task(frequency=HOUR if VERSION == 1 else 1000, version=VERSION)
+async def retimed_tick() -> None:
+    with running("retimed_tick", zhero.current().number):
+        pass
+
+
+@zhero.task
+async def retimed_plan() -> None:
+    with running("retimed_plan", zhero.current().job_id):
+        pass
+
+
 @route(every_s=0)
 async def start_schedules(node, key):
     record("schedule", task="tick", pause_s=1)
     record("cron", task="minutely", period_s=60, wall=time.time())
     await node.plan("plan", planned, {}, frequency=1000)
     record("schedule", task="planned", pause_s=0)  # runs are on a grid, so a late one may be close to the next
+    await node.plan("retimed", retimed_plan, {}, frequency=HOUR)
+    await node.plan("replanned", replanned, {"key": key}, frequency=3000)
+    record("schedule", task="replanned", pause_s=0)
+
+
+@route(every_s=1)
+async def repeat_plans(node, key):
+    """Call `plan` on any instance, more often than the schedule is due. It stalls if a call restarts its timer."""
+    if CAN_REPEAT_PLAN:
+        await node.plan("replanned", replanned, {"key": key}, frequency=3000)
+    if VERSION == 2:
+        await node.plan("retimed", retimed_plan, {}, frequency=1000)
+        record("schedule", task="retimed_plan", pause_s=0)
+        record("schedule", task="retimed_tick", pause_s=0)
 
 
 @route()
