@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from zhero.sim.environment.routes import NetworkQuality
 from zhero.sim.features import Feature
-from zhero.sim.scenario import Scenario
+from zhero.sim.scenario import DiskScenario, Scenario
 
 SINGLE_NODE = Scenario(faults={"pause": 6_000, "block": 10_000})
 """A single node, whose every step the model predicts."""
@@ -70,6 +70,9 @@ LIMITED = DEATHS
 WORKFLOWS = DEATHS
 """Rare crashes, with workflows."""
 
+ABSENCE = Scenario(nodes=3, hosts=3, profile="fast", calm=True)
+"""No random faults, but a node stays away for hours and returns with its old journal."""
+
 SCENARIOS = {
     "alone": SINGLE_NODE,
     "rough": ROUGH,
@@ -84,6 +87,16 @@ SCENARIOS = {
     "calendar": CRON,
     "limited": LIMITED,
     "flowing": WORKFLOWS,
+    "absent": ABSENCE,
+    "changing": HARD,
 }
-FEATURES: dict[str, tuple[Feature, ...]] = {"calendar": ("cron",), "limited": ("limits",), "flowing": ("flows",)}
+FEATURES: dict[str, tuple[Feature, ...]] = {
+    "calendar": ("cron",),
+    "limited": ("limits",),
+    "flowing": ("flows",),
+    "absent": ("unique", "checkpoints", "pauses", "deploys", "absences"),
+    "changing": ("unique", "checkpoints", "pauses", "deploys"),
+}
 """The optional features that each scenario enables."""
+DISKS = {"absent": DiskScenario()}
+"""The disks of the scenarios that have some."""

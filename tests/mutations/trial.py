@@ -40,13 +40,14 @@ def main(name: str, scenario: str, first: int, last: int) -> None:
     from zhero.sim.simulation import Simulation
     from zhero.sim.trace import InvariantViolation
 
-    from .scenarios import FEATURES, SCENARIOS
+    from .scenarios import DISKS, FEATURES, SCENARIOS
 
+    disks, features = DISKS.get(scenario), FEATURES.get(scenario, ())
     found: dict[str, object] = {"seed": None, "violation": ""}
     for seed in range(first, last):
         gc.disable()  # a simulation keeps almost every object until it ends
         try:
-            Simulation(seed, scenario=SCENARIOS[scenario], features=FEATURES.get(scenario, ())).run()
+            Simulation(seed, scenario=SCENARIOS[scenario], disks=disks or "none", features=features).run()
         except (InvariantViolation, Bug) as error:
             reject_outdated_mutation(error)
             found = {"seed": seed, "violation": str(error).strip().splitlines()[0]}
