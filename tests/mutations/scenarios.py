@@ -94,8 +94,8 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
     "calendar": ("cron",),
     "limited": ("limits",),
     "flowing": ("flows",),
-    "absent": ("unique", "checkpoints", "pauses", "deploys", "absences"),
-    "changing": ("unique", "checkpoints", "pauses", "deploys"),
+    "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),
+    "changing": ("unique", "checkpoints", "pauses", "deploys", "schedules"),
 }
 """The optional features that each scenario enables."""
 DISKS = {"absent": DiskScenario()}

@@ -8,16 +8,22 @@ from typing import Any
 
 import pytest
 
+from zhero.codec.schedules import request_call
+from zhero.core.dispatch.runtime_scheduler import RuntimeScheduler
 from zhero.core.engine import Engine
+from zhero.core.jobs import schedule_rules
 from zhero.core.jobs.lineage import Lineage
 from zhero.core.jobs.shard import Shard
+from zhero.core.replication.log import ShardLog
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.effects import Effect, Reply
 from zhero.core.schema.entries import CheckpointSaved, Due, Entry, Replaced, ScheduleStopped
 from zhero.core.schema.messages import AppendEntries, Frame
 from zhero.core.schema.requests import ActionResult, Answer, Call, Enqueue, PauseJobs, SaveCheckpoint
+from zhero.core.schema.schedule_records import SchedulePause, ScheduleRecord
 from zhero.core.schema.values import TaskSpec
 from zhero.core.schema.versions import NO_VERSION
+from zhero.sim.checkers.runtime_schedules import parse_request
 from zhero.sim.features import Feature
 from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
@@ -82,6 +88,36 @@ def keep_old_periods(original: Any, engine: Engine, specs: list[TaskSpec], now_m
     return original(engine, [replace(spec, frequency_ms=periods.get(spec.name, 0)) for spec in specs], now_ms)  # type: ignore[no-any-return]
 
 
+def change_scheduled_arguments(call: Call) -> Call:
+    request = parse_request(call)
+    if request is None or not isinstance(call, Enqueue):
+        return call
+    record = request.record._replace(definition=request.record.definition._replace(params=b"\x80"))
+    return request_call(request._replace(record=record), call.jobs[0][0])
+
+
+def run_despite_pause(
+    original: Any, scheduler: RuntimeScheduler, log: ShardLog, record: ScheduleRecord, now_ms: int, *, may_run: bool
+) -> None:
+    """Run a due schedule, and with it every paused schedule."""
+    original(scheduler, log, record, now_ms, may_run=may_run)
+    for name in ("plan-a", "plan-b", "plan-c"):
+        other = scheduler.load(log, name, now_ms)
+        if other is not None and other.pause.is_paused:
+            original(scheduler, log, other._replace(pause=SchedulePause()), now_ms, may_run=may_run)
+            scheduler.store(log, other, now_ms)
+
+
+def postpone_run(
+    original: Any, scheduler: RuntimeScheduler, log: ShardLog, name: str, now_ms: int, *, may_run: bool
+) -> None:
+    original(scheduler, log, name, now_ms, may_run=False)
+
+
+def keep_older_definition(first: ScheduleRecord, second: ScheduleRecord) -> ScheduleRecord:
+    return min(first, second, key=lambda record: record.definition)
+
+
 @dataclass(frozen=True)
 class Bug:
     """A bug, the features in which it shows, and a part of the message that must report it."""
@@ -120,6 +156,20 @@ BUGS = {
         change_calls(lambda call: ActionResult(True) if isinstance(call, PauseJobs) and call.is_lifted else call),
         ("pauses",),
         "applies a pause that is older",
+    ),
+    "a runtime schedule gets other arguments": Bug(
+        change_calls(change_scheduled_arguments), ("schedules",), "'set' was confirmed, but had no effect"
+    ),
+    "a paused runtime schedule keeps running": Bug(
+        wrap(RuntimeScheduler, "_run", run_despite_pause), ("schedules",), "ran after it was paused or removed"
+    ),
+    "a runtime schedule is never due": Bug(
+        wrap(RuntimeScheduler, "handle_due", postpone_run), ("schedules",), "has been due for"
+    ),
+    "a merge keeps the older runtime schedule": Bug(
+        lambda monkeypatch: monkeypatch.setattr(schedule_rules, "merge_records", keep_older_definition),
+        ("schedules", "absences"),
+        "before a change of a runtime schedule",
     ),
     "a deploy keeps the old periods": Bug(wrap(Engine, "set_tasks", keep_old_periods), ("deploys",), "the period is"),
     "a takeover undoes a replacement": Bug(

@@ -175,6 +175,8 @@ FEATURE_SITUATIONS = (
     "accepted schedule change",
     "accepted pause",
     "accepted resume",
+    "accepted change of a runtime schedule",
+    "run of a runtime schedule",
     "deploy",
 )
 """Situations that must occur at least once if `FEATURES_MIN_SEEDS` or more of the simulations use each feature."""

@@ -13,12 +13,13 @@ from random import Random
 from typing import Literal, get_args
 
 from ..core.schema.constraints import LimitSpec, UniqueRule
+from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK
 from .scenario import Scenario
 from .tasks import MIXED_ENDS, SimTask
 
-Feature = Literal["cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "absences"]
+Feature = Literal["cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "absences", "schedules"]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
 ABSENCE_MAX_NODES = 4
@@ -68,6 +69,7 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
             backoff_ms=(1, 3_000),
         ),
     ),
+    "schedules": (SimTask(TaskSpec(SCHEDULE_TASK, announce=False, result_ttl_ms=0), run_ms=(0, 20)),),
     "checkpoints": (
         SimTask(
             TaskSpec("export"),

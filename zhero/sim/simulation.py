@@ -135,6 +135,7 @@ class Simulation:
             is_single_node=is_single_node,
             features=self.features,
             long_delay_ms=long_delay_ms(self._absence_ms),
+            wall_clock_ms=lambda: self.start_ms + self.now_us // 1000,
         )
         self.membership_checker = MembershipChecker(scenario, self.network, self.coverage)
         self.cluster_checker: ClusterChecker | None = None

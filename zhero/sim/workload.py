@@ -13,7 +13,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
+from ..codec.schedules import request_call
 from ..codec.values import encode
+from ..core.jobs.schedule_rules import new_record
 from ..core.limits import DURATION_MAX_MS, Limits
 from ..core.schema.ids import NO_JOB, IdSource, JobId, keyed_id
 from ..core.schema.payloads import NO_PARAMS
@@ -37,8 +39,11 @@ from ..core.schema.requests import (
     StartTask,
     StopTask,
 )
+from ..core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
+from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobState, TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
+from .environment.calendar import next_cron_time
 from .features import FEATURE_TASKS, Feature
 from .tasks import ENQUEUED_TASKS, PERIODIC_TASKS, SimTask
 
@@ -115,6 +120,12 @@ _FLOODS_MAX_COUNT = 6
 
 One such batch takes as long to simulate as everything else in the simulation.
 """
+_SCHEDULE_NAMES = ("plan-a", "plan-b", "plan-c")
+_SCHEDULE_ACTIONS: tuple[Action, ...] = ("set", "set", "set", "set", "pause", "resume", "resume", "remove", "find")
+_TIMINGS = (
+    *(Timing(every_ms=600), Timing(every_ms=1_500), Timing(every_ms=3_600_000), Timing(cron="60000 UTC")),
+    *(Timing(every_ms=400, times=3), Timing(every_ms=700, duration_ms=5_000)),
+)
 _LONG_DELAYS_MAX_COUNT = 8
 """The maximum number of jobs that wait for hours. More of them would fill the smallest queues."""
 
@@ -129,6 +140,7 @@ class Workload:
             of a task.
         features: The features whose tasks and calls are added.
         long_delay_ms: A very long delay that a few jobs get, or 0 for none.
+        wall_clock_ms: Returns the time of day. Needed for runtime schedules.
     """
 
     def __init__(
@@ -141,6 +153,7 @@ class Workload:
         is_single_node: bool = True,
         features: Sequence[Feature] = (),
         long_delay_ms: int = 0,
+        wall_clock_ms: Callable[[], int] = int,
     ) -> None:
         self._rng = rng
         self._limits = limits
@@ -159,11 +172,13 @@ class Workload:
         feature_tasks = [sim_task for feature in features for sim_task in FEATURE_TASKS.get(feature, ())]
         self.sim_tasks += feature_tasks
         self._long_delay_ms = long_delay_ms
+        self._wall_clock_ms = wall_clock_ms
+        self._definitions: dict[str, ScheduleDefinition] = {}  # runtime schedule -> its last definition
         self._long_delays_left = _LONG_DELAYS_MAX_COUNT
         self._enqueued_tasks = [
             sim_task
             for sim_task in self.sim_tasks
-            if not sim_task.spec.is_periodic and sim_task.spec.name != WORKFLOW_TASK
+            if not sim_task.spec.is_periodic and sim_task.spec.name not in (WORKFLOW_TASK, SCHEDULE_TASK)
         ]
         self._periodic = [sim_task.spec.name for sim_task in self.sim_tasks if sim_task.spec.is_periodic]
         generators: list[tuple[Callable[[IdSource], Call], float]] = [
@@ -196,6 +211,8 @@ class Workload:
         self._changing = [task.spec.name for task in feature_tasks if task.spec.unique or task.checkpoints]
         if self._changing:
             generators.append((self._enqueue_changing, 3 * len(self._changing) + 3))
+        if "schedules" in features:
+            generators.append((self._change_schedule, 12))
         if long_delay_ms:
             generators += [(self._enqueue_long_delayed, 8), (self._cancel_long_delayed, 3)]
         self._limited = [sim_task.spec.name for sim_task in feature_tasks if sim_task.spec.limits]
@@ -361,6 +378,18 @@ class Workload:
 
     def _cancel_long_delayed(self, ids: IdSource) -> Call:
         return CancelJob(self._rng.choice(self._long_delayed)) if self._long_delayed else self._cancel(ids)
+
+    def _change_schedule(self, ids: IdSource) -> Call:
+        """Return a random call that creates, changes, pauses, resumes, removes or looks up a runtime schedule."""
+        rng = self._rng
+        name, action = rng.choice(_SCHEDULE_NAMES), rng.choice(_SCHEDULE_ACTIONS)
+        record = ScheduleRecord(name)
+        if action == "set":
+            # Applications repeat the same call whenever a process starts.
+            if name not in self._definitions or rng.random() < 0.6:
+                self._definitions[name] = ScheduleDefinition(0, rng.choice(_TIMINGS), "quick", self._draw_params())
+            record = new_record(name, self._definitions[name], self._wall_clock_ms(), next_cron_time)
+        return request_call(ScheduleRequest(action, record), ids.take())
 
     def _enqueue_over_limit(self, ids: IdSource) -> Call:
         """Return a call that enqueues more jobs of a task than its concurrency or rate limits allow at once."""

@@ -1,9 +1,10 @@
 """Checks that older state never overrides an accepted change (guarantee P9).
 
-The checker follows the arguments and the checkpoint of a job, the completion or cancellation of a job, and whether a
-schedule is stopped. It does not trust the engine's versions to order these states. A state is *older* than another if
-the checker has seen a primary change it into the other, directly or in several steps. Two states that arose on
-different sides of a partition are not ordered, and either may win.
+The checker follows the arguments and the checkpoint of a job, the completion or cancellation of a job, whether a
+periodic task is stopped, and the definition and the pause of a runtime schedule. It does not trust the engine's
+versions to order these states. A state is *older* than another if the checker has seen a primary change it into the
+other, directly or in several steps. Two states that arose on different sides of a partition are not ordered, and either
+may win.
 
 A change is *accepted* once its log entry is committed. From then on, a state that is older than it is *stale*:
 
@@ -17,6 +18,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
 
 from ...core.jobs.shard import Shard
 from ...core.replication.log import ShardLog
@@ -34,16 +36,27 @@ from ...core.schema.entries import (
     ScheduleStopped,
 )
 from ...core.schema.ids import JobId
+from ...core.schema.schedule_records import ScheduleRecord
+from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import Status
 from ...core.schema.versions import NO_VERSION
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 from .job_history import JobHistories
+from .runtime_schedules import parse_record, stored_records
 from .staleness import Staleness
 
-Subject = JobId | str
-"""A job, or the name of a periodic task."""
+
+class _SchedulePart(NamedTuple):
+    """The definition or the pause of a runtime schedule, which change independently."""
+
+    name: str
+    part: Literal["definition", "pause"]
+
+
+Subject = JobId | str | _SchedulePart
+"""A job, the name of a periodic task, or a part of a runtime schedule."""
 
 
 @dataclass(slots=True, eq=False)
@@ -151,6 +164,14 @@ class ChangeChecker:
             if isinstance(entry, Put) and entry.header.task in self._changing_tasks:
                 for job, _ in entry.jobs:
                     self._lineages[job], touched[job] = _Lineage(), ""
+            elif isinstance(entry, Put) and entry.header.task == SCHEDULE_TASK and entry.header.key:
+                for part in _parts_of(entry.header.key):
+                    if part not in self._lineages:
+                        absent = _State()
+                        self._lineages[part] = _Lineage(
+                            {_part_of(ScheduleRecord(part.name), part): absent}, {log: absent}
+                        )
+                    touched[part] = "change of a runtime schedule"
             elif isinstance(entry, Replaced | CheckpointSaved):
                 touched[entry.job] = _CHANGE_NAMES[type(entry)]
             elif isinstance(entry, ScheduleSet | ScheduleStopped):
@@ -163,7 +184,7 @@ class ChangeChecker:
 
     def _record_state(self, node: SimNode, log: ShardLog, subject: Subject, change_name: str) -> None:
         lineage, value = self._lineages[subject], _read(log.shard, subject)
-        before = lineage.current.pop(log, None)
+        before = lineage.current.get(log)
         if value is None:
             return
         state = lineage.states.get(value)
@@ -219,14 +240,14 @@ class ChangeChecker:
             if not exemption:
                 raise _violation(f"{node.address} started a job from the state before", change, subject)
             count_exemption(self._coverage, f"P9: a job started from the state before a {change.name}", exemption)
-            if not isinstance(subject, str):
+            if isinstance(subject, int):
                 # The run is a new change of the job, which is concurrent with the accepted change.
                 self._lineages.pop(subject, None)
                 self._completions.pop(subject, None)
 
     def _find_newer(self, log: ShardLog, subject: Subject) -> _Change | None:
         """Return an accepted change that the shard's state of `subject` lacks, or None."""
-        if not isinstance(subject, str) and subject in self._completions:
+        if isinstance(subject, int) and subject in self._completions:
             change = self._completions[subject]
             return change if change.accepted_us and self._finishes_once(subject) else None
         lineage = self._lineages.get(subject)
@@ -252,6 +273,9 @@ def _read(shard: Shard, subject: Subject) -> Hashable | None:
     if isinstance(subject, str):
         schedule = shard.schedules.get(subject)
         return None if schedule is None else (schedule.stopped, schedule.stopped_version)
+    if isinstance(subject, _SchedulePart):
+        records = stored_records(shard, subject.name) or [ScheduleRecord(subject.name)]
+        return _part_of(records[0], subject) if shard.name == "delayed" and len(records) == 1 else None
     if not shard.is_live(subject):
         return None
     record = shard.peek_record(subject)
@@ -261,16 +285,26 @@ def _read(shard: Shard, subject: Subject) -> Hashable | None:
     return record.params, record.params_version, record.checkpoint
 
 
+def _parts_of(name: str) -> list[_SchedulePart]:
+    return [_SchedulePart(name, "definition"), _SchedulePart(name, "pause")]
+
+
+def _part_of(record: ScheduleRecord, subject: _SchedulePart) -> Hashable:
+    return record.definition if subject.part == "definition" else record.pause
+
+
 def _acted_on(entries: list[Entry]) -> Iterator[Subject]:
     for entry in entries:
         if isinstance(entry, Assigned):
             yield from entry.jobs
         elif isinstance(entry, ScheduleAdvanced):
             yield entry.header.task
+        elif isinstance(entry, Put) and entry.header.task == SCHEDULE_TASK and not entry.header.key:
+            yield from _parts_of(parse_record(entry.jobs[0][1]).name)
 
 
 def _violation(action: str, change: _Change, subject: Subject) -> InvariantViolation:
     return InvariantViolation(
         f"P9: {action} a {change.name} that {change.node.address} accepted at {change.accepted_us / 1000:.0f} ms",
-        subject,
+        subject.name if isinstance(subject, _SchedulePart) else subject,
     )

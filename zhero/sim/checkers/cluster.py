@@ -17,6 +17,7 @@ from ...core.schema.entries import Done, Put
 from ...core.schema.events import Degraded, DiskFull, JobRetried, OwnerChanged, TakeoverCompleted
 from ...core.schema.messages import HandoffChunk, ShardMoved
 from ...core.schema.requests import Accepted, Enqueue, PauseJobs, SaveCheckpoint
+from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import Run, RunReport
 from ..environment.network import SimNetwork
 from ..processes.node import SimNode
@@ -41,6 +42,7 @@ from .primaries import PrimaryChecker
 from .quorum import QuorumChecker
 from .replies import ReplyChecker
 from .runs import RunChecker, fault_window_us
+from .runtime_schedules import RuntimeScheduleChecker
 from .staleness import Staleness
 from .unique import UniqueChecker
 
@@ -71,7 +73,7 @@ class ClusterChecker:
         self.broadcast_checker = BroadcastChecker(histories, fault_history, coverage)
         self.loss_checker = LossChecker(histories, fault_history, self.copies, coverage)
         self.reply_checker = ReplyChecker(histories, fault_history, self.loss_checker, scenario, coverage)
-        self.limit_checker = LimitChecker(specs, definitions, histories, fault_history, scenario, coverage)
+        self.limit_checker = LimitChecker(definitions, histories, fault_history, scenario, coverage)
         self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
         self.primary_checker = PrimaryChecker(network.routes)
         self.origin_checker = OriginChecker()
@@ -81,6 +83,7 @@ class ClusterChecker:
         self.checkpoint_checker = CheckpointChecker(histories, staleness, coverage)
         self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
         self.pause_checker = PauseChecker(fault_history, staleness, coverage)
+        self.runtime_schedule_checker = RuntimeScheduleChecker(limit_checker.backups, staleness, coverage)
         self._coverage = coverage
         self._now_us = network.routes.now_us
         self._owner: SimNode | None = None
@@ -118,12 +121,15 @@ class ClusterChecker:
                 self.checkpoint_checker.on_call(call)
             elif isinstance(call, PauseJobs):
                 self.pause_checker.on_call(node, caller, call, step.at_us)
+            elif isinstance(call, Enqueue):
+                self.runtime_schedule_checker.on_call(call, step.at_us)
             self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
         answered = self.histories.after_step(node, step)
         self.limit_checker.after_step(node, step)
         self.change_checker.after_step(node, step)
         self.pause_checker.after_step(node, step)
+        self.runtime_schedule_checker.after_step(step)
         for history in self.histories.finished_in_step:
             self.run_checker.on_job_finished(history)
             if history.scope == "all" and not history.parent and not history.number:
@@ -133,6 +139,7 @@ class ClusterChecker:
             self.broadcast_checker.on_answer(answer, step.at_us)
             self.checkpoint_checker.on_answer(call, answer, step.at_us)
             self.unique_checker.on_answer(call, answer)
+            self.runtime_schedule_checker.on_answer(call, since_us, answer, step.at_us)
             if isinstance(call, PauseJobs):
                 self.pause_checker.on_answer(node, caller, call, answer, step.at_us)
             elif isinstance(answer, Accepted):
@@ -168,6 +175,8 @@ class ClusterChecker:
         self.precondition_checker.on_run_start(history, run, primaries, at_us)
         self.checkpoint_checker.on_run_start(history, run, at_us)
         self.unique_checker.on_run_start(history, run, at_us)
+        if history.task == SCHEDULE_TASK and not history.runs:
+            self.runtime_schedule_checker.on_run_start(run, node, at_us)
         self.histories.record_run_start(history, run, node, primaries, at_us)
         self.occurrence_checker.on_run_start(history, run, node, at_us)
         self.limit_checker.on_run_start(run, node, at_us)
@@ -206,7 +215,7 @@ class ClusterChecker:
     def _check_full_disk(self, node: SimNode, step: TraceStep) -> None:
         """Check that a node with a full disk accepts no new job. Running jobs may still finish."""
         for _, entry in step.entries:
-            if isinstance(entry, Put):
+            if isinstance(entry, Put) and entry.header.task != SCHEDULE_TASK:  # Existing schedules keep running.
                 raise InvariantViolation(f"P7: {node.address} accepted a job while its disk is full", entry.jobs[0][0])
             self._coverage["job finished on a full disk"] += isinstance(entry, Done)
 

@@ -32,6 +32,7 @@ from ...core.schema.requests import (
     Refused,
     RetryDeadLetter,
 )
+from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import Disposition, Run, RunReport, Scope, TaskSpec
 from ..processes.node import SimNode
 from ..trace import TraceStep
@@ -287,8 +288,8 @@ class JobHistories:
         spec = self._specs.get(call.task)
         if spec is None:
             return  # an unknown task, perhaps from corrupted bytes that still decode as a call
-        if spec.is_periodic:
-            return  # the call starts a schedule, whose jobs are occurrences
+        if spec.is_periodic or spec.name == SCHEDULE_TASK:
+            return  # the call starts or changes a schedule, which creates its own jobs
         scope = spec.scope
         for job, params in call.jobs:
             history = self.jobs.get(job)
@@ -371,7 +372,7 @@ class JobHistories:
         if not number and self._coverage["journal damaged"]:
             number = self._occurrences.get(header.task, {}).get(run.job, 0)
         parent = NO_JOB
-        if not number or run.job != occurrence_id(header.task, number):
+        if header.task != SCHEDULE_TASK and (not number or run.job != occurrence_id(header.task, number)):
             broadcast = self._find_broadcast(run, node)
             if broadcast is None:
                 return None

@@ -16,7 +16,7 @@ the job must first be sent to its worker and might wait there.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from ...codec.matching import read_param
@@ -44,7 +44,7 @@ class _LimitUsage:
     If a limit applies separately to each value of a task argument, each value has its own `_LimitUsage`.
 
     Attributes:
-        runs: The start time of each running job.
+        runs: The time at which each running job was assigned.
         awaiting_retry: For each job that waits for a retry, the time at which its last attempt ended.
         assigned: The jobs that were recently assigned to a worker, each with the time of the assignment.
         started: The jobs that have started since they were last assigned to a worker.
@@ -69,14 +69,13 @@ class LimitChecker:
 
     def __init__(
         self,
-        specs: Iterable[TaskSpec],
         definitions: DefinitionHistory,
         histories: JobHistories,
         fault_history: FaultHistory,
         scenario: Scenario,
         coverage: Counter[str],
     ) -> None:
-        self._limits = {spec.name: spec.limits for spec in specs if spec.limits}
+        self._limits: dict[str, dict[str, LimitSpec]] = {}  # task -> the limits of all its versions, by name
         self._definitions = definitions
         self._histories = histories
         self._fault_history = fault_history
@@ -86,26 +85,26 @@ class LimitChecker:
 
     def _get_usages(self, task: str, params: bytes) -> list[_LimitUsage]:
         found: list[_LimitUsage] = []
-        for limit in self._limits.get(task, ()):
+        for limit in self._limits.get(task, {}).values():
             value = (read_param(params, limit.by) or b"") if limit.by else b""
             found.append(self._usages.setdefault((limit.name, value), _LimitUsage(limit)))
         return found
 
-    def _loosest(self, limit: LimitSpec, job: JobId) -> LimitSpec:
-        """Return `limit` with the highest values that a deploy may have given it when `job` was assigned."""
-        history = self._histories.jobs.get(job)
-        since_us = (0 if history is None else history.assigned_us) - self._fault_window_us
+    def _loosest(self, limit: LimitSpec, since_us: int) -> LimitSpec:
+        """Return `limit` with the highest values that deploys may have given it since `since_us`.
+
+        If some task may have lacked the limit in that time, return a limit that restricts nothing.
+        """
         versions = [
-            version
+            next((version for version in spec.limits if version.name == limit.name), None)
             for task, limits in self._limits.items()
-            if limit in limits
-            for spec in self._definitions.versions_since(task, since_us)
-            for version in spec.limits
-            if version.name == limit.name
-        ] or [limit]
-        return replace(
-            limit, running=max(item.running for item in versions), starts=max(item.starts for item in versions)
-        )
+            if limit.name in limits
+            for spec in self._definitions.versions_since(task, since_us - self._fault_window_us)
+        ]
+        known = [version for version in versions if version is not None]
+        if not known or len(known) < len(versions):
+            return replace(limit, running=0, starts=0)
+        return replace(limit, running=max(item.running for item in known), starts=max(item.starts for item in known))
 
     def on_run_start(self, run: Run, node: SimNode, at_us: int) -> None:
         """Check that a job that is starting exceeds no concurrency limit and respects strict FIFO order.
@@ -117,8 +116,8 @@ class LimitChecker:
             usage.runs = {key: since for key, since in usage.runs.items() if _holds_permit(*key)}
             usage.awaiting_retry.pop(run.job, None)
             usage.started.add(run.job)
-            usage.runs[run.job, node] = at_us
-            limit = self._loosest(usage.limit, run.job)
+            usage.runs[run.job, node] = self._histories.jobs[run.job].assigned_us or at_us
+            limit = self._loosest(usage.limit, min(usage.runs.values()))
             if limit.running and len(usage.runs) > limit.running:
                 self._require_exemption(
                     usage, f"the limit {limit.name} is exceeded: {len(usage.runs)} jobs are running at once", run.job
@@ -165,6 +164,10 @@ class LimitChecker:
         Raises:
             InvariantViolation: The assignments exceed a rate limit.
         """
+        specs: Sequence[TaskSpec] = step.argument if step.method == "define" else ()
+        for spec in specs:
+            for limit in spec.limits:
+                self._limits.setdefault(spec.name, {}).setdefault(limit.name, limit)
         for name, entry in step.entries:
             if name != "delayed":
                 continue
@@ -184,7 +187,7 @@ class LimitChecker:
             for usage in (
                 self._get_usages(history.task, history.enqueues[0].params) if history and history.enqueues else ()
             ):
-                limit = self._loosest(usage.limit, job)
+                limit = self._loosest(usage.limit, at_us - 1000 * usage.limit.per_ms)
                 if not limit.starts:
                     continue
                 if job not in usage.started:  # the previous owner died before its assignment reached another node

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 
 from ...core.jobs.shard import Shard
 from ...core.schema.ids import JobId
+from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import JobState
 from ..coverage import count_exemption
 from ..processes.node import SimNode
@@ -123,12 +124,14 @@ class LossChecker:
                 yield history
 
     def _leftover_jobs(self, live_nodes: list[SimNode]) -> Iterator[JobId]:
-        """Yield the unfinished jobs that at least one node is able to run, except for the jobs of periodic tasks."""
+        """Yield the unfinished jobs that at least one node is able to run, except for the jobs of schedules."""
         for node in live_nodes:
             for log in node.engine.shards:
                 for job in list(log.shard.live()):
                     info = log.shard.info(job)
-                    if info is not None and not info.number and self._can_progress(live_nodes, node, job):
+                    if info is None or info.number or info.task == SCHEDULE_TASK:
+                        continue
+                    if self._can_progress(live_nodes, node, job):
                         yield job
 
     def _find_primary(self, live_nodes: list[SimNode], job: JobId) -> SimNode | None:

@@ -12,6 +12,7 @@ from ...core.jobs.lineage import covers
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import DeadLettered, Done, Imported, Moved, PrimaryRejoined, Put
 from ...core.schema.ids import JobId
+from ...core.schema.schedules import SCHEDULE_TASK
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 
@@ -32,7 +33,8 @@ class OriginChecker:
         must_check = False
         shards: dict[str, Shard] = {log.name: log.shard for log in node.engine.shards}
         for name, entry in step.entries:
-            if isinstance(entry, Put):
+            # The jobs of a runtime schedule are removed without finishing, when a change makes them obsolete.
+            if isinstance(entry, Put) and entry.header.task != SCHEDULE_TASK:
                 origins = shards[name].lineage.origins if name in shards else {}
                 # A repeated enqueue call can add a job that has finished elsewhere. A merge must drop that copy.
                 for job in (job for job, _ in entry.jobs if job in origins and job not in self._finished):

@@ -21,6 +21,8 @@ from ..workload import Workload
 DEPLOY_EVERY_MS = 7_000
 """The mean time between two deploys."""
 _ROLLOUT_MAX_US = 3_000_000
+_GAINING_TASKS = ("email", "report", "export")
+"""The tasks that have no limit at first, and get one in some versions."""
 _PERIOD_FACTORS = (0.5, 1, 1, 3, 1_000)
 """The factors by which a deploy changes the original period of a task. The last one makes it longer than the load."""
 
@@ -66,7 +68,7 @@ class Deployer:
                 version=self._version,
                 frequency_ms=int(spec.frequency_ms * rng.choice(_PERIOD_FACTORS)),
                 priority=rng.choice((spec.priority, spec.priority, 20)),
-                limits=tuple(limits[limit.name] for limit in spec.limits),
+                limits=_draw_limits(spec, limits, rng),
             )
             simulation.workload.sim_tasks[number] = replace(simulation.workload.sim_tasks[number], spec=changed)
 
@@ -78,6 +80,13 @@ class Deployer:
         address.specs = [newest[spec.name] for spec in address.specs]
         if address.live_node is not None:
             address.live_node.define(address.specs)
+
+
+def _draw_limits(spec: TaskSpec, limits: dict[str, LimitSpec], rng: Random) -> tuple[LimitSpec, ...]:
+    """Return the limits of a task's new version. The task may lose a limit, or gain one while its jobs are waiting."""
+    if spec.name in _GAINING_TASKS:
+        return (LimitSpec(f"{spec.name}()", running=2),) if rng.random() < 0.5 else ()
+    return tuple(limits[limit.name] for limit in spec.limits if limit.in_order or rng.random() < 0.85)
 
 
 def _draw_limit(limit: LimitSpec, rng: Random) -> LimitSpec:

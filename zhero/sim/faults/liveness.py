@@ -266,6 +266,7 @@ class LivenessPhase:
             lambda: (
                 cluster_checker.change_checker.find_stale(simulation.live_nodes, simulation.now_us)
                 or cluster_checker.occurrence_checker.find_outdated_period(simulation.live_nodes)
+                or cluster_checker.runtime_schedule_checker.find_stuck(simulation.live_nodes)
             )
         )
         if not any(map(_has_backlog, simulation.live_nodes)):

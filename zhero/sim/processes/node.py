@@ -15,6 +15,7 @@ from random import Random
 from typing import Protocol
 
 from ...codec.matching import matches, read_param, unique_key
+from ...codec.schedules import SCHEDULES
 from ...codec.splicing import VALUES
 from ...core.engine import Engine
 from ...core.limits import PROFILES
@@ -195,6 +196,7 @@ class SimNode:
             read_param=read_param,
             key_of=unique_key,
             values=VALUES,
+            schedules=SCHEDULES,
         )
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)
