@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cache
+from random import Random
 
 import pytest
 
 from zhero.core.journal.writer import JournalWriter
+from zhero.core.schema.effects import Persist
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.journal import ClusterMetadata, DiskFault
 from zhero.sim.coverage import DISK_SITUATIONS
-from zhero.sim.environment.disk import SimDisk
+from zhero.sim.environment.disk import SimDisk, SimJournalThread
 from zhero.sim.failed import FAILED_SEEDS
 from zhero.sim.runner import SeedResult, SeedSummary, run_seed
 from zhero.sim.scenario import DiskScenario, Scenario
@@ -73,6 +78,22 @@ def test_journal_that_drops_entries_is_detected(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(JournalWriter, "flush", forget)
     assert first_violation(range(2)) != ""
+
+
+def test_batch_is_written_once_if_the_process_ends_while_it_handles_a_full_disk() -> None:
+    disk, events = SimDisk(NodeId(bytes(16))), list[Callable[[], None]]()
+    disk.is_full = True
+
+    def end_process(fault: DiskFault, reason: str) -> None:
+        journal.close(killed=False)
+
+    written: list[list[Persist]] = []
+    journal = SimJournalThread(
+        disk, Random(0), lambda _, action: events.append(action), int, written.append, end_process, lambda: None
+    )
+    journal.append(Persist(1, [ClusterMetadata([], None)]))
+    events.pop()()
+    assert (written, disk.unsynced_count) == ([], 0)
 
 
 def test_simulated_disk_loses_data_only_when_no_node_is_using_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from ...core.jobs.lineage import covers
 from ...core.jobs.shard import Shard
-from ...core.schema.entries import DeadLettered, Done, Imported, Moved, PrimaryRejoined, Put
+from ...core.schema.entries import DeadLettered, Done, Imported, Moved, PrimaryRejoined, Put, TransferStarted
 from ...core.schema.ids import JobId
 from ...core.schema.schedules import SCHEDULE_TASK
 from ..processes.node import SimNode
@@ -43,6 +43,10 @@ class OriginChecker:
                 for job in entry.jobs if isinstance(entry, Done) else (entry.job,):
                     self._unfinished.pop(job, None)
                     self._finished.add(job)
+            elif isinstance(entry, TransferStarted):
+                # The owner gives a transferred job a new origin, and the source is right to drop its other copies.
+                for job in entry.jobs:
+                    self._unfinished.pop(job, None)
             elif isinstance(entry, Imported | Moved | PrimaryRejoined):
                 must_check = True
         for name, shard in shards.items() if must_check else ():

@@ -341,7 +341,8 @@ class SimJournalThread:
                 self._full = True
                 self._on_failed(DiskFault.FULL, "no room")
                 self._call_later(_RETRY_US, self._poll_free_space)
-            if not disk.reserve:
+            # The process can crash while it handles the failure, and `close` has then written or lost the batch.
+            if self._has_exited or not disk.reserve:
                 self._call_later(_RETRY_US, self._write_batch)
                 return
             disk.reserve -= 1
