@@ -35,8 +35,6 @@ def seed_result(seed: int) -> SeedResult:
 
 @pytest.mark.parametrize("seed", [*SEEDS, *REGRESSION_SEEDS, *MAJORITY])
 def test_simulation_with_disks_violates_no_invariant(seed: int) -> None:
-    if seed == 4 and "no fault destroyed its last copy" in seed_result(seed).violation:
-        pytest.xfail("a restored replica is dropped although it is longer than the log with which its primary resumed")
     assert seed_result(seed).violation == ""
 
 
