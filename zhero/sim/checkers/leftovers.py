@@ -29,8 +29,6 @@ _CACHES = {
     "Assignments._rejected": "remembers a bounded number of jobs that were returned unstarted",
 }
 """The fields that keep finished jobs or old shards on purpose, each with the reason."""
-KNOWN_LEAKS: tuple[str, ...] = ()
-"""The fields that keep such things by mistake. Remove a field from this list together with the defect."""
 
 
 def find_leftovers(live_nodes: list[SimNode], finished: Container[JobId]) -> set[str]:
@@ -68,7 +66,7 @@ def _search(node: SimNode, finished: Container[JobId]) -> Iterator[str]:
             if type(item) is int:
                 if JobId(item) in finished:
                     yield f"the finished job {format_job_id(JobId(item))} in {name}"
-            elif id(item) not in visited and name not in _CACHES and name not in KNOWN_LEAKS:
+            elif id(item) not in visited and name not in _CACHES:
                 visited.add(id(item))
                 if isinstance(item, Shard):
                     yield f"an unused copy of a shard of {format_value(item.primary)} in {name}"

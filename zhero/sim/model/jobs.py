@@ -285,6 +285,12 @@ class JobModel:
         # Compare the order within each shard only, because the entries of different shards have no defined order.
         jobs = self.state.jobs
         reported = [event.job for event in events if isinstance(event, DeadLetterDropped)]
+        for job in reported:
+            if job in self.state.dead:
+                self.state.evict_for_space(job)
+        # The engine evicts before it creates the child jobs of broadcasts, so they can exceed the limit for one step.
+        if not step.has_more and not any(isinstance(entry, BroadcastStarted) for _, entry in step.entries):
+            self.state.check_space()
         reported.sort(key=lambda job: jobs[job].shard_name)
         displaced = sorted(self.state.displaced, key=lambda job: jobs[job].shard_name)
         if reported != displaced:

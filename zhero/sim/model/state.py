@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field, replace
 
+from ...core.dispatch.eviction import HEADROOM_PERCENT
 from ...core.engine import Engine
 from ...core.jobs.result_store import TOMBSTONE_MIN_MS
 from ...core.limits import Limits
@@ -18,8 +19,10 @@ from ...core.schema.effects import Caller
 from ...core.schema.ids import NO_JOB, JobId, child_job_id
 from ...core.schema.members import Incarnation
 from ...core.schema.payloads import CarriedHeaders, carried_size
+from ...core.schema.records import DEAD_LETTER_BYTES
 from ...core.schema.requests import ActionResult, Answer, ChildResult, JobResult
 from ...core.schema.values import SUCCEEDED, JobState, Outcome, Scope, Status
+from ..trace import InvariantViolation
 
 CANCELLED = Outcome(Status.CANCELLED)
 _SKIPPED = Outcome(Status.SKIPPED)
@@ -198,6 +201,35 @@ class ModelState:
             self.drop(same_shard[0])
             self.displaced.append(same_shard[0])
             self._coverage["dead letter evicted"] += 1
+
+    def evict_for_space(self, job: JobId) -> None:
+        """Remove a dead letter that the engine has evicted in order to stay within `max_bytes`.
+
+        Raises:
+            InvariantViolation: There was enough space, or the shard has an older dead letter.
+        """
+        result_bytes = sum(log.shard.results.bytes for log in self._engine.shards)
+        if 100 * (self._stored_bytes() + result_bytes) < (100 - HEADROOM_PERCENT) * self._limits.jobs_max_bytes:
+            raise InvariantViolation("the engine evicted a dead letter although there was enough space", job)
+        if job != next(dead for dead in self.dead if self.jobs[dead].shard_name == self.jobs[job].shard_name):
+            raise InvariantViolation("the engine evicted a dead letter that was not the oldest", job)
+        self.drop(job)
+        self.displaced.append(job)
+        self._coverage["dead letter evicted for space"] += 1
+
+    def check_space(self) -> None:
+        """Check that the dead letters use only the space that the unfinished jobs leave.
+
+        Raises:
+            InvariantViolation: The engine should have evicted a dead letter.
+        """
+        if self.dead and self._stored_bytes() > self._limits.jobs_max_bytes:
+            raise InvariantViolation(f"the jobs and dead letters take {self._stored_bytes()} bytes, above max_bytes")
+
+    def _stored_bytes(self) -> int:
+        dead = [self.jobs[job] for job in self.dead]
+        outcome_bytes = sum(job.outcome.size for job in dead if job.outcome is not None)
+        return self.bytes + outcome_bytes + sum(DEAD_LETTER_BYTES + job.size for job in dead)
 
     def drop(self, job: JobId) -> None:
         """Remove a dead letter."""
