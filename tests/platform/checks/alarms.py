@@ -7,6 +7,7 @@ from ..findings import Finding
 ALWAYS_TRUE = (
     # The application causes these on purpose.
     r"PlannedFailure",
+    r"^! job failed task=(render|runFlow) .*ResultUnusable",
     r"^! task paused task=paused ",
     r"^! task definitions differ task=(tightened|loosened)\b",
     # A busy machine causes these.

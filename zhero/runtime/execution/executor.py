@@ -660,7 +660,9 @@ class Executor:
             finished = interrupted_report(run, has_started=True)
         else:
             finished = active.handler.decide_disposition(run, result, stop, self._rng)
-        if finished.disposition is Disposition.DONE and finished.outcome.failure is not None:
+        step = run.header.step
+        is_needed = step is not None and step.is_result_used  # Without its result, such a step fails on its primary.
+        if finished.disposition is Disposition.DONE and finished.outcome.failure is not None and not is_needed:
             self._log.warning(
                 "! %s succeeded, but its result was dropped: %s",
                 _describe_job(run),

@@ -22,6 +22,6 @@ async def record_state(node, key):
     record(
         "state",
         stored=[[job.name, job.params.get("key")] for job in stored],
-        dead=[[job.name, job.params.get("key"), str(job.error)] for job in dead],
+        dead=[[job.name, job.params.get("key", job.params.get("flow")), str(job.error)] for job in dead],
     )
     return True
