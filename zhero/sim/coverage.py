@@ -165,6 +165,7 @@ FEATURE_SITUATIONS = (
     "limit: all permits taken",
     "limit: rate-limited start",
     "workflow step started",
+    "cleanup step started",
     "duplicate: keep",
     "duplicate: replace",
     "duplicate: again",

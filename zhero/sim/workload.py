@@ -338,14 +338,19 @@ class Workload:
         return call
 
     def _enqueue_workflow(self, ids: IdSource) -> Call:
-        """Return a call that enqueues a random workflow. Some of its steps run even if their dependencies fail."""
+        """Return a call that enqueues a random workflow. Some of its steps are cleanup steps."""
         rng, steps = self._rng, list[NewStep]()
         tasks = [sim_task.spec.name for sim_task in self._enqueued_tasks if sim_task.spec.scope == "any"]
         for number in range(1, rng.randint(2, 9)):
             needs = tuple(sorted(rng.sample(range(1, number), rng.randint(0, min(3, number - 1)))))
             step = StepSpec(NO_JOB, number, needs, is_cleanup=rng.random() < 0.1)
             steps.append(NewStep(rng.choice(tasks), self._draw_params(), step))
-        return Enqueue(WORKFLOW_TASK, [(ids.take(), self._draw_params())], steps=steps)
+        # The workflow's result comes from the step before the one for failures.
+        result_step = len(steps)
+        if result_step % 3 == 0:
+            step = StepSpec(NO_JOB, result_step + 1, is_cleanup=True, needs_failure=True)
+            steps.append(replace(steps[0], step=step))
+        return Enqueue(WORKFLOW_TASK, [(ids.take(), self._draw_params())], steps=steps, result_step=result_step)
 
     def _pause(self, ids: IdSource) -> Call:
         """Return a random call that briefly pauses a task, or resumes it."""

@@ -123,6 +123,8 @@ class JobHistory:
         recorded_us: The last time that the primary's journal stored the job's completion.
         flow: The workflow of which this job is a step.
         needs: The workflow steps that must succeed before this job may start.
+        is_cleanup: Whether the job is a cleanup step.
+        needs_failure: Whether the job is a cleanup step that runs only if another step has failed.
         steps: The steps of this job, if it is a workflow.
         group: The jobs with the same deduplication key, if the job is unique.
         assigned_us: The last time that a primary assigned the job to a worker.
@@ -150,6 +152,8 @@ class JobHistory:
     recorded_us: int = 0
     flow: JobId = NO_JOB
     needs: tuple[JobId, ...] = ()
+    is_cleanup: bool = False
+    needs_failure: bool = False
     steps: tuple[JobId, ...] = ()
     group: UniqueGroup | None = None
     assigned_us: int = 0
@@ -310,7 +314,8 @@ class JobHistories:
             history = self.jobs.get(job)
             if history is None:
                 history = self.jobs[job] = JobHistory(job, new_step.task, "any", flow=call.jobs[0][0])
-                needs = () if new_step.step.is_cleanup else new_step.step.needs
+                history.is_cleanup, history.needs_failure = new_step.step.is_cleanup, new_step.step.needs_failure
+                needs = () if history.is_cleanup else new_step.step.needs
                 history.needs = tuple([step_id(history.flow, number) for number in needs])
             history.enqueues.append(ObservedEnqueue(call, new_step.params, node, at_us))
             history.pending_count += 1

@@ -191,7 +191,7 @@ class ReplyChecker:
         status = outcome.status
         if history.steps and status in (Status.SUCCEEDED, Status.FAILED):
             steps = [self._histories.jobs[step] for step in history.steps]
-            is_valid = status is Status.FAILED or all(step.has_succeeded for step in steps)
+            is_valid = status is Status.FAILED or all(step.has_succeeded or step.needs_failure for step in steps)
         elif status is Status.CANCELLED and history.flow:
             flow = self._histories.jobs[history.flow]  # a step is cancelled if its workflow is cancelled or fails
             is_valid = bool(history.cancel_requested_us or flow.cancel_requested_us or flow.is_finished)
@@ -202,7 +202,7 @@ class ReplyChecker:
             )
             is_valid = bool(was_requested) or history.number > 0
         elif status in (Status.SKIPPED, Status.LOST):
-            is_valid = status is Status.LOST or history.scope == "all"
+            is_valid = status is Status.LOST or history.scope == "all" or history.is_cleanup
         else:
             is_valid = any(
                 run_record.report is not None and run_record.report.outcome == outcome for run_record in history.runs

@@ -27,6 +27,7 @@ from ..scenario import Scenario
 from ..trace import InvariantViolation, format_value
 from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory, ObservedEnqueue, runs_again
+from .workflows import find_unfinished_run, has_failed_step
 
 TAKEOVER_MAX_US = 8_000_000
 """The maximum time that a backup takes to take over the shard of a dead primary."""
@@ -71,6 +72,8 @@ class RunChecker:
         self._check_content(history, run, node)
         if any(not self._histories.jobs[step].has_succeeded for step in history.needs):
             raise InvariantViolation("P3: a workflow step started before its dependencies succeeded", run.job)
+        if history.is_cleanup:
+            self._check_cleanup(history, [node, *primaries])
         if history.enqueues and not history.pending_count and not history.accepted_us:
             raise InvariantViolation("P3: a job started although its enqueue call was refused", run.job)
         reason = self._find_objection(history, run, node, at_us)
@@ -95,6 +98,21 @@ class RunChecker:
             count_exemption(self._coverage, violation, exemption)
         if not history.runs and history.acceptor is not None and history.acceptor is not node:
             self._coverage["job ran elsewhere"] += 1
+
+    def _check_cleanup(self, history: JobHistory, nodes: list[SimNode]) -> None:
+        unfinished = find_unfinished_run(self._histories, history)
+        if unfinished is not None:
+            violation = "P3: a cleanup step started while another step was running"
+            nodes = [*nodes, unfinished.node, *unfinished.primaries]
+        elif history.needs_failure and not has_failed_step(self._histories, history):
+            violation = "P3: a step for failures started although no step had failed"
+        else:
+            self._coverage["cleanup step started"] += 1
+            return
+        exemption = self.find_exemption(history, nodes)
+        if not exemption:
+            raise InvariantViolation(f"{violation}, without any fault", history.job)
+        count_exemption(self._coverage, violation, exemption)
 
     def _may_repeat_once(self, history: JobHistory, primaries: list[SimNode]) -> bool:
         """Return whether a fault or an operator's retry explains why an at-most-once job runs a second time."""
