@@ -37,7 +37,6 @@ class Eviction:
         self._shards = shards
         self._max_bytes = limits.jobs_max_bytes
         self._outbox = outbox
-        self._evicted_flows: list[JobId] = []  # `WorkflowRunner` removes their steps over several loop iterations
         self._unreported = ResultsEvicted(0, 0)
         self._report_at_ms = 0
 
@@ -45,7 +44,10 @@ class Eviction:
         """Evict results and dead letters if the node's shards hold more than `max_bytes`."""
         shards = [log.shard for log in self._shards.logs]
         excess = sum([shard.total_bytes for shard in shards]) - self._max_bytes
-        if excess <= 0 or (excess := excess - self._bytes_being_removed(shards)) <= 0:
+        if excess <= 0:
+            return
+        excess -= sum([shard.steps.sizes[flow].total_bytes for shard in shards for flow in shard.steps.evicted])
+        if excess <= 0:
             return
         excess += max(0, self._max_bytes - sum([shard.live_bytes for shard in shards])) * HEADROOM_PERCENT // 100
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
@@ -54,16 +56,6 @@ class Eviction:
         if self._unreported.count and now_ms >= self._report_at_ms:
             self._outbox.emit(self._unreported)
             self._unreported, self._report_at_ms = ResultsEvicted(0, 0), now_ms + REPORT_INTERVAL_MS
-
-    def _bytes_being_removed(self, shards: list[Shard]) -> int:
-        sizes = {
-            flow: shard.steps.sizes[flow].total_bytes
-            for shard in shards
-            for flow in self._evicted_flows
-            if flow in shard.steps.ended
-        }
-        self._evicted_flows = list(sizes)
-        return sum(sizes.values())
 
     def _evict_next(self, logs: list[ShardLog], excess: int) -> int:
         """Evict some results or one dead letter, and return the number of bytes that this frees."""
@@ -94,11 +86,11 @@ class Eviction:
         if not candidates:
             return 0
         log, record = min(candidates, key=lambda candidate: candidate[1].ended_at_ms)
-        freed = record.dead_letter_size
-        if record.job in log.shard.steps.sizes:
-            freed = log.shard.steps.sizes[record.job].total_bytes
-            self._evicted_flows.append(record.job)
+        steps = log.shard.steps
+        freed = steps.sizes[record.job].total_bytes if record.job in steps.sizes else record.dead_letter_size
         remove_dead_letter(log, record.job)
+        if record.job in steps.ended:
+            steps.evicted.add(record.job)
         self._outbox.emit(DeadLetterDropped(record.job, record.header.task))
         return freed
 
@@ -107,7 +99,7 @@ class Eviction:
             return shard.dead[next(iter(shard.evictable_dead))]
         # The failed cleanup steps of a cancelled workflow outlive their workflow.
         for flow in shard.steps.ended:
-            if shard.steps.sizes[flow].dead_bytes and flow not in self._evicted_flows:
+            if shard.steps.sizes[flow].dead_bytes and flow not in shard.steps.evicted:
                 for job in shard.steps.jobs[flow]:
                     record = shard.dead.get(job)
                     if record is not None and record.header.step is not None and record.header.step.is_cleanup:

@@ -81,6 +81,7 @@ class StepIndex:
         jobs: The live jobs and dead letters of each workflow, including the root job.
         sizes: The amount of data that each workflow holds.
         ended: The workflows whose root job has left the shard before its other jobs.
+        evicted: The workflows that this primary has evicted, and whose steps it has not removed yet.
         completed: The steps that have succeeded and keep their results for later steps.
         changed: The jobs of each workflow that were added, finished or removed since the primary last processed them.
         deferred: The workflows with steps that must be started or removed later.
@@ -89,12 +90,13 @@ class StepIndex:
             dead letters of an unfinished workflow cannot be evicted, whereas all jobs of a failed workflow can.
     """
 
-    __slots__ = ("changed", "completed", "deferred", "ended", "graphs", "jobs", "live_offset_bytes", "sizes")
+    __slots__ = ("changed", "completed", "deferred", "ended", "evicted", "graphs", "jobs", "live_offset_bytes", "sizes")
 
     def __init__(self) -> None:
         self.jobs: dict[JobId, dict[JobId, None]] = {}
         self.sizes: dict[JobId, FlowSize] = {}
         self.ended: dict[JobId, None] = {}
+        self.evicted: set[JobId] = set()
         self.completed: dict[JobId, None] = {}
         self.changed: dict[JobId, dict[JobId, None]] = {}
         self.deferred: dict[JobId, None] = {}
@@ -121,6 +123,7 @@ class StepIndex:
         if not self.jobs[step.flow]:
             del self.jobs[step.flow], self.sizes[step.flow], self.ended[step.flow], self.changed[step.flow]
             self.graphs.pop(step.flow, None)
+            self.evicted.discard(step.flow)
 
     def _set_state(self, record: JobRecord, step: StepSpec, state: JobState) -> None:
         self.changed.setdefault(step.flow, {})[record.job] = None
@@ -136,6 +139,7 @@ class StepIndex:
             self.ended[step.flow] = None
         else:
             self.ended.pop(step.flow, None)
+            self.evicted.discard(step.flow)
 
     def awaited_tasks(self, record: JobRecord, live: Mapping[JobId, JobRecord]) -> tuple[str, ...]:
         """Return the names of the tasks that a workflow job is waiting for. Job listings show these names.
