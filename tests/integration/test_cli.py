@@ -274,6 +274,24 @@ def test_dead_letters_are_listed_retried_and_discarded(project: Path, zhero: She
         assert node.stop() == 0
 
 
+@pytest.mark.parametrize(("command", "succeeded"), [("retry", 3), ("discard", 0)])
+def test_held_jobs_of_a_forgotten_journal_are_retried_or_discarded(
+    project: Path, zhero: Shell, command: str, succeeded: int
+) -> None:
+    (project / "tasks" / "memory.py").write_text("from zhero.core.jobs import lineage\n\nlineage.LOGS_MAX_COUNT = 1\n")
+    with running(project, "--data-dir", "old", "--workers", "0") as old:
+        for _ in range(3):
+            zhero("enqueue", "add", "-p", "a=1")
+        assert old.stop() == 0
+    with running(project, "--data-dir", "new"):
+        zhero("enqueue", "fail", "--wait", code=1)
+        with running(project, "--data-dir", "old"):
+            until(lambda: [job["state"] for job in zhero.read("jobs")] == ["doubtful"] * 3, "no job was held")
+            assert zhero(command, "--held").startswith("3 held jobs")
+            until(lambda: not zhero.read("jobs"), "the jobs are still held")
+            assert zhero.read("stats")["tasks"]["add"]["succeeded"] == succeeded
+
+
 def test_job_command_shows_scheduled_cancelled_and_failed_jobs(project: Path, zhero: Shell) -> None:
     with running(project, "--name", "one") as node:
         later = zhero("enqueue", "add", "-p", "a=1", "--in", "3600").strip()

@@ -174,7 +174,8 @@ class NodeEvent:
             - "identity_taken": Another process uses this node's id, so this node stops.
             - "took_over": The node took over the jobs of a member that died or left.
             - "doubtful": The node took over at-most-once jobs that may already have started on a lost member. The jobs
-              wait until that member returns, or until an operator retries or cancels them.
+              wait until that member returns, or until an operator retries or cancels them. The event also reports jobs
+              that are held because their journal is older than the cluster remembers.
             - "degraded": The number of under-replicated jobs changed.
             - "recovered": The node restored jobs from its journal.
             - "disk_full": The journal's disk is full, so new jobs are refused.

@@ -1,7 +1,7 @@
 """The role that a node has for each of its copies of a shard, and the legal changes of role.
 
 A `ShardLog` stores a `Role`, and a `Replica` stores a `BackupRole`. A role changes only through the `become` method of
-those classes, which raises `Bug` unless `TRANSITIONS` lists the change. `docs/internals/failover.md` has a diagram.
+those classes, which raises `Bug` unless `TRANSITIONS` lists the change. `docs/internals/architecture.md` has a diagram.
 """
 
 from __future__ import annotations
