@@ -279,6 +279,10 @@ def test_held_jobs_of_a_forgotten_journal_are_retried_or_discarded(
     project: Path, zhero: Shell, command: str, succeeded: int
 ) -> None:
     (project / "tasks" / "memory.py").write_text("from zhero.core.jobs import lineage\n\nlineage.LOGS_MAX_COUNT = 1\n")
+
+    def states() -> list[str]:
+        return [job["state"] for job in zhero.read("jobs") if job["name"] == "add"]
+
     with running(project, "--data-dir", "old", "--workers", "0") as old:
         for _ in range(3):
             zhero("enqueue", "add", "-p", "a=1")
@@ -286,9 +290,9 @@ def test_held_jobs_of_a_forgotten_journal_are_retried_or_discarded(
     with running(project, "--data-dir", "new"):
         zhero("enqueue", "fail", "--wait", code=1)
         with running(project, "--data-dir", "old"):
-            until(lambda: [job["state"] for job in zhero.read("jobs")] == ["doubtful"] * 3, "no job was held")
+            until(lambda: states() == ["doubtful"] * 3, "no job was held")
             assert zhero(command, "--held").startswith("3 held jobs")
-            until(lambda: not zhero.read("jobs"), "the jobs are still held")
+            until(lambda: not states(), "the jobs are still held")
             assert zhero.read("stats")["tasks"]["add"]["succeeded"] == succeeded
 
 
