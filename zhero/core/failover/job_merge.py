@@ -19,6 +19,7 @@ from collections.abc import Iterable
 
 from ..dispatch.unique import append_successors
 from ..jobs.aliases import unpack_aliases
+from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import CancelRequested, Replaced, TransferStarted
 from ..schema.ids import NO_JOB, JobId
@@ -94,6 +95,12 @@ def merge_cancel_requests(log: ShardLog, records: Iterable[JobRecord]) -> None:
         local = log.shard.record(record.job) if record.cancel_requested else None
         if local is not None and local.state in _IN_FLIGHT and not local.cancel_requested:
             log.append(CancelRequested(record.job))
+
+
+def is_outdated_run(shard: Shard, record: JobRecord) -> bool:
+    """Return whether the local job has been retried or replaced since the run that `record` shows as assigned."""
+    local = shard.record(record.job)
+    return local is not None and not record.cancel_requested and _rank(local) > _rank(record)
 
 
 def merge_transfers(log: ShardLog, records: Iterable[JobRecord]) -> None:

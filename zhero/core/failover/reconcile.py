@@ -4,8 +4,8 @@ The rules apply to each job separately:
 
 - A job that has finished in either shard is finished.
 - A dead letter in either shard stays a dead letter, unless the job was retried later in the other shard.
-- An assigned job stays with its worker. If two workers have the same job, both run it, and the primary accepts only one
-  result.
+- An assigned job stays with its worker, unless the target has retried or replaced the job since. If two workers have
+  the same job, both run it, and the primary accepts only one result.
 - If the source's primary is unreachable, it might have started its waiting at-most-once jobs. These jobs are *in
   doubt*. They do not start until that primary returns or an operator retries them.
 - A job that is unfinished in both shards gets the newer arguments and progress (`job_merge.py`).
@@ -17,6 +17,8 @@ Every change is appended to the target's log, so the target's backups apply the 
 """
 
 from __future__ import annotations
+
+from collections.abc import Container
 
 from ..dispatch.occurrences import drop_silently
 from ..jobs.lineage import INDEX_BITS
@@ -35,7 +37,7 @@ from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, JobProgress, JobRecord, broadcast_outcome
 from ..schema.values import JobState, Outcome, Status
-from .job_merge import merge_cancel_requests, merge_changes, merge_successors, merge_transfers
+from .job_merge import is_outdated_run, merge_cancel_requests, merge_changes, merge_successors, merge_transfers
 from .schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 
 _LOST = Outcome(Status.LOST)
@@ -48,12 +50,21 @@ _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
 _FINISHED = (JobState.ABSENT, JobState.DEAD)
 
 
-def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_source_current: bool = True) -> int:
+def merge(
+    log: ShardLog,
+    chunk: Chunk,
+    source: ShardId,
+    now_ms: int,
+    *,
+    is_source_current: bool = True,
+    had: Container[JobId] = (),
+) -> int:
     """Merge a chunk of another shard into a local shard. The chunk's timestamps must be on the local clock.
 
     Args:
         is_source_current: Whether the chunk shows the latest state of its jobs. False if their primary became
             unreachable and may still be running them.
+        had: The local jobs whose origins the source includes.
 
     Returns:
         The number of unfinished jobs that were added to the local shard.
@@ -62,6 +73,11 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     # Decide this before any change, because the merge itself removes some jobs in order to import them again.
     known = set(shard.lineage.finished_among(chunk.origins))
     finished_here = {job for job in known if job not in shard}
+    replaced = _drop_earlier_jobs(log, [job for job, _, _ in chunk.origins if job in had and job not in known])
+    origins = {job: log_id << INDEX_BITS | index for job, log_id, index in chunk.origins} if known else {}
+    # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time before
+    # the job was revived as a dead letter. With equal origins, neither side has revived the job.
+    earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, origins[job])}
     if is_source_current:
         _resolve_in_doubt(log, chunk)
     else:
@@ -70,10 +86,13 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     finished = {
         job: outcome for job, outcome in finished.items() if not _is_possibly_stale_failure(shard, job, outcome)
     }
+    finished = {job: outcome for job, outcome in finished.items() if job not in earlier}
     finished.update(
         (item.job, item.outcome)
         for item in chunk.dead
-        if item.outcome is not None and not _supersedes_dead_letter(shard, item)
+        if item.outcome is not None
+        and item.job not in earlier
+        and (item.job in known or not _supersedes_dead_letter(shard, item))
     )
     finished = {job: outcome for job, outcome in finished.items() if shard.state(job) not in _FINISHED}
     _finish_jobs(log, finished, now_ms)
@@ -81,30 +100,31 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
     forgotten = dict.fromkeys(job for job, _ in (*chunk.keyed_ids, *chunk.tombstones))
     drop_silently(log, [job for job in forgotten if shard.state(job) in _UNASSIGNED and not _is_child_job(shard, job)])
     # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
-    drop_silently(log, [item.job for item in chunk.broadcasts if shard.state(item.job) in _WAITING])
+    started = [item.job for item in chunk.broadcasts if shard.state(item.job) in _WAITING]
+    drop_silently(log, started)
+    replaced.update(started)
     progress: list[JobProgress] = []
-    origins = {job: log_id << INDEX_BITS | index for job, log_id, index in chunk.origins} if known else {}
     for record in chunk.records:
         dead = shard.dead.get(record.job)
-        if dead is not None and _is_newer_than_dead_letter(record, dead):
+        if dead is not None and record.job not in known and _is_newer_than_dead_letter(record, dead):
             log.append(Revived(record.job, record.target))  # the job was retried on the other side
         if record.job in shard.steps.completed:
             continue  # this workflow step has already succeeded here
-        # A known origin that differs from the local job's belongs to an earlier job with the same id.
-        is_earlier = record.job in known and shard.lineage.origins.get(record.job) not in (None, origins[record.job])
-        if not is_earlier and (newer := merge_changes(log, record, now_ms)) is not None:
+        if record.job not in earlier and (newer := merge_changes(log, record, now_ms)) is not None:
             progress.append(newer)
         if record.state is JobState.COMPLETED and shard.state(record.job) in _LIVE:
             _complete_step(log, record, source.primary, now_ms)
         elif record.worker is not None and shard.state(record.job) in NOT_STARTED:
+            if record.job in earlier or is_outdated_run(shard, record):
+                continue
             set_step_params(log, record.job, record.params)
             log.append(Adopted([record.job], [record.attempt], record.worker))
-    merge_cancel_requests(log, chunk.records)
+    merge_cancel_requests(log, [record for record in chunk.records if record.job not in earlier])
     merge_transfers(log, chunk.records)
     merge_successors(log, (*chunk.records, *chunk.dead), now_ms)
 
     def is_new(job: JobId) -> bool:
-        return job not in shard and job not in finished_here and not shard.is_gone(job)
+        return job not in shard and job not in finished_here and (job in replaced or not shard.is_gone(job))
 
     new_part = chunk.filtered(_accept_all if not known and shard.knows_none(chunk.all_job_ids()) else is_new, ())
     # `ShardMerge` records the absorbed logs after the last chunk.
@@ -131,6 +151,16 @@ def merge(log: ShardLog, chunk: Chunk, source: ShardId, now_ms: int, *, is_sourc
         if not item.pending:
             log.append(Done([item.job], [broadcast_outcome([outcome for _, outcome in item.finished])], now_ms))
     return len(live)
+
+
+def _drop_earlier_jobs(log: ShardLog, jobs: list[JobId]) -> set[JobId]:
+    """Remove local jobs that the source has finished, and then revived or enqueued again. Return the removed jobs."""
+    for job in jobs:
+        if job in log.shard.dead:
+            log.append(Revived(job))  # This deletes the stored failure.
+    waiting = [job for job in jobs if log.shard.state(job) in _WAITING]
+    drop_silently(log, waiting)
+    return set(waiting)
 
 
 def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation, now_ms: int) -> None:

@@ -53,12 +53,13 @@ class ShardMerge:
 
         See `reconcile.merge` for `is_source_current`.
         """
-        if self._missing:
-            for job in (*chunk.jobs, *[record.job for record in chunk.dead]):
-                self._missing.pop(job, None)
         try:
-            return merge(self.target, chunk, self._source, now_ms, is_source_current=is_source_current)
+            return merge(
+                self.target, chunk, self._source, now_ms, is_source_current=is_source_current, had=self._missing
+            )
         finally:
+            for job in (*chunk.jobs, *[record.job for record in chunk.dead]) if self._missing else ():
+                self._missing.pop(job, None)
             self._exclude_skipped(chunk)
 
     def _exclude_skipped(self, chunk: Chunk) -> None:

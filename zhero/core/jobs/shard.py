@@ -617,6 +617,8 @@ class Shard(JobQueue):
         record.checkpoint, record.progress_version = progress.checkpoint, progress.version
         if record.worker is None:  # The report of a run in progress must still match the attempt number.
             record.tries, record.attempt = progress.tries, max(record.attempt, progress.attempt)
+        else:
+            record.tries = min(progress.tries, record.attempt - 1)
 
     def _apply_transfer_started(self, entry: TransferStarted) -> None:
         for job in entry.jobs:

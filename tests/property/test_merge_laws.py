@@ -1,0 +1,134 @@
+"""Merging is commutative, associative and idempotent, whichever log entries the copies of a shard have applied."""
+
+from __future__ import annotations
+
+from itertools import permutations
+from typing import get_args
+
+from hypothesis import assume, given
+from hypothesis import strategies as st
+
+from tests.property.searching import search_settings
+from tests.property.test_job_versions import DUE_MS, HEADER, new_log
+from zhero.core.failover.shard_merge import ShardMerge
+from zhero.core.failover.workers import requeue_jobs_of
+from zhero.core.jobs.snapshot import export_all, export_schedules
+from zhero.core.jobs.transitions import TRANSITIONS
+from zhero.core.replication.log import ShardLog
+from zhero.core.schema import entries as e
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation
+from zhero.core.schema.values import SUCCEEDED, JobState, Outcome, Status
+
+JOB = JobId(1)
+WORKER = Incarnation(NodeId(b"w" * 16), 1, 0)
+FAILED = Outcome(Status.FAILED)
+JOB_ENTRIES = {
+    e.Due: lambda log, value: e.Due([JOB]),
+    e.Assigned: lambda log, value: e.Assigned([JOB], WORKER),
+    e.Unassigned: lambda log, value: e.Unassigned([JOB]),
+    e.Orphaned: lambda log, value: e.Orphaned([JOB], []),
+    e.Adopted: lambda log, value: e.Adopted([JOB], [log.shard.info(JOB).attempt + 1], WORKER),
+    e.Done: lambda log, value: e.Done([JOB], [SUCCEEDED], 1_000),
+    e.RetryAt: lambda log, value: e.RetryAt(JOB, FAILED, DUE_MS, uses_retry=True),
+    e.DeadLettered: lambda log, value: e.DeadLettered(JOB, FAILED, 1_000),
+    e.CancelRequested: lambda log, value: e.CancelRequested(JOB),
+    e.Revived: lambda log, value: e.Revived(JOB),
+    e.DeadLetterRemoved: lambda log, value: e.DeadLetterRemoved(JOB),
+    e.Replaced: lambda log, value: e.Replaced(JOB, value, DUE_MS),
+    e.CheckpointSaved: lambda log, value: e.CheckpointSaved(JOB, value),
+}
+histories = st.lists(st.tuples(st.integers(0, 20), st.sampled_from([b"x", b"y"])), max_size=7)
+
+
+def merged(name: str, *sources: ShardLog) -> ShardLog:
+    """Return a new shard that has merged the sources one after the other. The worker of their runs has died."""
+    target = new_log(name)
+    for source in sources:
+        merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
+        for chunk in (*export_all(source.shard), export_schedules(source.shard)):
+            merge.add(chunk, 1_000)
+        merge.finish()
+        requeue_jobs_of(target, WORKER, 1_000, final_state=None)
+        for now_ms in (10**8, 2 * 10**8):  # Only origins and versions may decide, and no result or tombstone.
+            target.shard.results.expire(now_ms)
+        target.shard.check()
+    return target
+
+
+def allowed_entries(log: ShardLog) -> list[type]:
+    record = log.shard.record(JOB)
+    if record is not None and record.cancel_requested:  # A primary never requeues such a job.
+        return [e.Done, e.DeadLettered, e.CheckpointSaved]
+    return [kind for kind in JOB_ENTRIES if TRANSITIONS.get((log.shard.state(JOB), kind))]
+
+
+def changed(name: str, base: ShardLog, history: list[tuple[int, bytes]]) -> ShardLog:
+    """Return a shard that has taken over `base` and applied some of the entries that the job's state allows."""
+    log = merged(name, base)
+    for choice, value in history:
+        if kinds := allowed_entries(log):
+            log.append(JOB_ENTRIES[kinds[choice % len(kinds)]](log, value))
+    log.shard.results.expire(10**8)
+    return log
+
+
+def original() -> ShardLog:
+    log = new_log("original")
+    log.append(e.Put(HEADER, [(JOB, b"first")], 1_000, DUE_MS))
+    return log
+
+
+def contents(log: ShardLog) -> tuple[object, ...]:
+    """Return the arguments, checkpoint and used retries of the job, or nothing if the job has finished."""
+    if not log.shard.is_live(JOB):
+        return ()
+    info, record = log.shard.info(JOB), log.shard.record(JOB)
+    return info.params, b"" if record is None else record.checkpoint, info.tries
+
+
+@given(histories, histories, histories)
+@search_settings(200)
+def test_concurrent_copies_merge_to_the_same_job_in_any_order(a_history, b_history, c_history) -> None:
+    base = original()
+    a, b, c = (
+        changed(name, base, history) for name, history in zip("abc", (a_history, b_history, c_history), strict=True)
+    )
+    # Two independent revivals are two jobs with one id. Cancelling one of them cancels both only if they have merged.
+    assume(len({log.shard.lineage.origins.get(JOB) for log in (base, a, b, c)} - {None}) <= 2)
+    expected = contents(merged("all", a, b, c))
+    for first, second, third in permutations((a, b, c)):
+        assert contents(merged("in order", first, second, third)) == expected
+        assert contents(merged("grouped", first, merged("pair", second, third))) == expected
+    assert contents(merged("repeated", a, b, a, c, b)) == expected
+
+
+@given(histories, histories)
+@search_settings(400)
+def test_older_copy_never_changes_a_newer_copy(earlier, later) -> None:
+    older = changed("a", original(), earlier)
+    newer = changed("b", older, later)
+    expected = contents(merged("newer", newer))
+    assert contents(merged("newer first", newer, older)) == expected
+    assert contents(merged("older first", older, newer)) == expected
+
+
+def test_older_copy_that_shows_a_run_does_not_cut_short_the_wait_for_a_retry() -> None:
+    older = merged("a", original())
+    older.append(e.Due([JOB]))
+    older.append(e.Assigned([JOB], WORKER))
+    newer = new_log("b")
+    ShardMerge(newer, older.id, ()).add(next(export_all(older.shard)), 1_000)
+    newer.append(e.RetryAt(JOB, FAILED, DUE_MS, uses_retry=True))
+    ShardMerge(newer, older.id, ()).add(next(export_all(older.shard)), 1_000)
+    assert newer.shard.state(JOB) is JobState.DELAYED
+
+
+def test_every_kind_of_entry_is_covered() -> None:
+    covered_elsewhere = {
+        *(e.Put, e.Imported, e.Moved, e.TransferStarted),  # test_job_versions.py
+        *(e.ScheduleSet, e.ScheduleStopped, e.ScheduleAdvanced),  # test_schedule_merging.py
+        *(e.BroadcastStarted, e.DoubtCleared, e.StepCompleted),  # test_merging.py and the unit tests of failover
+        *(e.PrimaryRejoined, e.WorkerRejoined),  # These only rename a member.
+    }
+    assert set(get_args(e.Entry)) == JOB_ENTRIES.keys() | covered_elsewhere
