@@ -40,10 +40,12 @@ django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
 cli
 __init__ __main__
 demo
-sim.coverage sim.workload
+sim.coverage sim.tasks
 sim.trace
 sim.model sim.environment
 sim.scenario
+sim.features
+sim.workload
 sim.processes
 sim.checkers
 sim.faults
