@@ -282,6 +282,7 @@ class Components:
             self.calls.resume_deferred(now_ms)
 
     def _handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None:
+        self.fanout.handle_shard_resumed(log, now_ms)
         if log.name == "delayed":
             self.ownership.resume(now_ms)
         else:

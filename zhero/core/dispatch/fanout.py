@@ -103,8 +103,15 @@ class FanOut:
 
     def handle_job_finished(self, log: ShardLog, finished_job: FinishedJob) -> None:
         """Finish a broadcast if `finished_job` was the last of the broadcast's child jobs to finish."""
-        if finished_job.record.parent:
+        # The node may have stopped serving the shard since the child job finished. In that case the next primary's
+        # merge or `handle_shard_resumed` finishes the broadcast.
+        if finished_job.record.parent and log.role is Role.SERVING:
             self._finish_if_complete(log, finished_job.record.parent, finished_job.at_ms)
+
+    def handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None:
+        """Finish the broadcasts whose last child job finished just before this node stopped serving the shard."""
+        for job in list(log.shard.broadcasts):
+            self._finish_if_complete(log, job, now_ms)
 
     def _finish_if_complete(self, log: ShardLog, job: JobId, now_ms: int) -> None:
         children = log.shard.broadcasts.get(job)

@@ -8,9 +8,14 @@ import pytest
 
 from tests.conversations.harness import FAILURE, ME, SUCCESS, Node
 from tests.unit.engine_cluster import ALL, Cluster, Peer, T, form_cluster
+from zhero.core.dispatch.fanout import FanOut
 from zhero.core.limits import Limits
+from zhero.core.membership.member_list import MemberList
+from zhero.core.replication.roles import Role
+from zhero.core.schema.entries import Done
 from zhero.core.schema.ids import JobId, child_job_id, keyed_id
 from zhero.core.schema.payloads import ENCODED_NONE, NO_PARAMS
+from zhero.core.schema.records import FinishedJob
 from zhero.core.schema.requests import (
     ActionResult,
     AwaitResult,
@@ -260,3 +265,20 @@ def test_manually_retried_child_job_waits_until_its_removed_task_is_defined_agai
     assert [info.state for info in node.jobs()] == [JobState.READY]
     node.define(CLEAN)
     assert node.started_jobs == [child]  # started by the new definition
+
+
+def test_broadcast_whose_last_child_finished_before_a_handoff_finishes_when_the_shard_resumes() -> None:
+    node = Node(CLEAN, capacity=1)
+    (job,) = node.enqueue("clean")
+    log = node.engine.shards.own
+    fanout = FanOut(MemberList(ME), node.engine.shards)
+    log.append(Done([child_job_id(job, ME.incarnation.node)], [SUCCESS], 0))
+    log.become(Role.HANDING_OFF)
+    (finished,) = log.shard.finished
+    assert isinstance(finished, FinishedJob)
+    fanout.handle_job_finished(log, finished)
+    assert log.shard.state(job) is JobState.BROADCAST
+    for role in (Role.VERIFYING, Role.PREPARING, Role.SERVING):
+        log.become(role)
+    fanout.handle_shard_resumed(log, 0)
+    assert log.shard.results.outcome(job) == Outcome(Status.SUCCEEDED, ENCODED_NONE)
