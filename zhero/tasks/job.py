@@ -56,6 +56,7 @@ R_co = TypeVar("R_co", covariant=True)
 BATCH_MAX_COUNT = Limits().batch_max_count
 FOLLOW_POLL_S = 0.3
 """The interval at which `Job.follow` polls the job."""
+_SMALL_TYPES = frozenset((type(None), bool, int, float))
 
 
 class Channel(ABC):
@@ -261,8 +262,14 @@ def encode_params(channel: Channel, task: str, params: Mapping[str, Any]) -> byt
         ParamsInvalid: An argument cannot be encoded, or the encoded arguments are too large.
     """
     # Arguments that are only a little too large are encoded, so that the error can give their exact size.
-    if is_larger_than(params, 2 * channel.payload_max_bytes):
-        raise _too_large_error(channel, task, f"over {2 * channel.payload_max_bytes}")
+    bound = 2 * channel.payload_max_bytes
+    for name in params:
+        value = params[name]
+        # Numbers and short texts are the common case, and need no function call.
+        if type(value) not in _SMALL_TYPES and (type(value) not in (str, bytes) or value[bound : bound + 1]):
+            if is_larger_than(params, bound):
+                raise _too_large_error(channel, task, f"over {bound}")
+            break
     try:
         data = encode(params, "params")
     except ParamsInvalid as error:
