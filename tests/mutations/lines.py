@@ -288,6 +288,12 @@ LINES: dict[str, LineMutation] = {
         "\n    def _apply_dead_lettered(",
         "flowing",
     ),
+    "a cleanup step does not wait for the other steps": LineMutation(
+        "P3", "dispatch.graph", "or number in self.cleanups or self.has_ended", "or self.has_ended", "flowing"
+    ),
+    "a step for failures runs after a success": LineMutation(
+        "P3", "dispatch.graph", "has_failed = self.has_failed()", "has_failed = True", "flowing"
+    ),
     "a failed workflow never finishes": LineMutation(
         "P1",
         "dispatch.flows",
