@@ -310,6 +310,19 @@ async def test_client_can_pause_a_schedule_after_its_argument_is_marked_as_sensi
         assert [item.paused for item in await node.plans()] == [False]
 
 
+async def test_unchanged_call_succeeds_without_a_majority() -> None:
+    settings: dict[str, Any] = {"partition": "majority", "quorum": 2, "profile": "fast", "drain_timeout": 0}
+    async with zhero.Node([sync], **settings) as node:
+        async with zhero.Node([sync], **settings):
+            created = await node.plan("daily", sync, {"customer": 7}, frequency=DAY)
+        async with asyncio.timeout(30):
+            while not any(member.fenced for member in (await node.status()).members):
+                await asyncio.sleep(0.05)
+        assert await node.plan("daily", sync, {"customer": 7}, frequency=DAY) == created
+        with pytest.raises(zhero.NoMajority):
+            await node.plan("daily", sync, {"customer": 8}, frequency=DAY)
+
+
 async def test_client_and_command_line_manage_schedules() -> None:
     def run_cli(*words: str) -> str:
         command = [sys.executable, "-m", "zhero", *words, "--cluster", "plans-test"]

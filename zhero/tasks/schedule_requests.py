@@ -51,9 +51,9 @@ async def send_request(channel: Channel, request: ScheduleRequest) -> ScheduleRe
         if isinstance(answer, JobList) and answer.jobs:
             return _merge_rows(channel, answer.jobs)
         is_old_owner = isinstance(answer, Refused) and answer.reason is Refusal.ALREADY_QUEUED
-        if not (is_old_owner or isinstance(answer, JobList)):
-            raise _error_for(answer)
         rows = await _find_rows(channel, name)
+        if not (is_old_owner or isinstance(answer, JobList)):
+            return _require_unchanged(channel, request, rows, answer)
         if not is_old_owner:
             if not rows:  # otherwise the schedule is on its way to the owner, or has just arrived
                 return None
@@ -66,6 +66,20 @@ async def send_request(channel: Channel, request: ScheduleRequest) -> ScheduleRe
                 return record
         await asyncio.sleep(RETRY_S if attempt else 0)
     raise NotAccepted(f"the schedule {name!r} is busy or is moving to another node: repeat the call")
+
+
+def _require_unchanged(
+    channel: Channel, request: ScheduleRequest, rows: list[JobInfo], refusal: object
+) -> ScheduleRecord:
+    """Return the stored record if a refused request would not have changed it, and raise the refusal otherwise."""
+    # A process that calls `plan` at startup must not fail because the cluster cannot accept changes at that moment.
+    stored = _merge_rows(channel, rows)
+    is_temporary = isinstance(refusal, Refused) and refusal.reason in (Refusal.NO_MAJORITY, Refusal.LEAVING)
+    if stored is None or not is_temporary:
+        raise _error_for(refusal)
+    if rules.apply_request(stored, request, channel.time_of_day_ms(), next_occurrence_ms) != stored:
+        raise _error_for(refusal)
+    return stored
 
 
 async def replace_row(channel: Channel, row: JobId, record: ScheduleRecord, *, is_checked: bool = True) -> bool:

@@ -113,7 +113,6 @@ class RuntimeScheduler:
         _retire(log, old_rows)
         drop_silently(log, index.take_oldest_inactive(min(INACTIVE_MAX_COUNT, shard.limits.jobs_max // 10 + 1)))
         index.unchecked.pop(name, None)
-        index.blocked.pop(name, None)
 
     def remove_by_row(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
         """Remove the schedule of which `job` is a row. Return False if `job` is any other job."""

@@ -52,6 +52,7 @@ class ScheduleIndex:
                 self._inactive.pop(job, None)
         self._rows[name] = [*rows, row.job]
         self.unchecked[name] = None
+        self.blocked.pop(name, None)
         if row.params.startswith(INACTIVE_PREFIX):
             self._inactive[row.job] = name
         if len(self._rows) > STALE_KEYS_MAX_COUNT + 2 * len(self._records):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
@@ -27,7 +28,8 @@ from zhero.core.schema.requests import (
 )
 from zhero.core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
 from zhero.core.schema.schedules import SCHEDULE_TASK
-from zhero.core.schema.values import JobInfo, TaskSpec
+from zhero.core.schema.values import Disposition, JobInfo, Outcome, RunReport, Status, TaskSpec
+from zhero.errors import TaskInvalid
 
 SPECS = (TaskSpec(SCHEDULE_TASK),)
 HOURLY = Timing(every_ms=3_600_000)
@@ -152,6 +154,32 @@ def test_node_that_started_alone_resets_nothing_when_it_meets_the_cluster() -> N
     merged = require(alone, "find")
     assert (merged.pause, merged.cursor.next_ms) == (paused.pause, paused.cursor.next_ms)
     assert len(rows(first)) == 1
+
+
+def test_worker_runs_the_row_if_the_owner_cannot_evaluate_cron() -> None:
+    def unavailable(cron: str, time_ms: int) -> int:
+        raise TaskInvalid("cronsim is not installed")
+
+    cluster = Cluster()
+    cluster.calendar = unavailable
+    peer = cluster.start("a")
+    peer.define(T, *SPECS)
+    definition = ScheduleDefinition(0, Timing(cron="@daily UTC"), T.name)
+    record = new_record("it", definition, peer.clock_ms, lambda cron, time_ms: time_ms + 1_000)
+    assert record_in(peer.ask_and_wait(request_call(ScheduleRequest("set", record), cluster.new_id()))) is not None
+    cluster.run(2_000)
+    assert [run.header.key for run in peer.runs] == ["it"]
+
+
+def test_trigger_that_keeps_failing_gives_way_and_does_not_count() -> None:
+    cluster = form_cluster("a", specs=SPECS, run_duration_ms=None)
+    peer = cluster.peers["a"]
+    require(peer, "set", Timing(every_ms=1_000, times=2))
+    cluster.until(lambda: bool(peer.runs), 2_000)
+    report = RunReport(peer.runs[0].job, 1, Disposition.RETRY, Outcome(Status.FAILED), 3_600_000)
+    peer.do(partial(peer.engine.handle_finished, [report]))
+    cluster.until(lambda: len(peer.runs) == 2, 2_000)
+    assert require(peer, "find").cursor.done == 1
 
 
 def test_full_queue_refuses_only_calls_that_need_space() -> None:
