@@ -34,7 +34,7 @@ async def monday() -> None:
 
 async def main() -> None:
     try:
-        zhero.task(name="digest", cron="0 9 * * sat-sun")(print)
+        zhero.task(name="digest", cron="0 9 * * weekend")(print)
     except zhero.TaskInvalid as error:
         print("rejected:", error)
 

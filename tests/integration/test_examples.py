@@ -33,7 +33,7 @@ EXPECTED_OUTPUT = {
         "schedule: tick stopped",
     ],
     "cron": [
-        "rejected: task digest: cron='0 9 * * sat-sun': Bad day-of-week",
+        "rejected: task digest: cron='0 9 * * weekend': Bad day-of-week",
         "night: for 2026-03-28, planned at 02:30 +0100",
         "night: for 2026-03-29, planned at 03:00 +0200",
         "night: for 2026-03-30, planned at 02:30 +0200",
