@@ -33,11 +33,6 @@ POISONED = (
     Known("alarm", CRASH_LOOP, "Poisoned"),
 )
 ALL_PODS_DIE = POISONED + state_is_lost(CRASH_LOOP, when=lambda finding, history: history.was_faulted(finding.process))
-FORGOTTEN_TAKEOVER = "a takeover is forgotten when its node is replaced, so an old journal brings its state back"
-OLD_STATE_RETURNS = tuple(
-    Known(kind, FORGOTTEN_TAKEOVER, when=lambda finding, history: finding.at > history.time_of("journal_returns"))
-    for kind in ("repeated", "revived", "order", "checkpoint")
-)
 
 
 @scenario("frozen", web(3), known=queue_is_split("the owner's only backup can be in the same pod"))
@@ -110,7 +105,7 @@ def workers_with_volumes(cluster):
     cluster.start()
 
 
-@on_pods("old-journal", workers_with_volumes, gap_s=30, known=OLD_STATE_RETURNS)
+@on_pods("old-journal", workers_with_volumes, gap_s=30)
 def old_journal(cluster):
     """A pod returns with its volume after a schedule was removed and all other pods were replaced."""
     away = cluster.owner()

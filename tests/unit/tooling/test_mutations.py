@@ -9,7 +9,7 @@ from tests.mutations.__main__ import TrialOutput, main
 from tests.mutations.lines import LINES, LineMutation, OutdatedMutation, mutated_source
 
 LEAST_COUNT = 25
-GUARANTEES = {f"P{number}" for number in range(1, 8)}
+GUARANTEES = {f"P{number}" for number in (*range(1, 8), 9)}  # The fuzz tests cover P8.
 
 
 @pytest.mark.parametrize("name", LINES)
