@@ -11,18 +11,12 @@ import pytest
 from zhero.codec.schedules import request_call
 from zhero.core.dispatch.runtime_scheduler import RuntimeScheduler
 from zhero.core.engine import Engine
-from zhero.core.jobs import schedule_rules
 from zhero.core.jobs.lineage import Lineage
-from zhero.core.jobs.shard import Shard
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.effects import Effect, Reply
-from zhero.core.schema.entries import CheckpointSaved, Due, Entry, Replaced, ScheduleStopped
-from zhero.core.schema.messages import AppendEntries, Frame
 from zhero.core.schema.requests import ActionResult, Answer, Call, Enqueue, PauseJobs, SaveCheckpoint
-from zhero.core.schema.schedule_records import SchedulePause, ScheduleRecord
 from zhero.core.schema.values import TaskSpec
-from zhero.core.schema.versions import NO_VERSION
 from zhero.sim.checkers.runtime_schedules import parse_request
 from zhero.sim.features import Feature
 from zhero.sim.scenario import DiskScenario, Scenario
@@ -57,32 +51,6 @@ def use_rule(task: str, rule: UniqueRule) -> Patch:
     )
 
 
-def change_replicated(change: Callable[[Shard, Entry], Entry]) -> Patch:
-    """Return a patch that alters the entries that backups receive, so that a takeover brings back older state."""
-
-    def receive(original: Any, engine: Engine, frame: Frame, now_ms: int, *, more: bool = False) -> Any:
-        reliable = [
-            replace(message, entries=[change(replica.shard, entry) for entry in message.entries])
-            if isinstance(message, AppendEntries) and (replica := engine.replicas.get(message.shard_id))
-            else message
-            for message in frame.reliable
-        ]
-        return original(engine, replace(frame, reliable=reliable), now_ms, more=more)
-
-    return wrap(Engine, "receive", receive)
-
-
-def skip_replicated(kind: type[Entry]) -> Patch:
-    """Return a patch that makes backups ignore one kind of entry."""
-    return change_replicated(lambda shard, entry: Due([]) if isinstance(entry, kind) else entry)
-
-
-def keep_old_arguments(shard: Shard, entry: Entry) -> Entry:
-    if isinstance(entry, Replaced) and (info := shard.info(entry.job)) is not None:
-        return replace(entry, params=info.params, version=NO_VERSION)
-    return entry
-
-
 def keep_old_periods(original: Any, engine: Engine, specs: list[TaskSpec], now_ms: int) -> list[Effect]:
     periods = {sim_task.spec.name: sim_task.spec.frequency_ms for sim_task in PERIODIC_TASKS}
     return original(engine, [replace(spec, frequency_ms=periods.get(spec.name, 0)) for spec in specs], now_ms)  # type: ignore[no-any-return]
@@ -96,26 +64,10 @@ def change_scheduled_arguments(call: Call) -> Call:
     return request_call(request._replace(record=record), call.jobs[0][0])
 
 
-def run_despite_pause(
-    original: Any, scheduler: RuntimeScheduler, log: ShardLog, record: ScheduleRecord, now_ms: int, *, may_run: bool
-) -> None:
-    """Run a due schedule, and with it every paused schedule."""
-    original(scheduler, log, record, now_ms, may_run=may_run)
-    for name in ("plan-a", "plan-b", "plan-c"):
-        other = scheduler.load(log, name, now_ms)
-        if other is not None and other.pause.is_paused:
-            original(scheduler, log, other._replace(pause=SchedulePause()), now_ms, may_run=may_run)
-            scheduler.store(log, other, now_ms)
-
-
 def postpone_run(
     original: Any, scheduler: RuntimeScheduler, log: ShardLog, name: str, now_ms: int, *, may_run: bool
 ) -> None:
     original(scheduler, log, name, now_ms, may_run=False)
-
-
-def keep_older_definition(first: ScheduleRecord, second: ScheduleRecord) -> ScheduleRecord:
-    return min(first, second, key=lambda record: record.definition)
 
 
 @dataclass(frozen=True)
@@ -160,32 +112,12 @@ BUGS = {
     "a runtime schedule gets other arguments": Bug(
         change_calls(change_scheduled_arguments), ("schedules",), "'set' was confirmed, but had no effect"
     ),
-    "a paused runtime schedule keeps running": Bug(
-        wrap(RuntimeScheduler, "_run", run_despite_pause), ("schedules",), "ran after it was paused or removed"
-    ),
     "a runtime schedule is never due": Bug(
         wrap(RuntimeScheduler, "handle_due", postpone_run), ("schedules",), "has been due for"
     ),
-    "a merge keeps the older runtime schedule": Bug(
-        lambda monkeypatch: monkeypatch.setattr(schedule_rules, "merge_records", keep_older_definition),
-        ("schedules", "absences"),
-        "before a change of a runtime schedule",
-    ),
     "a deploy keeps the old periods": Bug(wrap(Engine, "set_tasks", keep_old_periods), ("deploys",), "the period is"),
-    "a takeover undoes a replacement": Bug(
-        change_replicated(keep_old_arguments), ("unique", "absences"), "before a replacement"
-    ),
-    "a takeover undoes a checkpoint": Bug(
-        skip_replicated(CheckpointSaved), ("checkpoints", "absences"), "before a checkpoint"
-    ),
-    "a takeover restarts a stopped schedule": Bug(
-        skip_replicated(ScheduleStopped), ("absences",), "before a schedule change"
-    ),
     "an old journal brings back finished jobs": Bug(
         wrap(Lineage, "finished_among", lambda original, lineage, origins: []), ("absences",), "before a completion"
-    ),
-    "an old journal brings back cancelled jobs": Bug(
-        wrap(Lineage, "finished_among", lambda original, lineage, origins: []), ("absences",), "before a cancellation"
     ),
 }
 

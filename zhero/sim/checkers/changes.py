@@ -236,7 +236,7 @@ class ChangeChecker:
             change = self._find_newer(log, subject)
             if change is None:
                 continue
-            exemption = self._staleness.find_separation(at_us, at_us) or self._find_loss(change, at_us)
+            exemption = self._staleness.find_separation(at_us) or self._find_loss(change, at_us)
             if not exemption:
                 raise _violation(f"{node.address} started a job from the state before", change, subject)
             count_exemption(self._coverage, f"P9: a job started from the state before a {change.name}", exemption)

@@ -62,7 +62,7 @@ class CheckpointChecker:
             if not earlier.node.has_exited or earlier.node.exited_at_us > later.at_us
         )
         exemption = (
-            self._staleness.find_separation(confirmed_us, at_us)
+            self._staleness.find_separation(confirmed_us)
             or self._staleness.find_loss(confirmed_us, self._histories.backups(history), at_us)
             or ("two workers had the job" if has_overlapped else "")
         )

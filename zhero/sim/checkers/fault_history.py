@@ -83,7 +83,8 @@ class FaultHistory:
         self._owners_count = 0
         self._partitioned_owners = ""  # why the current owners are separated; empty if they are not
         self._last_partitioned_owners = (_LONG_AGO_US, "")  # the end and the cause of the last such period
-        self._acquainted: set[tuple[SimNode, NodeId, int]] = set()  # the keys that `_met_at_us` has ever had
+        # Like `_met_at_us`, but with the time of the join and the time of the peer's removal, if it was declared dead.
+        self._contacts: dict[tuple[SimNode, NodeId, int], tuple[int, int]] = {}
         self._routes = network.routes
         self._deaths: dict[Incarnation, ObservedExit] = {}
         self._declared_dead_at_us: dict[NodeId, int] = {}
@@ -110,7 +111,9 @@ class FaultHistory:
                     self._declared_dead_at_us[incarnation.node] = step.at_us
                     # The two nodes count as not having met until the peer learns that it was declared dead, and
                     # rejoins.
-                    self._met_at_us.pop((node, incarnation.node, incarnation.boot), None)
+                    key = (node, incarnation.node, incarnation.boot)
+                    if key in self._met_at_us:
+                        self._contacts[key] = (self._met_at_us.pop(key), step.at_us)
                 if incarnation in self._deaths:
                     self._deaths[incarnation].known_us = step.at_us
             elif isinstance(event, OwnerChanged):
@@ -118,7 +121,7 @@ class FaultHistory:
             elif isinstance(event, PeerJoined):
                 key = (node, event.member.incarnation.node, event.member.incarnation.boot)
                 self._met_at_us[key] = step.at_us
-                self._acquainted.add(key)
+                self._contacts[key] = (step.at_us, _NEVER_US)
             elif isinstance(event, Degraded):
                 self._degraded[node] = event.jobs
                 self._degraded_at_us[node] = step.at_us
@@ -256,7 +259,7 @@ class FaultHistory:
 
     def _have_met(self, first: SimNode, second: SimNode) -> bool:
         return all(
-            (node, peer.incarnation.node, peer.incarnation.boot) in self._acquainted
+            (node, peer.incarnation.node, peer.incarnation.boot) in self._contacts
             for node, peer in ((first, second), (second, first))
         )
 
@@ -294,6 +297,15 @@ class FaultHistory:
     def met_at_us(self, node: SimNode, other: SimNode) -> int:
         """Return the last time that `node` saw `other` join the cluster, or `_NEVER_US` if that never happened."""
         return self._met_at_us.get((node, other.incarnation.node, other.incarnation.boot), _NEVER_US)
+
+    def apart_until_us(self, node: SimNode, other: SimNode) -> int:
+        """Return the last time at which both processes ran, and `other` was not in the member list of `node`."""
+        key = (node, other.incarnation.node, other.incarnation.boot)
+        joined_us, removed_us = self._contacts.get(key, (_NEVER_US, _NEVER_US))
+        until_us = min(
+            process.exited_at_us if process.has_exited else self._routes.now_us() for process in (node, other)
+        )
+        return until_us if removed_us < until_us else min(joined_us, until_us)
 
     # --- exemptions ---------------------------------------------------------------------------------------------------
 

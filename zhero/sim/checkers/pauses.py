@@ -126,7 +126,7 @@ class PauseChecker:
         return None
 
     def _find_exemption(self, last: _PauseCall, now_us: int) -> str:
-        return self._staleness.find_separation(now_us, now_us) or self._find_loss(last, now_us)
+        return self._staleness.find_separation(now_us) or self._find_loss(last, now_us)
 
     def _find_loss(self, last: _PauseCall, now_us: int) -> str:
         if any(not node.has_exited for node in last.informed):

@@ -36,6 +36,7 @@ from ...core.schema.requests import (
     Stats,
 )
 from ...core.schema.values import Outcome, Status
+from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..trace import InvariantViolation, format_value
@@ -129,14 +130,19 @@ class ReplyChecker:
             return
         if history.is_finished or history.cancelled_us or not 0 <= node.joined_at_us <= since_us:
             return
-        if self._fault_history.two_owners_at_us >= since_us - _FAULT_WINDOW_US or not self._fault_history.knows_primary(
-            node, job, since_us
-        ):
-            return
-        if not self._fault_history.find_any_fault(since_us - _FAULT_WINDOW_US) and not self._loss_checker.may_be_lost(
-            history
-        ):
+        exemption = self._find_unknown_exemption(node, history, since_us)
+        if not exemption:
             raise InvariantViolation(f"P7: {node.address} reported an accepted, unfinished job as unknown", job)
+        count_exemption(self._coverage, "P7: an unfinished job was reported as unknown", exemption)
+
+    def _find_unknown_exemption(self, node: SimNode, history: JobHistory, since_us: int) -> str:
+        fault_history = self._fault_history
+        if self._loss_checker.may_be_lost(history):
+            return "every copy was destroyed"
+        if not fault_history.knows_primary(node, history.job, since_us):
+            return "its primary was not a member"
+        fault_since_us = since_us - _FAULT_WINDOW_US
+        return fault_history.find_partitioned_owners(fault_since_us) or fault_history.find_any_fault(fault_since_us)
 
     def find_unanswered(self, live_nodes: list[SimNode]) -> tuple[str, JobId] | None:
         """Find a call that should have a reply by now but has none. Calls from network clients are not considered.

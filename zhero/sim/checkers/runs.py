@@ -307,6 +307,7 @@ class RunChecker:
         if history.revivals_explain([*(run_record.at_us for run_record in history.runs), at_us]):
             return ""
         if run.number and self._is_schedule_forgotten(history, last.at_us):
+            count_exemption(self._coverage, "P4: the number of a scheduled run was reused", "the schedule was lost")
             return ""
         if not last.ended_us:
             return "P2: a job started while it was running,"

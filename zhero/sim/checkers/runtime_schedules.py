@@ -186,7 +186,7 @@ class RuntimeScheduleChecker:
 
     def _find_exemption(self, since_us: int, now_us: int) -> str:
         staleness = self._staleness
-        return staleness.find_separation(since_us, now_us) or staleness.find_loss(since_us, self._backups, now_us)
+        return staleness.find_separation(since_us) or staleness.find_loss(since_us, self._backups, now_us)
 
     def _require(self, exemption: str, violation: str, job: JobId) -> None:
         if not exemption:

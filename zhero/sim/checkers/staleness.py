@@ -26,7 +26,7 @@ class Staleness:
         self._fault_history = fault_history
         self._failover_us = failover_us
 
-    def find_separation(self, from_us: int, now_us: int) -> str:
+    def find_separation(self, from_us: int) -> str:
         """Name a reason why two processes had not exchanged their states at some time since `from_us`, or return ""."""
         fault_history, since_us = self._fault_history, from_us - self._failover_us
         processes = [node for node in fault_history.processes if not node.has_exited or node.exited_at_us >= since_us]
@@ -34,7 +34,7 @@ class Staleness:
             return "a network route was cut"
         if any(fault_history.was_stalled(node, since_us) for node in processes):
             return "a node was stalled"
-        if any(self._was_unaware(node, peer, since_us, now_us) for node, peer in permutations(processes, 2)):
+        if any(self._was_unaware(node, peer, since_us) for node, peer in permutations(processes, 2)):
             return "two nodes had not found each other"
         return ""
 
@@ -49,17 +49,14 @@ class Staleness:
             return "the change may be only in the journal of a node that is down"
         return ""
 
-    def _was_unaware(self, node: SimNode, peer: SimNode, since_us: int, now_us: int) -> bool:
+    def _was_unaware(self, node: SimNode, peer: SimNode, since_us: int) -> bool:
         """Return whether `node` has worked without `peer` in its member list since `since_us`, although both ran."""
         if node.joined_at_us < 0 or peer.joined_at_us < 0:
             return False
-        exits_us = [process.exited_at_us for process in (node, peer) if process.has_exited]
-        until_us = min(self._fault_history.met_at_us(node, peer), now_us, *exits_us)
-        if until_us < since_us:
-            return False
+        until_us = self._fault_history.apart_until_us(node, peer)
         # A node that has started its own cluster is apart from the start. Others get time to be introduced.
-        is_apart = node.has_started_alone or peer.has_started_alone
-        return until_us > max(node.joined_at_us, peer.joined_at_us) + (0 if is_apart else _INTRODUCTION_US)
+        later = max(node, peer, key=lambda process: process.joined_at_us)
+        return until_us >= since_us and until_us > later.joined_at_us + (0 if later.is_founder else _INTRODUCTION_US)
 
     def _has_recovered(self, exited: SimNode, now_us: int) -> bool:
         """Return whether a later process has read the journal of `exited`, and has had time to pass on its contents."""

@@ -95,7 +95,7 @@ class UniqueChecker:
     def _find_exemption(self, older_us: int, newer_us: int, now_us: int) -> str:
         """Name a reason why the arguments from `older_us` may have won over those from `newer_us`, or return ""."""
         staleness, backups = self._staleness, self._histories.default_backups
-        return staleness.find_separation(older_us, now_us) or staleness.find_loss(newer_us, backups, now_us)
+        return staleness.find_separation(older_us) or staleness.find_loss(newer_us, backups, now_us)
 
     def _check_no_duplicate_runs(self, history: JobHistory, group: UniqueGroup, run: Run) -> None:
         for other in group.jobs.values():

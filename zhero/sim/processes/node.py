@@ -201,7 +201,7 @@ class SimNode:
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)
         self.joined_at_us = simulation.now_us if self.engine.has_joined else -1
-        self.has_started_alone = self.engine.has_joined  # whether it began a cluster instead of joining one
+        self.is_founder = self.engine.has_joined  # whether it started a cluster instead of joining one
         by_name = {sim_task.spec.name: sim_task for sim_task in sim_tasks}
         self.executor = SimExecutor(
             rng, by_name, simulation.call_later, self._wake, workers, options.window, self._on_run, self._save
@@ -532,7 +532,7 @@ class SimNode:
         step.joins_now = step.has_joined and not joined
         if step.joins_now:
             self.joined_at_us = simulation.now_us
-            self.has_started_alone = len(self.engine.members(now_ms)) == 1
+            self.is_founder = any(status.is_self and status.join_number == 1 for status in self.engine.members(now_ms))
         self.loop.last_run_at_us = simulation.now_us
         if not joined and self._uses_model:
             self._defer_enqueues(step)

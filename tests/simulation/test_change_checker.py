@@ -1,0 +1,196 @@
+"""An accepted change that a takeover undoes is detected, although a node was killed (P9)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from zhero.codec.schedules import request_call
+from zhero.codec.values import encode
+from zhero.core.dispatch.runtime_scheduler import RuntimeScheduler
+from zhero.core.engine import Engine
+from zhero.core.jobs import schedule_rules
+from zhero.core.jobs.shard import Shard
+from zhero.core.replication.log import ShardLog
+from zhero.core.schema.entries import CheckpointSaved, Done, Due, Entry, Moved, Put, Replaced, ScheduleStopped
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.messages import AppendEntries, Frame
+from zhero.core.schema.requests import (
+    Call,
+    CancelJob,
+    Enqueue,
+    StopTask,
+)
+from zhero.core.schema.schedule_records import (
+    Action,
+    ScheduleDefinition,
+    SchedulePause,
+    ScheduleRecord,
+    ScheduleRequest,
+    Timing,
+)
+from zhero.core.schema.values import JobState, TaskSpec
+from zhero.core.schema.versions import NO_VERSION
+from zhero.sim.environment.calendar import next_cron_time
+from zhero.sim.scenario import Scenario
+from zhero.sim.simulation import Simulation
+from zhero.sim.tasks import SimTask
+from zhero.sim.trace import InvariantViolation
+
+from .test_cluster_checkers import Patch, wrap
+
+SECOND_US = 1_000_000
+TASKS = (
+    SimTask(TaskSpec("quick")),
+    SimTask(TaskSpec("tick", frequency_ms=2_000)),
+    SimTask(TaskSpec("resumable"), ends=(("raise", 1),), retries=1, backoff_ms=(8_000, 8_000), checkpoints=1),
+)
+
+
+def change_replicated(change: Callable[[Shard, Entry], Entry]) -> Patch:
+    """Return a patch that alters the entries that backups receive, so that a takeover brings back older state."""
+
+    def receive(original: Any, engine: Engine, frame: Frame, now_ms: int, *, more: bool = False) -> Any:
+        reliable = [
+            replace(message, entries=[change(replica.shard, entry) for entry in message.entries])
+            if isinstance(message, AppendEntries) and (replica := engine.replicas.get(message.shard_id))
+            else message
+            for message in frame.reliable
+        ]
+        return original(engine, replace(frame, reliable=reliable), now_ms, more=more)
+
+    return wrap(Engine, "receive", receive)
+
+
+def skip_replicated(*kinds: type[Entry]) -> Patch:
+    """Return a patch that makes backups ignore some kinds of entry."""
+    return change_replicated(lambda shard, entry: Due([]) if isinstance(entry, kinds) else entry)
+
+
+def keep_old_arguments(shard: Shard, entry: Entry) -> Entry:
+    if isinstance(entry, Replaced) and (info := shard.info(entry.job)) is not None:
+        return replace(entry, params=info.params, version=NO_VERSION)
+    return entry
+
+
+def run_despite_pause(
+    original: Any, scheduler: RuntimeScheduler, log: ShardLog, record: ScheduleRecord, now_ms: int, *, may_run: bool
+) -> None:
+    """Run a due schedule, and with it every paused schedule."""
+    original(scheduler, log, record, now_ms, may_run=may_run)
+    for name in ("paused",):
+        other = scheduler.load(log, name, now_ms)
+        if other is not None and other.pause.is_paused:
+            original(scheduler, log, other._replace(pause=SchedulePause()), now_ms, may_run=may_run)
+            scheduler.store(log, other, now_ms)
+
+
+@pytest.fixture
+def simulation() -> Simulation:
+    """A healthy cluster of three nodes, without load."""
+    scenario = Scenario(nodes=3, hosts=3, profile="fast")
+    features = ("unique", "schedules")
+    simulation = Simulation(0, generates_load=False, scenario=scenario, sim_tasks=TASKS, features=features)
+    for address in simulation.addresses:
+        address.specs = [sim_task.spec for sim_task in simulation.workload.sim_tasks]
+    simulation.start()
+    simulation.run_until(20 * SECOND_US)
+    return simulation
+
+
+def call(simulation: Simulation, request: Call) -> None:
+    ref = simulation.local_caller.call(request)
+    simulation.run_until(simulation.now_us + SECOND_US)
+    assert ref in simulation.local_caller.answers
+
+
+def enqueue(simulation: Simulation, task: str, number: int = 0, delay_ms: int = 8_000) -> JobId:
+    job = simulation.local_caller.ids().take()
+    call(simulation, Enqueue(task, [(job, encode({"n": number, "text": "key"}, "params"))], delay_ms=delay_ms))
+    return job
+
+
+def change_schedule(simulation: Simulation, action: Action, name: str, every_ms: int = 1_000) -> None:
+    definition = ScheduleDefinition(0, Timing(every_ms=every_ms), "quick")
+    record = schedule_rules.new_record(name, definition, simulation.node.wall_clock_ms(), next_cron_time)
+    call(simulation, request_call(ScheduleRequest(action, record), simulation.local_caller.ids().take()))
+
+
+def replace_arguments(simulation: Simulation, break_backups: Callable[[], None]) -> None:
+    enqueue(simulation, "index", 1)
+    break_backups()
+    enqueue(simulation, "index", 2)
+
+
+def save_checkpoint(simulation: Simulation, break_backups: Callable[[], None]) -> None:
+    break_backups()
+    enqueue(simulation, "resumable", delay_ms=1)
+
+
+def cancel_job(simulation: Simulation, break_backups: Callable[[], None]) -> None:
+    job = enqueue(simulation, "quick")
+    break_backups()
+    call(simulation, CancelJob(job))
+
+
+def stop_task(simulation: Simulation, break_backups: Callable[[], None]) -> None:
+    break_backups()
+    call(simulation, StopTask("tick"))
+
+
+def change_period(simulation: Simulation, break_backups: Callable[[], None]) -> None:
+    change_schedule(simulation, "set", "report", every_ms=3_600_000)
+    break_backups()
+    change_schedule(simulation, "set", "report", every_ms=7_200_000)
+
+
+def skip_cancellation(shard: Shard, entry: Entry) -> Entry:
+    return Due([]) if isinstance(entry, Done) and shard.state(entry.jobs[0]) is JobState.DELAYED else entry
+
+
+CHANGES: dict[str, tuple[Callable[[Simulation, Callable[[], None]], None], Patch]] = {
+    "replacement": (replace_arguments, change_replicated(keep_old_arguments)),
+    "checkpoint": (save_checkpoint, skip_replicated(CheckpointSaved)),
+    "cancellation": (cancel_job, change_replicated(skip_cancellation)),
+    "schedule change": (stop_task, skip_replicated(ScheduleStopped)),
+    "change of a runtime schedule": (change_period, skip_replicated(Put, Moved)),
+}
+"""For each kind of change, a script that makes it, and a bug that keeps it from reaching the backups."""
+
+
+def kill_owner_and_finish(simulation: Simulation) -> None:
+    (owner,) = [node for node in simulation.live_nodes if node.engine.shards.delayed is not None]
+    owner.exit(killed=True)
+    simulation.run_until(simulation.now_us + 15 * SECOND_US)
+    simulation.check_liveness()
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_change_survives_a_takeover(name: str, simulation: Simulation) -> None:
+    make_change, _ = CHANGES[name]
+    make_change(simulation, lambda: None)
+    kill_owner_and_finish(simulation)
+    assert simulation.coverage[f"accepted {name}"]
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_change_that_a_takeover_undoes_is_detected(name: str, simulation: Simulation) -> None:
+    make_change, patch = CHANGES[name]
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        make_change(simulation, lambda: patch(monkeypatch))
+    with pytest.raises(InvariantViolation, match=f"P9: .* before a {name}"):
+        kill_owner_and_finish(simulation)
+
+
+def test_paused_runtime_schedule_that_keeps_running_is_detected(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    change_schedule(simulation, "set", "paused")
+    change_schedule(simulation, "set", "running")
+    change_schedule(simulation, "pause", "paused")
+    wrap(RuntimeScheduler, "_run", run_despite_pause)(monkeypatch)
+    with pytest.raises(InvariantViolation, match="ran after it was paused or removed"):
+        simulation.run_until(simulation.now_us + 5 * SECOND_US)
