@@ -3,7 +3,8 @@
 Each permit pool of such a limit has a *line*. A job is *next* when it is first in all its lines, and only then does the
 limiter consider it. From its first start until it has finished, a job keeps its turn, so a retry blocks the later jobs.
 
-All lines sort their jobs by the same rank. Two jobs therefore never wait for each other.
+All lines sort their jobs by the same rank, so two jobs never wait for each other. The rank depends only on stored
+state, so a restart, a failover or a deploy does not change the order.
 """
 
 from __future__ import annotations
@@ -16,10 +17,9 @@ from heapq import heapify, heappop, heappush
 from ..schema.constraints import PoolKey
 from ..schema.ids import JobId
 from ..schema.values import WorkKey
-from .lineage import INDEX_BITS
 
 _Rank = tuple[int, int, int, JobId]
-"""The position of a job in its lines: negated priority, time at which it became ready, sequence number, job id."""
+"""The position of a job in its lines: its negated priority, its age (a time and a log index) and its id."""
 
 
 class _Turn(Enum):
@@ -62,8 +62,6 @@ class FifoOrder:
         self._is_ready = is_ready
         self._lines: dict[PoolKey, _Line] = {}
         self._positions: dict[JobId, _Position] = {}
-        self._arrival_count = 1 << INDEX_BITS  # above every log index, so a new job follows an old one of equal age
-        self._latest_at_ms = 0
         self.changed: dict[PoolKey, None] = {}
         self.blocked_counts: Counter[tuple[WorkKey, str]] = Counter()
 
@@ -71,29 +69,17 @@ class FifoOrder:
         """Iterate over the jobs that wait for an earlier job."""
         return (job for job, position in self._positions.items() if position.turn is _Turn.BLOCKED)
 
-    def add(
-        self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...], priority: int, age: tuple[int, int] | None
-    ) -> bool:
+    def add(self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...], priority: int, age: tuple[int, int]) -> bool:
         """Add a ready job to the lines `keys`. Return True if the job has started before and still has its turn.
 
-        Args:
-            age: For a job that has already waited elsewhere, the time at which it became ready and the index of the
-                entry that enqueued it. With None, the job goes behind all jobs of its priority.
+        `age` is the time at which the job was enqueued or became due, and the index of the entry that enqueued it.
         """
         position = self._positions.get(job)
         if position is not None and position.turn is _Turn.STARTED and position.keys == keys:
             return True
         self.remove(job)
-        self._arrival_count += 1
-        rank = -priority, *(age or (self._latest_at_ms, self._arrival_count)), job
-        self._latest_at_ms = max(self._latest_at_ms, rank[1])
-        self._insert(job, _Position(work, keys, _Turn.BLOCKED, rank))
+        self._insert(job, _Position(work, keys, _Turn.BLOCKED, (-priority, *age, job)))
         return False
-
-    def advance_clock(self, now_ms: int) -> None:
-        """Set the time at which the jobs that are added from now on count as having become ready."""
-        # The timestamps of imported jobs come from another clock, and can be slightly in the future.
-        self._latest_at_ms = max(self._latest_at_ms, now_ms)
 
     def mark_started(self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...]) -> None:
         """Let `job` block the lines `keys` until it is removed."""

@@ -41,7 +41,7 @@ from .permits import Lane, PermitPool, ReadParam, WorkClass, pool_key, read_no_p
 
 
 class Arrival(Enum):
-    """How a ready job reaches a queue, which determines its position."""
+    """How a ready job reaches its lane, which determines its position unless it has an `in_order` limit."""
 
     NEW = auto()  # The job has just become ready, and goes to the back.
     RETURNED = auto()  # The job has been assigned before, and goes to the front.
@@ -264,7 +264,6 @@ class Limiter:
         for job in adopted:
             self._count_started(job)
         arrived, self._arrived = self._arrived, []
-        self._fifo.advance_clock(self._now_ms)
         for header, jobs, arrival in arrived:
             self._queue(header, jobs, arrival)
         while self._timers and self._timers[0][0] <= self._now_ms:
@@ -304,7 +303,7 @@ class Limiter:
                 is_first = arrival is Arrival.RETURNED or (arrival is Arrival.OLD and self._is_oldest(job, lane))
                 self._add_to_lane(lane, job, front=is_first)
                 continue
-            age = None if arrival is Arrival.NEW else self._jobs.age_of(job)
+            age = self._jobs.age_of(job)
             if self._fifo.add(job, lane.work_class.work, lane.fifo_keys, lane.work_class.priority, age):
                 self._add_to_lane(lane, job, front=True)
         self._drop_lane_if_unused(lane)

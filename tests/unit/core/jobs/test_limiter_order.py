@@ -123,6 +123,14 @@ def test_paused_task_blocks_its_line_until_its_job_is_cancelled() -> None:
     assert all_started(node) == [second]
 
 
+def test_fifo_order_holds_when_only_one_task_is_queued_again() -> None:
+    node = Node(*PAYMENTS)
+    jobs = [node.enqueue(PAYMENTS[number % 2].name, params=params_for(7))[0] for number in range(4)]
+    assert node.ask(PauseJobs("pay_out", params_for(8))) == ActionResult(True)
+    node.capacity(8)
+    assert run_jobs(node, 4) == jobs
+
+
 @pytest.mark.parametrize("leaves", [False, True])
 def test_fifo_order_across_tasks_survives_a_change_of_leader(leaves: bool) -> None:
     cluster = cluster_with(*PAYMENTS, works_ms=100)
@@ -139,10 +147,10 @@ def test_fifo_order_across_tasks_survives_a_change_of_leader(leaves: bool) -> No
 
 
 @pytest.mark.parametrize("in_order", [False, True])
-def test_replaced_job_is_queued_once_at_the_back(in_order: bool) -> None:
+def test_replaced_job_is_queued_once(in_order: bool) -> None:
     rule = UniqueRule(("page",), "replace")
     node = Node(TaskSpec("index", limits=(replace(ONE, in_order=in_order),), unique=rule), capacity=8)
     jobs = [node.enqueue("index", params=encode({"page": page}, "params"))[0] for page in range(4)]
     node.ask(Enqueue("index", [(node.new_id(), encode({"page": 1}, "params"))]))
     assert node.status().limited == {"shared": 3}
-    assert run_jobs(node, 4) == [jobs[0], *jobs[2:], jobs[1]]
+    assert run_jobs(node, 4) == (jobs if in_order else [jobs[0], *jobs[2:], jobs[1]])
