@@ -179,6 +179,13 @@ LINES: dict[str, LineMutation] = {
     "cron uses the engine clock as the wall clock": LineMutation(
         "P4", "dispatch.cron_scheduler", "self._calendar.wall_offset_ms = wall_offset_ms", "pass", "calendar"
     ),
+    "plan() restarts an unchanged schedule": LineMutation(
+        "P9",
+        "jobs.schedule_rules",
+        "        return _upsert(stored, wanted, now_ms)",
+        "        return _upsert(None, wanted, now_ms)",
+        "changing",
+    ),
     # --- P5: a broadcast runs on each member ---
     "a broadcast omits a member": LineMutation(
         "P5",
