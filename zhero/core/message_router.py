@@ -80,8 +80,8 @@ class MessageRouter:
             AbandonRequest: lambda sender, message, now_ms: calls.abandon(PeerCaller(sender, message.ref)),
             AppendEntries: replicas.handle_append_entries,
             ReplicaAck: components.replication.handle_ack,
-            AssignJobs: lambda sender, message, now_ms: assignments.handle_assign_jobs(sender, message),
-            ReportsAcked: lambda sender, message, now_ms: assignments.handle_reports_acked(sender, message),
+            AssignJobs: assignments.handle_assign_jobs,
+            ReportsAcked: assignments.handle_reports_acked,
             NoWork: lambda sender, message, now_ms: assignments.flow_control.handle_no_work(sender, message),
             WorkAvailable: lambda sender, message, now_ms: assignments.flow_control.handle_work_available(
                 sender, message

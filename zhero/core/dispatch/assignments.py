@@ -205,7 +205,7 @@ class Assignments:
             self._in_flight[run.job] = assignment
             to_start.append(run)
 
-    def handle_assign_jobs(self, sender: Incarnation, message: AssignJobs) -> None:
+    def handle_assign_jobs(self, sender: Incarnation, message: AssignJobs, now_ms: int) -> None:
         """Accept jobs that another node assigns to this node.
 
         Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
@@ -405,7 +405,7 @@ class Assignments:
         if assignment.shard_id is not None:
             self.flow_control.add_count(assignment.shard_id.primary, -1)
 
-    def handle_reports_acked(self, sender: Incarnation, message: ReportsAcked) -> None:
+    def handle_reports_acked(self, sender: Incarnation, message: ReportsAcked, now_ms: int) -> None:
         """Drop the stored job results that the primary has confirmed as committed."""
         unacked = self._unacked
         shard_id: ShardId | None = message.shard_id

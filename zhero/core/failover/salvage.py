@@ -85,7 +85,8 @@ class Salvage:
             return  # `process_pending` asks again.
         # A member that has forgotten logs cannot show that it had the jobs of an unknown log, but it probably had.
         known = {**dict.fromkeys(logs if query.has_forgotten else (), 1 << INDEX_BITS), **query.known_logs}
-        origins = replica.shard.lineage.origins
+        # A scheduled run is left out, because the schedule that the cluster has continued creates that run itself.
+        origins = {job: at for job, at in replica.shard.lineage.origins.items() if job not in replica.shard.occurrences}
         missing = [job for job, origin in origins.items() if not covers(known, origin) and job not in query.known_jobs]
         if missing and not asked:
             # The second query also finds a shard that was moving between two members during the first one.

@@ -10,8 +10,8 @@ record are kept instead:
 If a shard includes a job's origin but does not contain the job, the job has finished. This design is an observed-remove
 set with a version vector in place of tombstones.
 
-Three kinds of job have no origin: jobs enqueued by zhero 0.2.0 or earlier, the child jobs of broadcasts, and the
-scheduled runs of periodic tasks. Only results and tombstones show that such a job has finished.
+The child jobs of a broadcast have no origin, and move with their parent. Jobs enqueued by zhero 0.2.0 or earlier have
+none either, so only results and tombstones show that such a job has finished.
 """
 
 from __future__ import annotations

@@ -503,7 +503,7 @@ class Shard(JobQueue):
     def _apply_schedule_advanced(self, entry: ScheduleAdvanced) -> None:
         self._require_transition(entry.job, entry)
         self.schedule_table.advance(entry)
-        self._insert(Put(entry.header, [(entry.job, NO_PARAMS)], entry.at_ms))
+        self._insert(Put(entry.header, [(entry.job, NO_PARAMS)], entry.at_ms, log_id=entry.log_id))
 
     def _apply_broadcast(self, entry: BroadcastStarted) -> None:
         self._require_transition(entry.job, entry)

@@ -18,7 +18,7 @@ from ..jobs.lineage import log_id_of
 from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
-from ..schema.entries import Entry, PrimaryRejoined, Put, Revived
+from ..schema.entries import Entry, PrimaryRejoined, Put, Revived, ScheduleAdvanced
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import AppendEntries
@@ -175,7 +175,7 @@ class ShardLog:
         # `PrimaryRejoined` only renames this node, which a node must do before it verifies its role.
         if self.role is not Role.SERVING and self.role is not Role.PREPARING and type(entry) is not PrimaryRejoined:
             raise Bug(f"cannot append {type(entry).__name__} to shard {self.id} in the role {self.role.value!r}")
-        if type(entry) is Put or type(entry) is Revived:
+        if type(entry) is Put or type(entry) is Revived or type(entry) is ScheduleAdvanced:
             entry.log_id = self._log_id
         for snapshot in self.snapshots:
             snapshot.preserve_before(entry)

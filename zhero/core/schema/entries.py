@@ -261,6 +261,7 @@ class ScheduleAdvanced:
 
     Attributes:
         due_at_ms: When the following run is due; 0 if that time depends on when the new job finishes.
+        log_id: The id of the log to which this entry was first appended.
     """
 
     header: Header
@@ -268,6 +269,7 @@ class ScheduleAdvanced:
     number: int
     at_ms: int
     due_at_ms: int
+    log_id: int = 0
 
 
 @dataclass(slots=True)

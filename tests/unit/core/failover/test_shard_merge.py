@@ -14,7 +14,7 @@ from zhero.core.limits import Limits
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.messages import HandoffChunk
 from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, CancelJob, Enqueue, Leave, Refusal, Refused
-from zhero.core.schema.values import TaskSpec
+from zhero.core.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
 
 MAIL = TaskSpec("mail", result_ttl_ms=0)
 INDEX = TaskSpec("index", unique=UniqueRule(("page",), "replace"))
@@ -33,9 +33,10 @@ def owner_first(cluster: Cluster) -> list[Peer]:
     return sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
 
 
-def replace_node(cluster: Cluster, old: Peer, name: str) -> Peer:
+def replace_node(cluster: Cluster, old: Peer, name: str, *specs: TaskSpec) -> Peer:
     """Start a node with an empty disk, and let `old` hand everything over to it."""
     new = prepared(cluster.start(name, old.name, has_disk=True))
+    new.define(*SPECS, *specs)
     cluster.run(3_000)
     old.ask_and_wait(Leave(5_000), 10_000)
     cluster.kill(old.name)
@@ -218,3 +219,24 @@ def test_no_job_repeats_when_a_node_shares_jobs_with_two_other_nodes() -> None:
     c = restart_without_workers(cluster, "c", "b")
     start_workers(cluster, b, c, restart_without_workers(cluster, "a", "b", "c"))
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+
+
+def test_finished_scheduled_run_is_not_repeated_when_its_old_leader_returns() -> None:
+    hourly = TaskSpec("hourly", frequency_ms=3_600_000, run_on_start=True)
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS, run_duration_ms=None)
+    old, backup = owner_first(cluster)
+    old.define(*SPECS, hourly)
+    cluster.run(1_000)
+    (run,) = old.runs
+    failed = RunReport(run.job, run.attempt, Disposition.RETRY, Outcome(Status.FAILED), 5_000)
+    old.do(partial(old.engine.handle_finished, [failed]))
+    cluster.run(100)
+    cluster.kill(old.name)
+    backup.run_duration_ms = 5
+    backup.define(*SPECS, hourly)
+    cluster.run(2 * TOMBSTONES_EXPIRED_MS)
+    assert len(cluster.runs_of([run.job])) == 1
+    replace_node(cluster, backup, "c", hourly)
+    prepared(cluster.restart(old.name, "c")).define(*SPECS, hourly)
+    cluster.run(15_000)
+    assert len(cluster.runs_of([run.job])) == 1
