@@ -246,6 +246,8 @@ class Node(Hub):
         by_name = {loaded.name: loaded for loaded in loaded_tasks}
         by_name.update(permit_tasks_for([*by_name.values()]))
         handlers = {name: internals(loaded).handler(self, self._middleware) for name, loaded in by_name.items()}
+        if self.settings.max_running:
+            handlers = {name: replace(handler, is_exclusive=True) for name, handler in handlers.items()}
         with self._tasks_lock:
             check_shared_limits(internals(loaded).spec for loaded in by_name.values())
             self._tasks = by_name

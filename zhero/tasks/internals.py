@@ -253,7 +253,7 @@ class TaskInternals:
             definition.spec.sensitive,
             split_zone(definition.spec.cron)[1],
             retries_timeouts=retries_timeouts(definition),
-            is_exclusive=bool(definition.spec.limits or definition.spec.unique),
+            is_exclusive=bool(task.spec.limits or task.spec.unique),
         )
 
     def is_same(self, other: TaskInternals) -> bool:

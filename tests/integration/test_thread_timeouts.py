@@ -1,0 +1,61 @@
+"""A thread that exceeds its timeout keeps its permit and its unique key until it returns."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Annotated, Any
+
+import pytest
+
+import zhero
+
+pytestmark = pytest.mark.anyio
+TIMEOUT_S = 10.0
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+def unlimited(customer: int) -> None: ...
+
+
+def per_customer(customer: Annotated[int, zhero.Limit(running=1)]) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("signature", "options", "settings"),
+    [
+        (unlimited, {"max_running": 1}, {}),
+        (per_customer, {}, {}),
+        (unlimited, {}, {"max_running": 1}),
+        (unlimited, {"unique": zhero.Unique(then="again")}, {}),
+    ],
+)
+async def test_next_job_waits_for_a_timed_out_thread(
+    signature: Any, options: dict[str, Any], settings: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    gate = threading.Event()
+
+    def hang(customer: int) -> None:
+        assert gate.wait(TIMEOUT_S)
+
+    # The job is enqueued by code without the limit, so only the current definition can keep the permit.
+    async with (
+        zhero.Node([zhero.task(name="hang", timeout=0.05)(hang)], **settings) as node,
+        asyncio.timeout(TIMEOUT_S),
+    ):
+        await node.pause("hang")
+        first = await node.enqueue("hang", {"customer": 7})
+        hang.__annotations__ = signature.__annotations__
+        node.set_tasks([zhero.task(name="hang", timeout=0.05, **options)(hang)])
+        await node.resume("hang")
+        while "its thread keeps running" not in caplog.text:
+            await asyncio.sleep(0.01)
+        second = await node.enqueue("hang", {"customer": 7})
+        assert [(await job.view()).state for job in (first, second)] == ["running", "ready"]
+        gate.set()
+        with pytest.raises(zhero.JobTimedOut):
+            await first.result()
