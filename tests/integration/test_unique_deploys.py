@@ -81,6 +81,18 @@ async def test_removed_rule_no_longer_blocks_a_waiting_job() -> None:
         assert [event.id for event in await node.advance()] == [second.id]
 
 
+async def test_older_job_from_before_the_rule_is_not_retried_while_a_newer_one_waits() -> None:
+    async with TestNode([first_version(retries=3)]) as node:
+        await node.enqueue("sync", {"customer": 7, "day": "bad"}, run_in=10)
+        await node.advance(1)
+        await node.enqueue("sync", {"customer": 7}, run_in=3600)
+        node.set_tasks([first_version(retries=3, unique=zhero.Unique("customer", "replace"))])
+        assert [(event.kind, event.attempt) for event in await node.advance(3600)] == [
+            ("cancelled", 1),
+            ("succeeded", 1),
+        ]
+
+
 async def test_rule_that_the_caller_chose_survives_a_deploy() -> None:
     old, new = first_version(), first_version(unique=zhero.Unique("customer", "replace"))
     async with TestNode([old], workers=0) as node:

@@ -25,7 +25,18 @@ Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 
 SHARED_FIELDS = ("task", "priority", "announce", "function", "definition", "carried", "is_id_exposed")
 """Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
-UNBATCHABLE_FIELDS = ("delay_ms", "keyed", "key", "typed", "replaces", "follows", "unique", "steps", "result_step")
+UNBATCHABLE_FIELDS = (
+    "delay_ms",
+    "keyed",
+    "key",
+    "typed",
+    "replaces",
+    "follows",
+    "unique",
+    "steps",
+    "result_step",
+    "result_ttl_ms",
+)
 """Fields of `Enqueue` that prevent batching: a call that sets any of these fields is submitted alone."""
 
 _get_shared_fields, _get_unbatchable_fields = attrgetter(*SHARED_FIELDS), attrgetter(*UNBATCHABLE_FIELDS)

@@ -523,6 +523,8 @@ class JobStore:
         """
         if self._limiter is not None:
             self._limiter.release(record.job, will_retry=True, has_started=has_started)
+        if record.job in self.unique.keys:
+            self.unique.check_later(record)
         self._unassign(record)
 
     def _decrease_assigned(self, worker: Incarnation | None, count: int) -> None:
@@ -570,8 +572,8 @@ class JobStore:
                 self.results.add_tombstone(job, at_ms)
         if header.result_ttl_ms > 0:
             self.results.add_all(jobs, batch.outcomes, at_ms, header.result_ttl_ms)
-        if batch.records:
-            for record, outcome in zip(batch.records, batch.outcomes, strict=False):
+        for record, outcome in zip(batch.records, batch.outcomes, strict=False):
+            if header.unique is not None or record.aliases or record.superseded_by or record.job in self.unique.keys:
                 self._finish_unique(record, outcome, at_ms)
         self.finished.append(batch)
 

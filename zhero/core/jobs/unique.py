@@ -55,15 +55,16 @@ class UniqueJobs:
             self.aliases.add(job, record.aliases)
         if record.superseded_by:
             self.mark_superseded(record)
-        self._check_later(record)
+        self.check_later(record)
 
     def update_header(self, record: JobRecord) -> JobId | None:
         """Index a job by its new header. Return the ready job that was waiting for it, if there is one."""
-        self._check_later(record)
+        self.check_later(record)
         unique = record.header.unique
         return None if self.keys.get(record.job) == unique else self.set_key(record, unique)
 
-    def _check_later(self, record: JobRecord) -> None:
+    def check_later(self, record: JobRecord) -> None:
+        """Make the primary check the key of a job, and whether a newer job has the same key."""
         header = record.header
         if header.task in self.rules and (header.unique is not None or self.rules[header.task] is not None):
             self.unchecked[record.job], self.is_dirty = None, True

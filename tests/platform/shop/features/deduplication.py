@@ -44,7 +44,8 @@ async def repeat_unique(node, key):
 
 @route(every_s=2)
 async def send_newest(node, key):
-    if all(member.version != "0.2.0" for member in node.members()):
+    # The previous release, which reports its version as 0.1.0, retries the older job.
+    if all(member.version != "0.1.0" for member in node.members()):
         await node.enqueue(newest, {"page": key, "key": key})
 
 
