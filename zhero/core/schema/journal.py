@@ -235,6 +235,7 @@ def consistent_subset(chunk: Chunk) -> Chunk:
         ],
         records=[item for item in chunk.records if not item.parent and item.state is not JobState.BROADCAST],
         dead=chunk.dead,
+        origins=chunk.origins,
         schedules=chunk.schedules,
         limiter_states=chunk.limiter_states,
         limit_histories=chunk.limit_histories,
