@@ -7,6 +7,7 @@
 #   make sim SEEDS=n          run `make failed`, then n simulations with faults
 #   make failed               run the simulation seeds that have failed in the past
 #   make properties TIMES=n   run the property tests with n times as many examples, chosen at random
+#   make model EXAMPLES=n     compare a node with the reference model of the queue in n examples; SEED=n
 #   make mutations SEEDS=n    break the core in one line at a time, and check that one of n simulations detects it
 #   make chaos ROUNDS=n       run n rounds of kills and other faults on real processes
 #   make platform             test every feature under real servers, across deploys; ARGS="all --jobs 2", ARGS=--help
@@ -46,7 +47,7 @@ INTEGRATION_TESTS := tests/integration
 OTHER_TESTS := $(filter-out $(PURE_TESTS) $(SIMULATION_TESTS) $(INTEGRATION_TESTS),$(patsubst %/,%,$(sort $(dir $(wildcard tests/*/test_*.py)))))
 
 .PHONY: test test-long test-all lint mypy pyright docs demo bench clean
-.PHONY: sim failed properties mutations chaos platform partitions fuzz soak steady
+.PHONY: sim failed model properties mutations chaos platform partitions fuzz soak steady
 .PHONY: unit-quick unit-slow unit-all integration-quick integration-slow other-tests
 
 # The unit tests use one core and the integration tests mostly wait, so running both at once halves the time.
@@ -104,7 +105,13 @@ failed: $(INSTALLED)
 	@$(BIN)/python -m zhero.sim --failed
 
 properties: $(INSTALLED)
-	ZHERO_TIMES=$(TIMES) $(BIN)/python -m pytest -q tests/property
+	ZHERO_TIMES=$(TIMES) $(BIN)/python -m pytest -q tests/property -m "not slow"
+
+model: EXAMPLES = 2000
+model: SEED = 1
+model: $(INSTALLED)
+	ZHERO_MODEL_EXAMPLES=$(EXAMPLES) ZHERO_MODEL_SEED=$(SEED) $(BIN)/python -m pytest -q tests/property/queue_model \
+		-m "not slow" --hypothesis-show-statistics
 
 # A mutation runs only until a simulation detects it. The hardest ones need about 70 seeds.
 mutations: SEEDS = 200

@@ -1,0 +1,407 @@
+"""A state machine that makes the same calls on the reference model and on a node, and compares the two."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import tempfile
+from collections.abc import Coroutine
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
+
+import zhero
+
+from .application import ENDINGS, TIMEOUT_S, USER, Run, SteppedNode, build_task, until
+from .reference import LIVE, Definition, Flow, Job, Limit, Queue, Unique
+
+STEP_MS = 10
+"""The time between two calls. No other duration is a multiple of it, so no call coincides with a due time."""
+
+tasks = st.sampled_from(["a", "b"])
+keys = st.sampled_from([1, 2])
+positions = st.integers(0, 11)
+rarely = st.sampled_from([False, False, False, True])
+LIMIT_VALUES = [{"running": 1}, {"in_order": True}, {"interval_ms": 200}, {"running": 2}, {"interval_ms": 1000}]
+UNIQUE_RULES = [
+    Unique(by_key, then, **durations)
+    for by_key in (True, False)
+    for then, durations in [
+        ("replace", {}),
+        ("again", {}),
+        ("keep", {}),
+        ("replace", {"max_wait_ms": 255}),
+        ("again", {"max_wait_ms": 255}),
+        ("keep", {"per_ms": 2005}),
+        ("raise", {"per_ms": 505}),
+    ]
+]
+
+
+def limits(scope: str, absent_count: int) -> st.SearchStrategy[Limit | None]:
+    return st.sampled_from([None] * absent_count + [Limit(scope, **values) for values in LIMIT_VALUES])
+
+
+@st.composite
+def definitions(draw: st.DrawFn, shared: Limit | None, cluster: Limit | None) -> Definition:
+    retries, at_most_once = draw(st.sampled_from([(0, False), (1, False), (2, False), (1, False), (0, True)]))
+    own = [draw(limits("key", 12)), draw(limits("task", 8))]
+    return Definition(
+        in_thread=draw(rarely),
+        priority=draw(st.sampled_from([0, 0, 0, 5])),
+        retries=retries,
+        has_retry_on=retries > 0 and draw(rarely),
+        times_out=draw(st.sampled_from([False] * 6 + [True])),
+        at_most_once=at_most_once,
+        is_sensitive=draw(rarely),
+        unique=draw(st.sampled_from([None] * 12 + UNIQUE_RULES[:2] * 2 + UNIQUE_RULES)),
+        limits=tuple(filter(None, [*own, None if shared is None or draw(rarely) else shared, cluster])),
+    )
+
+
+def pick(items: list[Any], position: int) -> Any:
+    return items[position % len(items)]
+
+
+async def raises(kind: type[Exception], call: Coroutine[Any, Any, Any]) -> bool:
+    try:
+        await call
+    except kind:
+        return True
+    return False
+
+
+class QueueMachine(RuleBasedStateMachine):
+    """Each rule makes one call. Then `STEP_MS` passes, and the node is compared with the model."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.loop = asyncio.new_event_loop()
+        self.node: SteppedNode | None = None
+        self.folder: tempfile.TemporaryDirectory[str] | None = None
+        self.runs: list[Run] = []
+        self.started: list[tuple[str, int]] = []  # the job id and attempt of each start that was not checked yet
+        self.timed_out: list[tuple[str, int]] = []
+        self.run_of: dict[Job, Run] = {}
+        self.history: list[str] = []
+        self.has_extra = {"a": False, "b": False}
+        self.numbers = itertools.count(1)
+        self.is_consistent = False
+
+    @initialize(
+        data=st.data(),
+        workers=st.sampled_from([1, 2, 8]),
+        shared=limits("shared", 4),
+        max_running=st.sampled_from([0, 0, 0, 0, 0, 1, 2]),
+        has_journal=rarely,
+    )
+    def start(self, data: st.DataObject, workers: int, shared: Limit | None, max_running: int, has_journal: bool):
+        self.definitions = definitions(shared, Limit("cluster", max_running) if max_running else None)
+        self.begin({name: data.draw(self.definitions, label=name) for name in "ab"}, workers, max_running, has_journal)
+
+    def begin(self, tasks: dict[str, Definition], workers: int, max_running: int = 0, has_journal: bool = False):
+        self.model, self.max_running = Queue(tasks, workers), max_running
+        self.folder = tempfile.TemporaryDirectory() if has_journal else None
+        self.tasks = {name: self.build(name) for name in tasks}
+        self.call(self.open_node())
+
+    def teardown(self) -> None:
+        try:
+            if self.is_consistent:
+                self.loop.run_until_complete(self.check_results())
+        finally:
+            if self.node is not None:
+                self.loop.run_until_complete(self.close_node())
+            self.loop.close()
+            if self.folder is not None:
+                self.folder.cleanup()
+
+    # --- rules --------------------------------------------------------------------------------------------------------
+
+    @rule(
+        task=tasks,
+        key=keys,
+        text=st.sampled_from(["old", "new"]),
+        delay_ms=st.sampled_from([0, 0, 0, 55, 405]),
+        priority=st.sampled_from([None, None, None, 0, 9]),
+        is_soon=st.booleans(),
+    )
+    def enqueue(self, task: str, key: int, text: str, delay_ms=0, priority: int | None = None, is_soon=False) -> None:
+        self.call(self.enqueue_job(Job(task, key, text, chosen_priority=priority), delay_ms, is_soon))
+
+    @rule(jobs=st.lists(st.tuples(tasks, keys), min_size=2, max_size=6))
+    def enqueue_several(self, jobs: list[tuple[str, int]]) -> None:
+        for number, (task, key) in enumerate(jobs, 1):
+            job = Job(task, key, f"text {next(self.numbers)}")
+            self.call(self.enqueue_job(job, 0, is_soon=False), compares_lists=number == len(jobs))
+
+    @precondition(lambda self: len(self.model.flows) < 2)
+    @rule(steps=st.lists(tasks, min_size=3, max_size=3), key=keys, run_on=st.sampled_from(["", "ended", "failed"]))
+    def enqueue_flow(self, steps: list[str], key: int, run_on: str) -> None:
+        first, second, last = (Job(task, key, f"step {next(self.numbers)}") for task in steps)
+        self.call(self.enqueue_steps(Flow([first, second], last if run_on else None, run_on)))
+
+    @precondition(lambda self: self.model.in_state("running"))
+    @rule(position=positions, how=st.sampled_from(list(ENDINGS)))
+    def finish(self, position: int, how: str) -> None:
+        self.call(self.finish_run(pick(self.model.in_state("running"), position), how))
+
+    @precondition(lambda self: self.model.in_state("running"))
+    @rule(position=positions, hows=st.lists(st.sampled_from(["return", "connection error"]), min_size=1, max_size=5))
+    def finish_several(self, position: int, hows: list[str]) -> None:
+        for how in hows:
+            if self.model.in_state("running"):
+                self.finish(position, how)
+
+    @rule(ms=st.sampled_from([100, 300, 1100]))
+    def advance(self, ms: int) -> None:
+        self.call(self.pass_time(ms))
+
+    @precondition(lambda self: self.cancellable())
+    @rule(position=positions, which_id=positions)
+    def cancel(self, position: int, which_id: int = 0) -> None:
+        self.call(self.cancel_job(pick(self.cancellable(), position), which_id))
+
+    @precondition(lambda self: self.dead_letters())
+    @rule(position=positions, which_id=positions)
+    def retry(self, position: int, which_id: int = 0) -> None:
+        self.call(self.retry_job(pick(self.dead_letters(), position), which_id))
+
+    @rule(task=tasks, key=st.sampled_from([None, None, 1]))
+    def pause_or_resume(self, task: str, key: int | None) -> None:
+        self.call(self.toggle_pause(task, key))
+
+    @precondition(lambda self: self.idle_tasks())
+    @rule(data=st.data(), position=positions, is_small=st.booleans())
+    def redefine(self, data: st.DataObject, position: int, is_small: bool) -> None:
+        task = pick(self.idle_tasks(), position)
+        self.deploy(task, self.model.tasks[task] if is_small else data.draw(self.definitions, label=task), is_small)
+
+    def deploy(self, task: str, definition: Definition, adds_parameter: bool = False) -> None:
+        self.has_extra[task] |= adds_parameter
+        # These two options are not taken from the current definition, and a thread cannot become a coroutine.
+        old = self.model.tasks[task]
+        retries = 0 if old.at_most_once else definition.retries
+        self.model.deploy(task, replace(definition, at_most_once=old.at_most_once, retries=retries))
+        self.tasks[task] = self.build(task)
+        self.call(self.set_tasks())
+
+    @precondition(lambda self: self.folder is not None and all(map(self.can_stop, self.model.in_state("running"))))
+    @rule()
+    def restart(self) -> None:
+        self.call(self.restart_node())
+
+    def can_stop(self, job: Job) -> bool:
+        task = self.model.tasks[job.task]
+        return job.state != "running" or not (task.in_thread or task.times_out)
+
+    def cancellable(self) -> list[Job | Flow]:
+        model = self.model
+        jobs = [job for job in model.in_state(*LIVE) if self.can_stop(job) or model.tasks[job.task].in_thread]
+        flows = [flow for flow in model.flows if any(step.state in LIVE for step in flow.chain)]
+        return [job for job in jobs if not job.flow] + [flow for flow in flows if all(map(self.can_stop, flow.chain))]
+
+    def dead_letters(self) -> list[Job]:
+        return [job for job in self.model.in_state("dead") if job.flow is None]
+
+    def idle_tasks(self) -> list[str]:
+        """Return the tasks without a running job. A running job keeps its old code, and may hold no permit."""
+        return [task for task in self.tasks if all(job.task != task for job in self.model.in_state("running"))]
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def call(self, call: Coroutine[Any, Any, None], *, compares_lists: bool = True) -> None:
+        async def call_and_check() -> None:
+            async with asyncio.timeout(2 * TIMEOUT_S):
+                await call
+                await self.pass_time(STEP_MS - self.node.now % STEP_MS)
+                self.model.check_idle()
+                if compares_lists:
+                    await self.compare_jobs()
+
+        self.is_consistent = False
+        try:
+            self.loop.run_until_complete(call_and_check())
+        except AssertionError as error:
+            error.add_note(f"at {self.model.now} ms, after these starts: {', '.join(self.history)}")
+            raise
+        self.is_consistent = True
+
+    def build(self, task: str) -> zhero.Task:
+        return build_task(task, self.model.tasks[task], self.runs, has_extra=self.has_extra[task])
+
+    async def open_node(self) -> None:
+        journal = None if self.folder is None else Path(self.folder.name)
+        model = self.model
+        self.node = SteppedNode([*self.tasks.values()], model.workers, self.max_running, journal, model.now)
+        await self.node.__aenter__()
+
+    async def close_node(self) -> None:
+        closing = asyncio.ensure_future(self.node.aclose(drain_timeout=0))
+        await asyncio.sleep(0)  # From now on, the node starts no jobs.
+
+        def is_closed() -> bool:
+            for run in self.runs:
+                if not run.ending.done() and (run.definition.in_thread or run.definition.times_out):
+                    run.ending.set_result("bug")
+            return closing.done()
+
+        await until(is_closed, "the node stops")
+        await closing
+
+    async def restart_node(self) -> None:
+        await self.close_node()
+        self.model.restart()
+        await self.open_node()
+
+    async def set_tasks(self) -> None:
+        self.node.set_tasks(self.tasks.values())
+
+    async def enqueue_job(self, job: Job, delay_ms: int, is_soon: bool) -> None:
+        job.user = f"user {next(self.numbers)}"
+        USER.set(job.user)
+        task = self.tasks[job.task].on(self.node).options(run_in=delay_ms / 1000, priority=job.chosen_priority)
+        rule = self.model.tasks[job.task].unique
+        expected = self.model.enqueue(job, delay_ms)
+        if expected is not job and rule.then == "raise":
+            assert await raises(zhero.AlreadyQueued, task.enqueue(job.key, job.text)), (
+                f"a duplicate was accepted: {job}"
+            )
+        elif is_soon:
+            expected.ids.append(task.enqueue_soon(job.key, job.text).id)
+            await self.node.queue_length("global")  # Calls are handled in order.
+        else:
+            handle = await task.enqueue(job.key, job.text)
+            assert handle.existed == (expected is not job), f"wrong decision about a duplicate: {job}"
+            assert not handle.existed or handle.id == expected.ids[0], f"not a duplicate of {expected}"
+            expected.ids += [] if handle.existed else [handle.id]
+        if expected is job:
+            job.ids.insert(0, job.ids.pop())  # A job's own id comes before the ids of the jobs that it supersedes.
+
+    async def enqueue_steps(self, flow: Flow) -> None:
+        real, previous = zhero.Flow("flow"), None
+        for step in flow.chain:
+            previous = real.add(self.tasks[step.task], step.key, step.text, previous=previous)
+        if flow.cleanup is not None:
+            real.add(self.tasks[flow.cleanup.task], flow.cleanup.key, flow.cleanup.text, run_on=flow.run_on)
+        self.model.enqueue_flow(flow)
+        flow.id = (await real.on(self.node).enqueue()).id
+
+    async def finish_run(self, job: Job, how: str) -> None:
+        run = self.run_of.pop(job, None)
+        assert run is not None, f"the jobs differ: the node has already finished {job}"
+        self.model.finish(job, how)
+        run.ending.set_result(how)
+        ended = []
+
+        def has_ended() -> bool:
+            ended.extend(event for event in self.take_events() if event.id == run.context.job_id)
+            return bool(ended)
+
+        await until(has_ended, f"the run of {job} ends")
+
+    async def cancel_job(self, target: Job | Flow, which_id: int) -> None:
+        if isinstance(target, Flow):
+            self.model.cancel_flow(target)
+            assert await self.node.cancel(target.id)
+        else:
+            job_id = pick(target.ids, which_id)
+            assert await self.node.cancel(job_id) == self.model.cancel(target), f"cannot cancel {target}"
+
+    async def retry_job(self, job: Job, which_id: int) -> None:
+        assert await self.node.retry(pick(job.ids, which_id)) == self.model.retry(job), f"wrong answer to retry: {job}"
+
+    async def toggle_pause(self, task: str, key: int | None) -> None:
+        where = None if key is None else {"key": key}
+        if (task, key) in self.model.pauses:
+            self.model.resume(task, key)
+            assert await self.node.resume(task, where)
+        else:
+            self.model.pauses.append((task, key))
+            await self.node.pause(task, where)
+
+    # --- observing ----------------------------------------------------------------------------------------------------
+
+    def take_events(self) -> list[zhero.JobEvent]:
+        """Note the jobs that have started, and return the other new events about jobs."""
+        events = [event for event in self.node.recorded.take() if isinstance(event, zhero.JobEvent)]
+        self.started += [(event.id, event.attempt) for event in events if event.kind == "started"]
+        self.timed_out += [(event.id, event.attempt) for event in events if event.kind == "timed_out"]
+        return [event for event in events if event.kind != "started"]
+
+    async def pass_time(self, ms: int) -> None:
+        end = self.node.now + ms
+        await self.check_starts()
+        while self.node.now < end:
+            self.node.step(end)
+            self.model.advance_to(self.node.now)
+            await self.check_starts()
+
+    async def check_starts(self) -> None:
+        """Wait until the node is idle, and apply the runs that have started to the model."""
+        await until(self.is_idle, "the node becomes idle")
+        started, self.started = self.started, []
+        for job_id, attempt in started:
+            run = self.find_run(job_id, attempt)
+            text = None if run is None else run.arguments[1]
+            jobs = [job for job in self.model.jobs if job_id in job.ids[:1] or (job.flow and job.text == text)]
+            assert jobs, f"a job ran that has been replaced or was never enqueued: {run}"
+            (job,) = jobs
+            if run is not None:
+                assert run.arguments == (job.key, job.text, job.previous, job.user), f"wrong arguments for {job}"
+                assert (attempt, run.context.tries) == (job.attempt + 1, job.tries + 1), f"wrong tries for {job}"
+                self.run_of[job] = run
+            self.history.append(f"{job.task}({job.key}, {job.text!r}) at {self.model.now}")
+            self.model.start(job)
+
+    def find_run(self, job_id: str, attempt: int) -> Run | None:
+        return next((run for run in self.runs if (run.context.job_id, run.context.attempt) == (job_id, attempt)), None)
+
+    def is_idle(self) -> bool:
+        self.take_events()
+        # On a busy machine, a job can time out before its thread has called the function.
+        runs = [self.find_run(*start) for start in self.started if start not in self.timed_out]
+        has_begun = all(run is not None and (run.context.cancelled or not run.definition.times_out) for run in runs)
+        return has_begun and not self.node.is_working()
+
+    async def compare_jobs(self) -> None:
+        model = self.model
+        views = {**await self.node.all_jobs(), **await self.node.failed_jobs()}
+        actual = {
+            job_id: (view.name, view.state, view.params["text"], view.priority, view.tries)
+            for job_id, view in views.items()
+            if view.name in self.tasks and view.parent is None
+        }
+        expected = {
+            job.ids[0]: (
+                *(job.task, job.state, "(hidden)" if model.is_sensitive(job) else job.text),
+                *(model.priority(job), job.tries),
+            )
+            for job in model.in_state(*LIVE, "dead")
+            if job.flow is None
+        }
+        differences = {job: (actual.get(job), expected.get(job)) for job in {*actual, *expected}}
+        assert actual == expected, f"the jobs differ: {[pair for pair in differences.values() if pair[0] != pair[1]]}"
+
+    async def check_results(self) -> None:
+        """Look up every id that an enqueue call has returned."""
+        for job in self.model.jobs:
+            for job_id in job.ids:
+                if job.state in (*LIVE, "dead"):
+                    assert (await self.node.job(job_id)).id == job.ids[0]
+                else:
+                    await self.check_result(job_id, job.result)
+        for flow in self.model.flows:
+            steps = [*flow.chain, *filter(None, [flow.cleanup])]
+            if not any(step.state in (*LIVE, "blocked") for step in steps):
+                has_succeeded = all(step.state in ("succeeded", "skipped") for step in steps)
+                await self.check_result(flow.id, flow.chain[-1].result if has_succeeded else None)
+
+    async def check_result(self, job_id: str, expected: str | None) -> None:
+        if expected is None:
+            assert await raises(zhero.JobFailed, self.node.result(job_id, TIMEOUT_S)), f"job {job_id} should fail"
+        else:
+            assert await self.node.result(job_id, TIMEOUT_S) == expected

@@ -1,0 +1,417 @@
+"""A reference model of the queue, written from the manual. It has lists, no cluster and no code in common with zhero.
+
+The manual leaves some choices open, such as which of two tasks goes first. The model therefore does not choose the
+next job. `Queue.start` checks each job that the node has started, and `Queue.check_idle` checks that no other job
+should have started. Times are in milliseconds.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields
+
+BACKOFF_MS = 105
+SNOOZE_MS = 305
+RATE_MARGIN = 1.05
+LOWER_PRIORITY_EVERY = 16
+TURNS_MAX = 2
+"""How often the other task may get a shared permit while the first job of a task waits for it."""
+WAITING = ("delayed", "ready")
+LIVE = (*WAITING, "running")
+
+
+class _Brief:
+    def __repr__(self) -> str:
+        """Show only the fields that differ from their defaults, to keep failing examples short."""
+        values = [(item.name, getattr(self, item.name), item.default) for item in fields(self) if item.repr]
+        shown = ", ".join(f"{name}={value!r}" for name, value, default in values if value != default)
+        return f"{type(self).__name__}({shown})"
+
+
+@dataclass(frozen=True, repr=False)
+class Limit(_Brief):
+    """A limit. `scope` is "key" (one for each value of the argument `key`), "task", "shared" or "cluster"."""
+
+    scope: str
+    running: int = 0
+    in_order: bool = False
+    interval_ms: int = 0
+
+
+@dataclass(frozen=True, repr=False)
+class Unique(_Brief):
+    by_key: bool  # False compares all arguments
+    then: str
+    per_ms: int = 0
+    max_wait_ms: int = 0
+
+
+@dataclass(frozen=True, repr=False)
+class Definition(_Brief):
+    in_thread: bool = False
+    priority: int = 0
+    retries: int = 0
+    has_retry_on: bool = False  # only a ConnectionError causes a retry
+    times_out: bool = False  # every run exceeds the timeout
+    at_most_once: bool = False
+    is_sensitive: bool = False
+    unique: Unique | None = None
+    limits: tuple[Limit, ...] = ()
+
+
+@dataclass(eq=False, repr=False)
+class Job(_Brief):
+    task: str
+    key: int
+    text: str
+    user: str = ""  # travels with the job as a context variable
+    chosen_priority: int | None = None
+    ids: list[str] = field(default_factory=list)
+    state: str = "ready"  # one of LIVE, "blocked" (a workflow step), "dead", or the status of a finished job
+    enqueued_at: int = 0
+    ready_at: int = 0
+    line_at: int = 0  # the position in a FIFO limit: the due time of a delayed job, or else the enqueue time
+    tries: int = 0
+    attempt: int = 0
+    has_turn: bool = False  # waits for a retry, and blocks the later jobs of its FIFO limits
+    was_sensitive: bool = False
+    window_rule: Unique | None = None
+    was_replaced: bool = False
+    is_coordinated: bool = True  # waits on the elected leader, and not on the node that accepted it
+    is_cancelled: bool = False
+    successor: Job | None = None
+    flow: Flow | None = field(default=None, repr=False)
+    previous: str | None = None  # the result of the previous workflow step
+    result: str | None = None
+    skipped_turns: int = 0
+
+
+@dataclass(eq=False)
+class Flow:
+    """A chain of steps, each of which takes the result of the previous one, and an optional cleanup step."""
+
+    chain: list[Job]
+    cleanup: Job | None
+    run_on: str
+    id: str = ""
+    is_cancelled: bool = False
+
+
+Pool = tuple[str, str, int]
+"""The jobs that count against one limit: the limit's scope, and the task and key if they matter."""
+
+
+class Queue:
+    def __init__(self, tasks: dict[str, Definition], workers: int) -> None:
+        self.tasks = tasks
+        self.workers = workers
+        self.now = 0
+        self.jobs: list[Job] = []
+        self.flows: list[Flow] = []
+        self.pauses: list[tuple[str, int | None]] = []  # the task, and the key or None for all keys
+        self.rate_starts: list[tuple[Pool, int]] = []
+        self.limit_pauses: list[tuple[Pool, str, int]] = []  # the pool, the task that raised `TooMany`, and the end
+        self.changed_at = 0  # the last deploy or restart, after which a rate limit may start slowly
+        self.start_count = self.inversion_count = 0
+
+    # --- options, which always come from the current definition -------------------------------------------------------
+
+    def priority(self, job: Job) -> int:
+        return self.tasks[job.task].priority if job.chosen_priority is None else job.chosen_priority
+
+    def is_sensitive(self, job: Job) -> bool:
+        return job.was_sensitive or self.tasks[job.task].is_sensitive
+
+    def pools(self, job: Job) -> dict[Pool, Limit]:
+        def pool(scope: str) -> Pool:
+            return scope, job.task if scope in ("key", "task") else "", job.key if scope == "key" else 0
+
+        return {pool(limit.scope): limit for limit in self.tasks[job.task].limits}
+
+    def duplicates(self, job: Job, *states: str) -> list[Job]:
+        """Return the jobs in `states` that have the same unique key as `job`, oldest first."""
+        rule = self.tasks[job.task].unique
+        if rule is None or job.flow is not None:
+            return []
+        same_key = [other for other in self.jobs if (other.task, other.key, other.flow) == (job.task, job.key, None)]
+        return [other for other in same_key if other.state in states and (rule.by_key or other.text == job.text)]
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def enqueue(self, job: Job, delay_ms: int) -> Job:
+        """Add a job, and return it. If it is a duplicate, return the existing job instead."""
+        rule = self.tasks[job.task].unique
+        job.was_sensitive, job.enqueued_at = self.tasks[job.task].is_sensitive, self.now
+        job.is_coordinated = bool(delay_ms or rule or self.pools(job))
+        if rule is not None and rule.then in ("keep", "raise"):
+            live = [other for other in self.duplicates(job, *LIVE) if not other.is_cancelled]
+            recent = [
+                other
+                for other in self.duplicates(job, "succeeded")
+                if rule.per_ms and other.window_rule == rule and self.now < other.enqueued_at + rule.per_ms
+            ]
+            if live or recent:
+                return (live or recent)[0]
+            job.window_rule = rule
+        if rule is None or rule.then in ("keep", "raise"):
+            self.jobs.append(job)
+            self._wait(job, self.now + delay_ms)
+            return job
+        older = [other for other in self.duplicates(job, *LIVE, "dead") if other.state != "dead" or not other.successor]
+        newest = [other for other in older if other.state != "dead" and other.successor is None][-1:]
+        if newest and newest[0].state in WAITING:
+            job = self._replace(newest[0], job, rule, delay_ms)
+        else:
+            self.jobs.append(job)
+            self._wait(job, self.now + delay_ms)
+        for other in older:
+            if other is not job:
+                other.successor = job
+                if other.state in WAITING:
+                    self._merge(other)
+        return job
+
+    def _replace(self, job: Job, new: Job, rule: Unique, delay_ms: int) -> Job:
+        due_at = self.now + delay_ms
+        if rule.max_wait_ms:
+            due_at = max(self.now, min(due_at, job.enqueued_at + rule.max_wait_ms))
+        if job.attempt and job.state == "delayed":  # A replacement does not shorten the backoff.
+            due_at = max(due_at, job.ready_at)
+        job.text, job.user, job.chosen_priority = new.text, new.user, new.chosen_priority
+        job.tries, job.was_sensitive, job.window_rule = 0, new.was_sensitive, None
+        job.was_replaced = True
+        self._wait(job, due_at)
+        return job
+
+    def _merge(self, job: Job) -> None:
+        """Finish a superseded job in place of running it again. Its ids now refer to the newer job."""
+        successor = job.successor
+        while successor.state == "merged":
+            successor = successor.successor
+        successor.ids += job.ids
+        job.state, job.ids = "merged", []
+
+    def enqueue_flow(self, flow: Flow) -> None:
+        self.flows.append(flow)
+        for step in filter(None, (*flow.chain, flow.cleanup)):
+            step.flow, step.state, step.enqueued_at = flow, "blocked", self.now
+            self.jobs.append(step)
+        self._wait(flow.chain[0], self.now)
+
+    def cancel(self, job: Job) -> bool:
+        if job.state == "running" and self.tasks[job.task].in_thread:
+            job.is_cancelled = True
+            return False
+        if job.state not in (*LIVE, "blocked"):
+            return False
+        self._end(job, "cancelled")
+        return True
+
+    def cancel_flow(self, flow: Flow) -> None:
+        flow.is_cancelled = True
+        for step in flow.chain[::-1]:
+            self.cancel(step)
+
+    def retry(self, job: Job) -> bool:
+        rule = self.tasks[job.task].unique
+        if job.state != "dead" or job.successor is not None:
+            return False
+        newer = [other for other in self.duplicates(job, *LIVE) if other.enqueued_at > job.enqueued_at]
+        if newer and rule.then in ("replace", "again"):
+            return False
+        job.tries, job.is_cancelled = 0, False
+        self._wait(job, self.now)
+        return True
+
+    def resume(self, task: str, key: int | None) -> None:
+        self.pauses = [pause for pause in self.pauses if pause != (task, key)]
+        if key is None:
+            self.limit_pauses = [pause for pause in self.limit_pauses if pause[1] != task]
+
+    def deploy(self, task: str, definition: Definition) -> None:
+        self.tasks[task], self.changed_at = definition, self.now
+        for job in self.in_state(*WAITING, "dead"):
+            if job.task == task and job.attempt:
+                self._give_way(job)
+
+    def _give_way(self, job: Job) -> None:
+        """Keep a job that has run before from running again after a newer one."""
+        rule, newest = self.tasks[job.task].unique, self.duplicates(job, *LIVE)[-1:]
+        if newest and rule.then in ("replace", "again") and newest[0].enqueued_at > job.enqueued_at:
+            job.successor = job.successor or newest[0]
+        if job.successor is not None and job.state in WAITING:
+            self._merge(job)
+
+    def restart(self) -> None:
+        """Interrupt the running jobs, which run again without using a retry."""
+        self.changed_at = self.now
+        for job in self.jobs:
+            job.skipped_turns = 0
+        for job in self.in_state("running"):
+            if self.tasks[job.task].at_most_once:
+                self._end(job, "lost")
+            else:
+                self._run_again(job, 0)
+
+    def advance_to(self, now: int) -> None:
+        self.now = now
+        for job in self.in_state("delayed"):
+            if job.ready_at <= now:
+                job.state = "ready"
+
+    def in_state(self, *states: str) -> list[Job]:
+        return [job for job in self.jobs if job.state in states]
+
+    def _wait(self, job: Job, due_at: int) -> None:
+        job.state, job.ready_at, job.skipped_turns = "delayed" if due_at > self.now else "ready", due_at, 0
+        job.line_at = due_at if due_at > self.now else job.enqueued_at
+
+    # --- runs ---------------------------------------------------------------------------------------------------------
+
+    def finish(self, job: Job, how: str) -> None:
+        """End a run. `how` names what the function returns or raises."""
+        task = self.tasks[job.task]
+        how = "timeout" if task.times_out else how
+        if how == "return" or (how == "return unsendable" and (job.flow is None or job is job.flow.cleanup)):
+            job.result = f"result of {job.text}" if how == "return" else None
+            self._end(job, "succeeded")
+        elif job.is_cancelled and how not in ("timeout", "return unsendable"):
+            self._end(job, "cancelled")
+        elif how in ("snooze", "too many"):
+            if how == "too many":
+                self.limit_pauses += [(pool, job.task, self.now + SNOOZE_MS) for pool in self._pools_to_pause(job)]
+            self._run_again(job, SNOOZE_MS)
+        else:
+            job.tries += 1
+            may_retry = how.startswith("connection error") or (how in ("bug", "timeout") and not task.has_retry_on)
+            if not may_retry or job.tries > task.retries:
+                self._end(job, "dead")
+            elif job.is_cancelled:
+                self._end(job, "cancelled")
+            else:
+                self._run_again(job, BACKOFF_MS)
+
+    def _pools_to_pause(self, job: Job) -> list[Pool]:
+        """Return the job's rate limits or, if it has none, its most specific limit."""
+        pools = {pool: limit for pool, limit in self.pools(job).items() if limit.scope != "cluster"}
+        rates = [pool for pool, limit in pools.items() if limit.interval_ms]
+        by_specificity = [pool for scope in ("key", "task", "shared") for pool in rates or pools if pool[0] == scope]
+        return rates if rates and by_specificity[0][0] != "key" else by_specificity[:1]
+
+    def _run_again(self, job: Job, delay_ms: int) -> None:
+        job.has_turn = True
+        self._wait(job, self.now + delay_ms)
+        self._give_way(job)
+
+    def _end(self, job: Job, state: str) -> None:
+        job.state, job.has_turn = state, False
+        if state == "dead":
+            self._give_way(job)
+        flow = job.flow
+        if flow is None or job is flow.cleanup:
+            return
+        for step in flow.chain[flow.chain.index(job) + 1 :]:
+            if state == "succeeded" and not flow.is_cancelled:
+                step.previous = job.result
+                self._wait(step, self.now)
+                break
+            step.state = "cancelled"
+        if flow.cleanup is not None and not any(step.state in (*LIVE, "blocked") for step in flow.chain):
+            if flow.run_on == "ended" or any(step.state in ("dead", "lost") for step in flow.chain):
+                self._wait(flow.cleanup, self.now)
+            else:
+                flow.cleanup.state = "skipped"
+
+    def start(self, job: Job) -> None:
+        """Check that the job may start now, and start it."""
+        obstacle = self._obstacle(job, is_strict=False)
+        assert obstacle is None, f"a job started although {obstacle}: {job}"
+        self.start_count += 1
+        rivals = [other for other in self.jobs if other is not job and self._obstacle(other, is_strict=True) is None]
+        rivals = [other for other in rivals if other.flow is None or other.ready_at < self.now]
+        if self.now > self.changed_at:  # After a restart, an interrupted job becomes ready a moment later.
+            self._check_order(job, rivals)
+        self.rate_starts += [(pool, self.now) for pool, limit in self.pools(job).items() if limit.interval_ms]
+        job.state, job.attempt, job.has_turn = "running", job.attempt + 1, False
+        task = self.tasks[job.task]
+        if task.in_thread and task.times_out and not self._blocks_other_runs(job):
+            self.finish(job, "timeout")
+
+    def _blocks_other_runs(self, job: Job) -> bool:
+        task = self.tasks[job.task]
+        return bool(task.limits or task.unique or job.flow or (job.tries < task.retries and not task.has_retry_on))
+
+    def _check_order(self, job: Job, rivals: list[Job]) -> None:
+        """Check that no job that could also have started should have gone first."""
+        pools = self.pools(job)
+        if not pools:  # Without a limit, there is no order between the jobs of the leader and those of a node.
+            recent = [other for other in rivals if min(job.enqueued_at, other.enqueued_at) >= self.changed_at]
+            rivals = [other for other in recent if other.is_coordinated == job.is_coordinated]
+        same_pools = [other for other in rivals if self.pools(other) == pools]
+        if any(self.priority(other) > self.priority(job) for other in same_pools):
+            self.inversion_count += 1
+            assert self.inversion_count * LOWER_PRIORITY_EVERY <= self.start_count, f"started too early: {job}"
+        equals = [other for other in rivals if self.priority(other) == self.priority(job)]
+        for other in equals:
+            if other.task == job.task:
+                # Jobs from different deploys take turns, and a job that is retried or replaced may keep its place.
+                is_comparable = self.changed_at <= min(job.enqueued_at, other.enqueued_at) and other in same_pools
+                is_late = other.ready_at < job.ready_at and not (job.attempt or job.was_replaced)
+                assert not (is_comparable and is_late), f"{job} overtook {other}"
+            elif any(pool in pools and not limit.in_order for pool, limit in self.pools(other).items()):
+                other.skipped_turns += 1
+                assert other.skipped_turns <= TURNS_MAX, f"another task keeps the shared limit from {other}"
+        for other in self.jobs:
+            if other.task == job.task:
+                other.skipped_turns = 0
+
+    def check_idle(self) -> None:
+        """Check that no waiting job could start."""
+        for job in self.jobs:
+            assert self._obstacle(job, is_strict=True) is not None, f"a job should have started: {job}"
+
+    def _obstacle(self, job: Job, *, is_strict: bool) -> str | None:
+        """Return why a job cannot start now, or None. With `is_strict`, everything that may delay it counts too."""
+        running = self.in_state("running")
+        if job.state != "ready":
+            return f"it is {job.state}"
+        if self._is_paused(job):
+            return "it is paused"
+        # A thread gives up its worker slot at the timeout.
+        if sum(not (self.tasks[it.task].in_thread and self.tasks[it.task].times_out) for it in running) >= self.workers:
+            return "all workers are busy"
+        if self._waits_for_duplicate(job):
+            return "a job with its unique key has to finish first"
+        for pool, limit in self.pools(job).items():
+            if 0 < (1 if limit.in_order else limit.running) <= sum(pool in self.pools(other) for other in running):
+                return f"the limit {pool} is used up"
+            if any(paused == pool and self.now < until for paused, _, until in self.limit_pauses):
+                return f"the limit {pool} is paused"
+            starts = [at for started, at in self.rate_starts if started == pool] + [self.changed_at] * is_strict
+            if starts and self.now < max(starts) + limit.interval_ms * (RATE_MARGIN if is_strict else 1):
+                return f"the rate of {pool} is used up"
+            if limit.in_order and any(self._is_ahead(other, job, pool, is_strict=is_strict) for other in self.jobs):
+                return f"it is not first in {pool}"
+        return None
+
+    def _is_paused(self, job: Job) -> bool:
+        return (job.task, None) in self.pauses or (job.task, job.key) in self.pauses
+
+    def _waits_for_duplicate(self, job: Job) -> bool:
+        rule = self.tasks[job.task].unique
+        if rule is None or rule.then != "again":
+            return False
+        others = [other for other in self.duplicates(job, *LIVE) if other is not job]
+        return any(other.state == "running" or other.enqueued_at < job.enqueued_at for other in others)
+
+    def _is_ahead(self, other: Job, job: Job, pool: Pool, *, is_strict: bool) -> bool:
+        """Return whether `other` comes before `job` in a FIFO limit."""
+        if other is job or other.state not in WAITING or pool not in self.pools(other):
+            return False
+        if job.has_turn or other.has_turn:
+            return other.has_turn and (is_strict or not job.has_turn)
+        if other.state != "ready" or (other.task, other.key) in self.pauses or self._waits_for_duplicate(other):
+            return False
+        if other.flow is not None and other.ready_at == self.now and not is_strict:
+            return False  # The permit of the previous step can be free a moment before this step is ready.
+        own, others = (-self.priority(job), job.line_at), (-self.priority(other), other.line_at)
+        return others <= own if is_strict else others < own

@@ -1,0 +1,57 @@
+"""A node behaves like the reference model, for any combination of task options and any sequence of calls.
+
+`make model EXAMPLES=20000 SEED=1` runs a longer search. A failing example is printed as a sequence of calls.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+
+import pytest
+from hypothesis import HealthCheck, Phase, seed, settings
+from hypothesis.stateful import run_state_machine_as_test
+
+from tests.property.searching import TIMES, search_settings
+from zhero.runtime.execution import executor
+
+from .machine import QueueMachine
+from .regressions import REGRESSIONS
+
+EXAMPLES = int(os.environ.get("ZHERO_MODEL_EXAMPLES", "0"))
+SEED = int(os.environ.get("ZHERO_MODEL_SEED", "0"))
+STEP_COUNT = 20
+
+
+@pytest.fixture(autouse=True)
+def deterministic_executor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Turn prefetching off, because it depends on how long jobs really take. Also silence the log."""
+    monkeypatch.setattr(executor, "SHORT_JOB_S", 0)
+    logging.disable(logging.CRITICAL)
+    yield
+    logging.disable(logging.NOTSET)
+
+
+def search(base: settings, number: int | None = None) -> None:
+    machine = QueueMachine if number is None else seed(number)(type("QueueMachine", (QueueMachine,), {}))
+    options = settings(base, report_multiple_bugs=False, suppress_health_check=[HealthCheck.too_slow])
+    run_state_machine_as_test(machine, settings=options)
+
+
+@pytest.mark.timeout(0 if EXAMPLES or TIMES else 120)
+def test_node_behaves_like_the_model() -> None:
+    base = search_settings(80, STEP_COUNT)
+    if EXAMPLES:
+        search(settings(base, max_examples=EXAMPLES), SEED)
+    else:
+        search(base)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_model_detects_a_regression(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*REGRESSIONS[name].patch)
+    with pytest.raises(Exception, match=REGRESSIONS[name].symptom):
+        search(settings(max_examples=3_000, stateful_step_count=STEP_COUNT, phases=[Phase.generate]), SEED)
