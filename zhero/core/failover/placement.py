@@ -83,7 +83,7 @@ class Placement:
         self.takeover = Takeover(context, queries, imports)
         self.handoffs = Handoffs(context, imports, on_handed_off)
         self.offers = Offers(context, queries, self.takeover, imports, self.handoffs, self.ownership)
-        self.rejoin = Rejoin(context, queries, self.takeover, imports, self.handoffs, on_resumed)
+        self.rejoin = Rejoin(context, queries, self.takeover, imports, self.handoffs, self.ownership, on_resumed)
         self.responder = QueryResponder(context, self.takeover, imports, self.rejoin)
         self._salvage = Salvage(context, queries, self.handoffs, self.ownership)
         self._duplicates = Duplicates(context, self.handoffs)

@@ -27,6 +27,7 @@ from ..schema.records import Chunk
 from .context import FailoverContext
 from .forgotten import hold_jobs
 from .handoff import Handoffs
+from .owner import Ownership
 from .recovery_query import RecoveryQueries, RecoveryQuery
 from .replica_import import ReplicaImports
 from .returns import ReturnedShard, ReturnedShards
@@ -73,6 +74,7 @@ class Rejoin:
         takeover: Takeover,
         imports: ReplicaImports,
         handoffs: Handoffs,
+        ownership: Ownership,
         on_resumed: Callable[[ShardLog, int], None],
     ) -> None:
         self._context = context
@@ -84,6 +86,7 @@ class Rejoin:
         self._takeover = takeover
         self._imports = imports
         self._handoffs = handoffs
+        self._ownership = ownership
         self._on_resumed = on_resumed
         self._verifications: dict[ShardLog, _Verification] = {}
         self.returned_shards = ReturnedShards(context.members, context.limits)
@@ -180,18 +183,30 @@ class Rejoin:
         if is_restarted and query.is_forgotten and (held_count := hold_jobs(log)):
             self._context.outbox.emit(JobsHeld(self._member_list.local.info.name, held_count))
         is_taken_over = destination.primary in self._member_list and destination.primary != local
+        next_primary = None
         if is_taken_over and (
             is_restarted or log.primary == local or not self._wins_mutual_takeover(destination.primary)
         ):
+            next_primary = destination.primary
+        elif is_restarted and log.name == "delayed":
+            # The cluster can have an owner that never had this shard, and whose schedules are newer.
+            next_primary = self._other_owner()
+        if next_primary is not None:
             if is_restarted:
                 # Requeue the runs of the old process now. Otherwise the successor would count its crash a second time.
                 requeue_orphans(self._context, log, now_ms, only_node=local.node)
-            self._handoffs.hand_off(log, destination.primary, now_ms)
+            self._handoffs.hand_off(log, next_primary, now_ms)
             return
         self._resume(log, query, now_ms)
         # Import at once, because the replica is newer than the resumed shard.
         if successor is not None and self._takeover.is_waiting(successor):
             self._takeover.start_import(successor, now_ms)
+
+    def _other_owner(self) -> Incarnation | None:
+        """Return the member that serves the delayed queue, unless it is this node or has refused a handoff."""
+        owner = self._ownership.owner
+        is_usable = owner is not None and owner in self._member_list and owner not in self._handoffs.refused_by
+        return owner if is_usable and owner != self._member_list.local.incarnation else None
 
     def _query_again(self, log: ShardLog, successor: ShardId | None, now_ms: int) -> None:
         verification = self._verifications[log]

@@ -12,8 +12,19 @@ from zhero.codec.values import encode
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import UniqueRule
+from zhero.core.schema.events import OwnerChanged
 from zhero.core.schema.messages import HandoffChunk
-from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, CancelJob, Enqueue, Leave, Refusal, Refused
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    AwaitResult,
+    CancelJob,
+    Enqueue,
+    Leave,
+    Refusal,
+    Refused,
+    StopTask,
+)
 from zhero.core.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
 
 MAIL = TaskSpec("mail", result_ttl_ms=0)
@@ -240,3 +251,20 @@ def test_finished_scheduled_run_is_not_repeated_when_its_old_leader_returns() ->
     prepared(cluster.restart(old.name, "c")).define(*SPECS, hourly)
     cluster.run(15_000)
     assert len(cluster.runs_of([run.job])) == 1
+
+
+def test_restarted_owner_of_a_separate_cluster_hands_off_to_the_live_owner_without_serving() -> None:
+    tick, cluster = TaskSpec("tick", frequency_ms=1_000), Cluster()
+    old, new = cluster.start("old", has_disk=True), cluster.start("new", has_disk=True)
+    for peer in (old, new):
+        prepared(peer).define(MAIL, tick)
+    (job,) = old.put("mail", 1, 20_000)
+    cluster.run(3_000)
+    cluster.kill("old")
+    assert new.ask_and_wait(StopTask("tick")) == ActionResult(True)
+    cluster.run(3_000)
+    returned = cluster.restart("old", "new")
+    prepared(returned).define(MAIL, tick)
+    cluster.run(30_000)
+    assert not [event for event in returned.events_of(OwnerChanged) if event.is_self]
+    assert len(cluster.runs_of([job])) == 1
