@@ -72,7 +72,7 @@ class RunChecker:
         self._check_content(history, run, node)
         if any(not self._histories.jobs[step].has_succeeded for step in history.needs):
             raise InvariantViolation("P3: a workflow step started before its dependencies succeeded", run.job)
-        if history.is_cleanup:
+        if history.is_cleanup and not history.runs:  # The workflow decides only when the first attempt starts.
             self._check_cleanup(history, [node, *primaries])
         if history.enqueues and not history.pending_count and not history.accepted_us:
             raise InvariantViolation("P3: a job started although its enqueue call was refused", run.job)
