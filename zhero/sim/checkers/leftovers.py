@@ -16,7 +16,9 @@ import gc
 from collections import deque
 from collections.abc import Container, Iterator
 from enum import Enum
+from typing import cast
 
+from ...core.dispatch.assignments import Assignment
 from ...core.jobs.shard import Shard
 from ...core.journal.compaction import Compaction
 from ...core.schema.ids import JobId
@@ -78,6 +80,11 @@ def _references(holder: object, holder_name: str) -> list[tuple[object, str]]:
     """Return the objects to which `holder` refers, each with the name of the field through which it was reached."""
     if _is_component(holder) and hasattr(holder, "__dict__"):
         return [(item, f"{type(holder).__name__}.{field}") for field, item in vars(holder).items()]
+    if holder_name == "Assignments._unacked" and isinstance(holder, dict):
+        # A worker keeps a report while its shard has no primary. The old primary may return with its journal, and would
+        # then run the job again.
+        assignments = cast("dict[JobId, Assignment]", holder)
+        return [(job, holder_name) for job, assignment in assignments.items() if not assignment.is_orphaned]
     return [(item, holder_name) for item in gc.get_referents(holder)]
 
 

@@ -119,7 +119,8 @@ class ReplyChecker:
             self._coverage[f"refused: {answer.reason.value}"] += 1
             return
         self._coverage["not accepted"] += 1
-        if self._scenario.calm and not self._scenario.faults:
+        # Even a calm scenario kills nodes at its end, in a long absence or a blackout.
+        if self._scenario.calm and not self._scenario.faults and not self._fault_history.find_any_fault(0):
             raise InvariantViolation("P7: a job was not accepted in time, but no fault was injected", call.jobs[0][0])
 
     def _check_unknown(self, node: SimNode, job: JobId, detail: str, since_us: int) -> None:

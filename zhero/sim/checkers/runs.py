@@ -325,16 +325,16 @@ class RunChecker:
         """Return whether the schedule that created this periodic job may have been lost since `at_us`."""
         # If a schedule is lost, its replacement derives sequence numbers from the clock. It might therefore use a
         # number again, and create a second job with the same id.
+        processes = self._fault_history.processes
+        primaries = [primary for run in history.runs if run.at_us <= at_us for primary in run.primaries]
+        has_lost_primary = not self._histories.backups(history) and all(primary.has_exited for primary in primaries)
         if self._fault_history.disk_history.all_have_journals:
-            return False
-        if any(
-            not process.has_exited and 0 <= process.joined_at_us <= at_us for process in self._fault_history.processes
-        ):
-            primaries = [
-                primary for run_record in history.runs if run_record.at_us <= at_us for primary in run_record.primaries
-            ]
-            return not self._histories.backups(history) and all(primary.has_exited for primary in primaries)
-        return True
+            # Without backups, the schedule is only in the journal of its primary, which may not have restarted.
+            disks = [primary.disk for primary in primaries]
+            return has_lost_primary and not any(not node.has_exited and node.disk in disks for node in processes)
+        return has_lost_primary or not any(
+            not node.has_exited and 0 <= node.joined_at_us <= at_us for node in processes
+        )
 
     def _is_id_forgotten(self, history: JobHistory, ended_us: int, at_us: int) -> bool:
         """Return whether the cluster may no longer remember that a job with this id has finished."""

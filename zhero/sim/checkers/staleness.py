@@ -45,6 +45,7 @@ class Staleness:
         are_journals_intact = disk_history.all_have_journals and not disk_history.lost_since(accepted_us)
         if not are_journals_intact and not disk_history.clean_blackout_victims.issuperset(exits):
             return "every copy of the change may have been destroyed"
+        exits += [node for node in disk_history.clean_blackout_victims if node.exited_at_us >= accepted_us]
         if not all(self._has_recovered(node, now_us) for node in exits):
             return "the change may be only in the journal of a node that is down"
         return ""
@@ -56,7 +57,7 @@ class Staleness:
         until_us = self._fault_history.apart_until_us(node, peer)
         # A node that has started its own cluster is apart from the start. Others get time to be introduced.
         later = max(node, peer, key=lambda process: process.joined_at_us)
-        return until_us >= since_us and until_us > later.joined_at_us + (0 if later.is_founder else _INTRODUCTION_US)
+        return until_us >= max(since_us, later.joined_at_us + (0 if later.is_founder else _INTRODUCTION_US))
 
     def _has_recovered(self, exited: SimNode, now_us: int) -> bool:
         """Return whether a later process has read the journal of `exited`, and has had time to pass on its contents."""
