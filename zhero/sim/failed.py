@@ -123,5 +123,7 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (91280008, "some", ("cron", "limits", "flows", "pauses")),
     (91290051, "all", ("cron", "limits", "flows", "pauses")),
     (91290095, "all", ("cron", "limits", "flows", "pauses")),
+    (8116, "some", ("limits", "deploys")),
+    (8138, "some", ("limits", "deploys")),
 )
 """The other seeds that have failed, each with its `--disks` and `--features` options."""

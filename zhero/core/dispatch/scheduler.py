@@ -139,7 +139,8 @@ class Scheduler:
                 # While an occurrence runs, `due_at_ms` is still its own due time, and advances when it finishes.
                 shift_ms = spec.frequency_ms - schedule.frequency_ms if schedule.is_waiting else 0
                 due_at_ms = schedule.due_at_ms + shift_ms
-                if shift_ms < 0:  # a skipped run has postponed the schedule by a further, longer period
+                # A skipped run, or a merge during a run, may have postponed the schedule by the longer period.
+                if spec.frequency_ms < schedule.frequency_ms:
                     due_at_ms = min(due_at_ms, deadline_after(now_ms, spec.frequency_ms))
                 self._put_schedule(spec, schedule.number, due_at_ms)
                 if schedule.is_waiting:

@@ -263,6 +263,9 @@ class Takeover:
         elif query.moved_into is not None:
             self.cancel(shard_id)
             self.drop(shard_id, now_ms)
+            # The move may never have been announced. A shard of this node that was merged into this one must follow it.
+            if shard_id not in self._moves.destinations and query.moved_into.primary in self._members:
+                self._context.assignments.handle_shard_moved(ShardMoved(shard_id, query.moved_into))
         elif self._majority.is_enabled and not self._majority.is_quorum(query.assignments):
             attempt.positions.clear()
             attempt.become(BackupRole.ELECTING, now_ms)
