@@ -651,7 +651,8 @@ class Engine:
 
         The answer is sent as soon as the log entry for the skipped run is replicated.
         """
-        skipped, self._scheduler.skipped = self._scheduler.skipped, []
+        skipped = list(self._scheduler.skipped)
+        self._scheduler.skipped.clear()  # The cron scheduler shares this list.
         delayed = self._shards.delayed
         if delayed is not None:
             for job in skipped:

@@ -125,5 +125,8 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (91290095, "all", ("cron", "limits", "flows", "pauses")),
     (8116, "some", ("limits", "deploys")),
     (8138, "some", ("limits", "deploys")),
+    (310004, "some", ()),
+    (310043, "some", ()),
+    (310059, "some", ("limits", "flows")),
 )
 """The other seeds that have failed, each with its `--disks` and `--features` options."""

@@ -27,7 +27,7 @@ from ..replication.log import LocalShards, ShardLog
 from ..schema.constraints import UniqueRule
 from ..schema.definitions import Definition, parse_definition
 from ..schema.effects import Outbox
-from ..schema.entries import Put
+from ..schema.entries import DeadLetterRemoved, Put
 from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId
 from ..schema.payloads import carried_size, params_bytes
@@ -208,6 +208,12 @@ class Admission:
             return refused, 0
         # The batch is atomic so that no replica can have only a part of the workflow.
         entries = list(flow_entries(call, self._specs, self._header, now_ms))
+        # An earlier workflow with this id may have been removed before its steps. Their ids would collide.
+        remaining = [job for entry in entries for job, _ in entry.jobs if job in log.shard]
+        if any(log.shard.is_live(job) for job in remaining):
+            return Accepted([call.jobs[0][0]], call.keyed), 0
+        for job in remaining:
+            log.append(DeadLetterRemoved(job))
         for entry in entries:
             log.append(entry)
         if self._outbox.listening:

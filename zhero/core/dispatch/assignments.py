@@ -577,6 +577,7 @@ class Assignments:
         for assignment in self._unacked.values():
             if assignment.shard_id == source:
                 assignment.shard_id = destination
+                assignment.is_orphaned = destination.primary not in self._member_list
                 if assignment.report is not None and not is_local:
                     self._reports.setdefault(destination, []).append(assignment.report)
 
@@ -603,7 +604,7 @@ class Assignments:
             new: The member's new incarnation if it has rejoined, and otherwise None.
         """
         if new is None:
-            for assignment in self._in_flight.values():
+            for assignment in (*self._in_flight.values(), *self._unacked.values()):
                 assignment.is_orphaned = assignment.is_orphaned or (
                     assignment.shard_id is not None and assignment.shard_id.primary == primary
                 )
