@@ -105,13 +105,14 @@ failed: $(INSTALLED)
 	@$(BIN)/python -m zhero.sim --failed
 
 properties: $(INSTALLED)
-	ZHERO_TIMES=$(TIMES) $(BIN)/python -m pytest -q tests/property -m "not slow"
+	ZHERO_TIMES=$(TIMES) $(BIN)/python -m pytest -q tests/property
 
 model: EXAMPLES = 2000
 model: SEED = 1
+model: ARGS = -k behaves
 model: $(INSTALLED)
 	ZHERO_MODEL_EXAMPLES=$(EXAMPLES) ZHERO_MODEL_SEED=$(SEED) $(BIN)/python -m pytest -q tests/property/queue_model \
-		-m "not slow" --hypothesis-show-statistics
+		$(ARGS) --hypothesis-show-statistics
 
 # A mutation runs only until a simulation detects it. The hardest ones need about 70 seeds.
 mutations: SEEDS = 200

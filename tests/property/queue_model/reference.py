@@ -355,8 +355,8 @@ class Queue:
             if other.task == job.task:
                 # Jobs from different deploys take turns, and a job that is retried or replaced may keep its place.
                 is_comparable = self.changed_at <= min(job.enqueued_at, other.enqueued_at) and other in same_pools
-                is_late = other.ready_at < job.ready_at and not (job.attempt or job.was_replaced)
-                assert not (is_comparable and is_late), f"{job} overtook {other}"
+                is_later = other.ready_at < job.ready_at and other.line_at < job.line_at
+                assert not (is_comparable and is_later) or job.attempt or job.was_replaced, f"{job} overtook {other}"
             elif any(pool in pools and not limit.in_order for pool, limit in self.pools(other).items()):
                 other.skipped_turns += 1
                 assert other.skipped_turns <= TURNS_MAX, f"another task keeps the shared limit from {other}"

@@ -9,18 +9,30 @@ from zhero.core.api import admission, policies, tasks, unique
 from zhero.core.dispatch import dispositions, limit_pauses, step_results
 from zhero.core.dispatch.unique import UniqueUpkeep
 from zhero.core.jobs.fifo import FifoOrder
+from zhero.core.jobs.ready import ReadyQueue
 from zhero.core.jobs.store import JobStore
 from zhero.runtime.execution.handlers import Handler
 
+from .reference import Definition, Limit, Unique
+
 
 class Regression(NamedTuple):
-    """The arguments for `monkeypatch.setattr`, and a pattern for the errors that the bug can cause."""
+    """A bug, and a short example that shows it.
+
+    Attributes:
+        patch: The arguments for `monkeypatch.setattr`.
+        symptom: A pattern for the errors that the bug can cause.
+        tasks: The definitions of the tasks "a" and "b" in the example.
+        calls: The rules of the state machine that the example calls, each with its arguments.
+    """
 
     patch: tuple[object, str, Any]
     symptom: str
+    tasks: tuple[Definition, Definition]
+    calls: list[tuple[Any, ...]]
 
 
-add_to_line, replace_job = FifoOrder.add, unique.Replaced
+add_to_line, replace_job, take_from = FifoOrder.add, unique.Replaced, ReadyQueue._take_from
 
 
 def keep_first_limits(member_list: Any, previous: Any) -> Any:
@@ -30,6 +42,11 @@ def keep_first_limits(member_list: Any, previous: Any) -> Any:
 
 def rank_by_task(self: FifoOrder, job: Any, work: Any, keys: Any, priority: int, age: Any) -> bool:
     return add_to_line(self, job, work, keys, priority + (work[0] == "a"), age)
+
+
+def take_first_task(self: ReadyQueue, priority: int, *others: Any) -> Any:
+    self._levels[priority] = dict(sorted(self._levels[priority].items()))
+    return take_from(self, priority, *others)
 
 
 def ignore_unusable_result(shard: Any, record: Any, outcome: Any, now_ms: int) -> Any:
@@ -47,31 +64,79 @@ def supersede_nothing(log: Any, successors: Any, now_ms: int) -> None:
 append_successors = admission.append_successors
 WRONG_START = "a job started although|a job should have started"
 WRONG_JOBS = "the jobs differ"
+PLAIN = Definition()
+REPLACE = Definition(retries=1, unique=Unique(True, "replace"))
+ONE_AT_A_TIME = Definition(limits=(Limit("task", running=1),))
+IN_ORDER, ONE_SHARED = (Definition(limits=(Limit("shared", **item),)) for item in ({"in_order": True}, {"running": 1}))
+PER_KEY = Definition(limits=(Limit("key", running=1), Limit("shared", running=2)))
+TOGGLE_PAUSE = ("pause_or_resume", "a", None)
+OLD, NEW = ("enqueue", "a", 1, "old"), ("enqueue", "a", 1, "new")
+
 REGRESSIONS = {
-    "a deploy does not change the limits": Regression((tasks, "current_policies", keep_first_limits), WRONG_START),
+    "a deploy does not change the limits": Regression(
+        (tasks, "current_policies", keep_first_limits),
+        WRONG_START,
+        (PLAIN, PLAIN),
+        [TOGGLE_PAUSE, OLD, NEW, ("deploy", "a", ONE_AT_A_TIME), TOGGLE_PAUSE],
+    ),
     "a deploy does not change the unique keys": Regression(
-        (UniqueUpkeep, "_follow_policies", lambda *_: None), f"{WRONG_JOBS}|{WRONG_START}|duplicate|AlreadyQueued"
+        (UniqueUpkeep, "_follow_policies", lambda *_: None),
+        f"{WRONG_JOBS}|{WRONG_START}|duplicate|AlreadyQueued",
+        (PLAIN, PLAIN),
+        [TOGGLE_PAUSE, OLD, ("deploy", "a", REPLACE), NEW],
     ),
     "a deploy does not hide sensitive values": Regression(
-        (JobStore, "_sensitive", lambda self, header: header.sensitive), WRONG_JOBS
+        (JobStore, "_sensitive", lambda self, header: header.sensitive),
+        WRONG_JOBS,
+        (PLAIN, PLAIN),
+        [TOGGLE_PAUSE, OLD, ("deploy", "a", Definition(is_sensitive=True))],
     ),
-    "FIFO order holds only within a task": Regression((FifoOrder, "add", rank_by_task), WRONG_START),
+    "FIFO order holds only within a task": Regression(
+        (FifoOrder, "add", rank_by_task),
+        WRONG_START,
+        (IN_ORDER, IN_ORDER),
+        [OLD, ("enqueue", "b", 1, "old"), NEW, ("finish", 0, "return")],
+    ),
+    "a task goes first at every turn": Regression(
+        (ReadyQueue, "_take_from", take_first_task),
+        "another task keeps the shared limit",
+        (ONE_SHARED, ONE_SHARED),
+        [("enqueue_several", [("a", 1)] * 5 + [("b", 1)]), ("finish_several", 0, ["return"] * 5)],
+    ),
     "TooMany pauses all limits": Regression(
-        (limit_pauses, "limits_to_pause", lambda task, limits: list(limits)), WRONG_START
+        (limit_pauses, "limits_to_pause", lambda task, limits: list(limits)),
+        WRONG_START,
+        (PER_KEY, PLAIN),
+        [OLD, ("finish", 0, "too many"), ("enqueue", "a", 2, "new")],
     ),
     "a timed-out thread releases its permit": Regression(
-        (Handler, "blocks_other_runs", lambda *_: False), f"{WRONG_JOBS}|{WRONG_START}"
+        (Handler, "blocks_other_runs", lambda *_: False),
+        f"{WRONG_JOBS}|{WRONG_START}",
+        (replace(ONE_AT_A_TIME, in_thread=True, times_out=True), PLAIN),
+        [OLD, NEW],
     ),
     "an older job runs again after a newer one": Regression(
-        (admission, "append_successors", supersede_nothing), f"{WRONG_JOBS}|{WRONG_START}|replaced|retry"
+        (admission, "append_successors", supersede_nothing),
+        f"{WRONG_JOBS}|{WRONG_START}|replaced|retry",
+        (REPLACE, PLAIN),
+        [OLD, NEW, ("finish", 1, "return"), ("finish", 0, "bug"), ("advance", 300)],
     ),
     "a replacement keeps the old options": Regression(
-        (unique, "Replaced", lambda *values, header: replace_job(*values)), f"{WRONG_JOBS}|wrong arguments"
+        (unique, "Replaced", lambda *values, header: replace_job(*values)),
+        f"{WRONG_JOBS}|wrong arguments",
+        (REPLACE, PLAIN),
+        [TOGGLE_PAUSE, OLD, NEW, TOGGLE_PAUSE],
     ),
     "the id of a duplicate is forgotten": Regression(
-        (admission, "append_successors", forget_aliases), "is not known|cannot cancel"
+        (admission, "append_successors", forget_aliases),
+        "is not known|cannot cancel",
+        (REPLACE, PLAIN),
+        [TOGGLE_PAUSE, OLD, (*NEW, 0, None, True)],
     ),
     "a workflow continues without a result": Regression(
-        (dispositions, "entry_for_success", ignore_unusable_result), f"wrong arguments|{WRONG_START}|should fail"
+        (dispositions, "entry_for_success", ignore_unusable_result),
+        f"wrong arguments|{WRONG_START}|should fail|did not finish",
+        (PLAIN, PLAIN),
+        [("enqueue_flow", ["a", "b", "b"], 1, ""), ("finish", 0, "return unsendable")],
     ),
 }

@@ -17,7 +17,7 @@ from tests.property.searching import TIMES, search_settings
 from zhero.runtime.execution import executor
 
 from .machine import QueueMachine
-from .regressions import REGRESSIONS
+from .regressions import REGRESSIONS, Regression
 
 EXAMPLES = int(os.environ.get("ZHERO_MODEL_EXAMPLES", "0"))
 SEED = int(os.environ.get("ZHERO_MODEL_SEED", "0"))
@@ -48,10 +48,28 @@ def test_node_behaves_like_the_model() -> None:
         search(base)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
+def run_example(regression: Regression) -> None:
+    machine = QueueMachine()
+    try:
+        machine.begin(dict(zip("ab", regression.tasks, strict=True)), workers=8)
+        for rule, *arguments in regression.calls:
+            getattr(machine, rule)(*arguments)
+    finally:
+        machine.teardown()
+
+
 @pytest.mark.parametrize("name", REGRESSIONS)
-def test_model_detects_a_regression(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_rejects_a_known_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    run_example(REGRESSIONS[name])
     monkeypatch.setattr(*REGRESSIONS[name].patch)
     with pytest.raises(Exception, match=REGRESSIONS[name].symptom):
-        search(settings(max_examples=3_000, stateful_step_count=STEP_COUNT, phases=[Phase.generate]), SEED)
+        run_example(REGRESSIONS[name])
+
+
+@pytest.mark.skipif(not EXAMPLES, reason="takes minutes: run `make model ARGS='-k finds'`")
+@pytest.mark.timeout(0)
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_random_search_finds_a_known_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*REGRESSIONS[name].patch)
+    with pytest.raises(Exception, match=REGRESSIONS[name].symptom):
+        search(settings(max_examples=EXAMPLES, stateful_step_count=STEP_COUNT, phases=[Phase.generate]), SEED)
