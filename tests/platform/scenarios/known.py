@@ -10,12 +10,13 @@ def before_the_first_merge(finding, history):
     return finding.at < history.time_of("begin", 0.0) + MERGE_S
 
 
-ON_PODS = (
+ON_PODS = tuple(
     Known(
-        "doubled",
+        kind,
         "the first pods each start a cluster of their own until the service name resolves",
         when=before_the_first_merge,
-    ),
+    )
+    for kind in ("doubled", "limit")
 )
 """Known failures that apply to every run on pods."""
 
