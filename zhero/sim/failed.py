@@ -111,6 +111,12 @@ FAILED_SEEDS: dict[DiskMode, tuple[int, ...]] = {
         900364,
         900022,
         900411,
+        4,
+        33,
+        51,
+        102,
+        140,
+        186,
     ),
 }
 """The seeds that have failed with `--features none`, grouped by the `--disks` option that was used."""
@@ -123,6 +129,10 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (91280008, "some", ("cron", "limits", "flows", "pauses")),
     (91290051, "all", ("cron", "limits", "flows", "pauses")),
     (91290095, "all", ("cron", "limits", "flows", "pauses")),
+    (65, "some", ("cron", "deploys")),
+    (160, "some", ("cron", "unique", "pauses", "deploys", "absences")),
+    (1092, "some", ("limits", "flows", "unique", "checkpoints", "pauses", "deploys", "absences", "schedules")),
+    (2001, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "absences", "schedules")),
     (8116, "some", ("limits", "deploys")),
     (8138, "some", ("limits", "deploys")),
     (310004, "some", ()),
