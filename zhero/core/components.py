@@ -233,16 +233,16 @@ class Components:
             arrived, member_list.new_arrivals = member_list.new_arrivals, []
             departed, member_list.new_departures = member_list.new_departures, []
             for member in arrived:
-                self._handle_member_added(member)
+                self._handle_member_added(member, now_ms)
                 self.calls.routing.handle_member_added(now_ms)
             for departure in departed:
                 self._handle_member_removed(departure, now_ms)
 
-    def _handle_member_added(self, member: Member) -> None:
+    def _handle_member_added(self, member: Member, now_ms: int) -> None:
         if member.incarnation in self.member_list:
             if not self.member_list.is_large:
                 self.membership.send_task_table(member.incarnation)
-            self.placement.handle_member_added(member)
+            self.placement.handle_member_added(member, now_ms)
             if self.draining.is_active or self.draining.is_recovery_node:
                 self.draining.announce_leaving(member)
 

@@ -453,7 +453,8 @@ class Engine:
 
     @property
     def _runs_schedules(self) -> bool:
-        return self._member_list.lifecycle.stage is Stage.RUNNING and self._majority.has_lease
+        is_waiting = self._pending_work.cluster and self._placement.isolation.must_wait
+        return self._member_list.lifecycle.stage is Stage.RUNNING and self._majority.has_lease and not is_waiting
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must be called next, or None if no timer is set."""
@@ -555,7 +556,7 @@ class Engine:
         self._ownership.announce_if_new(now_ms)
         self._scheduler.process_pending(now_ms)
         self._calls.routing.process_pending(now_ms)
-        self._dispatcher.is_unconfirmed = self._membership.is_unconfirmed
+        self._dispatcher.is_unconfirmed = self._membership.is_unconfirmed or self._placement.isolation.must_wait
         pending_work.dispatch = pending_work.assignments = True
 
     def _process_jobs(self, now_ms: int) -> None:

@@ -73,6 +73,7 @@ class Recovery:
         self._assignments = assignments
         self._takeover = placement.takeover
         self._responder = placement.responder
+        self._isolation = placement.isolation
         self._ownership = placement.ownership
         self._rejoin = placement.rejoin
         self._journal = journal
@@ -148,6 +149,7 @@ class Recovery:
         nodes = {member.incarnation.node for member in self._member_list.others}
         has_timed_out = now_ms >= self._until_ms
         if has_timed_out or self._rejoin.is_takeover_imminent or all(node in nodes for node in self._former_peers):
+            self._isolation.absent.update(node for node in self._former_peers if node not in nodes)
             # In a minority, wait: the majority may have taken the shards over.
             if self._shards.has_role(Role.RECOVERED) and self._majority.has_lease:
                 self._rejoin.start_after_restart(now_ms)

@@ -15,7 +15,7 @@ from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from ..replication.roles import BackupRole
 from ..schema.effects import Outbox
-from ..schema.ids import JobId
+from ..schema.ids import JobId, NodeId
 from ..schema.members import ShardId
 from ..schema.messages import Message, QueryAssignments
 
@@ -41,10 +41,19 @@ class FailoverContext:
         for member in self.members.others:
             self.outbox.send_reliable(member.incarnation, message)
 
-    def known_to(self, query: QueryAssignments) -> tuple[list[tuple[int, int]], list[JobId]]:
-        """Return how much of the logs in `query` this node's shards and replicas include, and which of its jobs."""
+    def known_to(
+        self, query: QueryAssignments, asker: NodeId | None = None
+    ) -> tuple[list[tuple[int, int]], list[JobId]]:
+        """Return how much of the logs in `query` this node's shards and replicas include, and which of its jobs.
+
+        The replicas of the shards of `asker` are left out.
+        """
         shards = [log.shard for log in self.shards]
-        shards += [replica.shard for _, replica in self.replicas if replica.role is not BackupRole.SUPERSEDED]
+        shards += [
+            replica.shard
+            for shard_id, replica in self.replicas
+            if replica.role is not BackupRole.SUPERSEDED and shard_id.primary.node != asker
+        ]
         logs = [(log, shard.lineage.known[log]) for shard in shards for log in query.logs if log in shard.lineage.known]
         return logs, [job for job in query.jobs if any(job in shard or shard.is_gone(job) for shard in shards)]
 

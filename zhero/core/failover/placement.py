@@ -34,6 +34,7 @@ from .duplicates import Duplicates
 from .gate import FencingGate
 from .handoff import Handoffs
 from .in_doubt import InDoubtJobs
+from .isolation import Isolation
 from .offers import Offers
 from .owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS, Ownership
 from .query_replies import QueryResponder
@@ -86,6 +87,7 @@ class Placement:
         self.rejoin = Rejoin(context, queries, self.takeover, imports, self.handoffs, self.ownership, on_resumed)
         self.responder = QueryResponder(context, self.takeover, imports, self.rejoin)
         self._salvage = Salvage(context, queries, self.handoffs, self.ownership)
+        self.isolation = Isolation(context, queries)
         self._duplicates = Duplicates(context, self.handoffs)
         self._in_doubt = InDoubtJobs(context.members, context.shards)
         self.handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
@@ -110,9 +112,10 @@ class Placement:
 
     # --- membership changes -------------------------------------------------------------------------------------------
 
-    def handle_member_added(self, member: Member) -> None:
+    def handle_member_added(self, member: Member, now_ms: int) -> None:
         """Inform a new member about the leader, and about the recent moves of shards to and from this node."""
         self.ownership.handle_member_added(member)
+        self.isolation.handle_member_added(now_ms)
         # After a restart or a network partition, the member might still regard a former primary as current.
         local, moves = self._members.local.incarnation, self._moves
         for name in ("own", "delayed"):
@@ -134,6 +137,7 @@ class Placement:
         self.ownership.handle_member_removed(incarnation, now_ms)
         self.handoffs.handle_member_removed(incarnation, now_ms)
         self.offers.handle_member_removed(incarnation)
+        self.isolation.handle_member_removed(incarnation.node)
         context.assignments.forget_primary(incarnation, self._members.current_incarnation(incarnation))
         context.dispatcher.forget_member(incarnation)
         for log in self._shards:
@@ -158,6 +162,8 @@ class Placement:
         """Adjust the protocols after this process was stalled. Return whether it must verify that it is the leader."""
         self._queries.extend_after_pause(paused_ms, now_ms)
         self.offers.handle_pause()
+        if paused_ms >= VERIFY_AFTER_PAUSE_MS:
+            self.isolation.handle_stall(now_ms)
         log = self._shards.delayed
         if paused_ms < VERIFY_AFTER_PAUSE_MS or log is None or log.role not in (Role.SERVING, Role.VERIFYING):
             return False
@@ -210,6 +216,7 @@ class Placement:
             self.takeover.process_pending(now_ms)
             self.rejoin.process_pending(now_ms)
             self._salvage.process_pending(now_ms)
+            self.isolation.process_pending(now_ms)
             self._queries.process_pending(now_ms)
         self.offers.process_pending(now_ms)
         self._duplicates.process_pending(now_ms)
@@ -248,6 +255,7 @@ class Placement:
             and self._shards.own.role is Role.SERVING
             and self.takeover.is_idle
             and self._salvage.is_idle
+            and self.isolation.is_idle
             and self._queries.is_idle
             and self._in_doubt.is_idle
             and not (self.offers.pending or self.responder.deferred)
@@ -262,6 +270,7 @@ class Placement:
             self.imports.deadline_ms(),
             self.ownership.deadline_ms(),
             self.offers.check_at_ms,
+            self.isolation.deadline_ms(),
             self.rejoin.deadline_ms(),
             self._in_doubt.deadline_ms(),
         )

@@ -87,7 +87,7 @@ class QueryResponder:
         knows_primary = primary in self._members.departed or (has_forgotten and primary.node in self.former_peers)
         knows_primary = knows_primary or any(log_id in lineage.known for lineage in lineages)
         reply = ActiveAssignments(query.ref, [], into, False, has_replica, has_forgotten, knows_primary)
-        reply.known_logs, reply.known_jobs = self._context.known_to(query)
+        reply.known_logs, reply.known_jobs = self._context.known_to(query, to.node)
         self._context.assignments.answer_recovery_query(to, query.shard_id, reply)
 
     def _recall_move(self, sender: Incarnation, query: QueryAssignments) -> None:

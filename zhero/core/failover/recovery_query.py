@@ -41,8 +41,8 @@ class RecoveryQuery:
         expected: For each worker, the jobs that the local copy of the shard shows as assigned to it.
         has_forgotten: Whether a member has forgotten some of the logs that were merged into its shards.
         is_known: Whether a member remembers the shard's log, or has seen its primary recently.
-        known_logs: For each queried log, the highest index that any member includes.
-        known_jobs: The queried jobs that any member has, or has finished recently.
+        known_logs: For each queried log, the highest index that another member includes.
+        known_jobs: The queried jobs that another member has, or has finished recently.
     """
 
     shard_id: ShardId
@@ -132,7 +132,6 @@ class RecoveryQueries:
         self._queries[self._last_ref] = query
         self._check_at_ms = now_ms  # With no other members, the query is complete at once.
         message = QueryAssignments(self._last_ref, shard_id, next_index, list(logs), list(jobs))
-        query.add_known(*self._context.known_to(message))
         for incarnation in others:
             self._outbox.send_reliable(incarnation, message, 100 + 10 * len(logs) + 20 * len(jobs))
 

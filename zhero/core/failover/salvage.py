@@ -18,6 +18,7 @@ from ..schema.events import TakeoverCompleted
 from ..schema.gossip import LINEAGE_PROTOCOL
 from ..schema.ids import JobId
 from ..schema.members import ShardId
+from ..schema.messages import QueryAssignments
 from .context import FailoverContext
 from .handoff import Handoffs
 from .owner import Ownership
@@ -83,6 +84,7 @@ class Salvage:
     ) -> None:
         if self._context.replicas.get(shard_id) is not replica or query.awaiting or not self._can_import(shard_id):
             return  # `process_pending` asks again.
+        query.add_known(*self._context.known_to(QueryAssignments(0, shard_id, 0, logs, asked)))
         # A member that has forgotten logs cannot show that it had the jobs of an unknown log, but it probably had.
         known = {**dict.fromkeys(logs if query.has_forgotten else (), 1 << INDEX_BITS), **query.known_logs}
         # A scheduled run is left out, because the schedule that the cluster has continued creates that run itself.

@@ -268,3 +268,37 @@ def test_restarted_owner_of_a_separate_cluster_hands_off_to_the_live_owner_witho
     cluster.run(30_000)
     assert not [event for event in returned.events_of(OwnerChanged) if event.is_self]
     assert len(cluster.runs_of([job])) == 1
+
+
+def test_node_that_restarted_alone_starts_no_old_job_between_meeting_a_member_and_the_merge() -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS, slots=0)
+    old, backup = owner_first(cluster)
+    jobs = old.put("mail", 1) + old.put("mail", 1, 10)
+    cluster.run(100)
+    cluster.kill(old.name)
+    cluster.run(1_000)
+    assert [backup.ask_and_wait(CancelJob(job)) for job in jobs] == [ActionResult(True)] * 2
+    cluster.run(TOMBSTONES_EXPIRED_MS)
+    cluster.kill(backup.name)
+    stale = restart_without_workers(cluster, old.name)
+    cluster.latency_ms = 20
+    returned = prepared(cluster.restart(backup.name, old.name))  # Its workers could run the old jobs at once.
+    cluster.run(15_000)
+    assert not cluster.runs_of(jobs)
+    assert live_jobs(stale, returned) == 0
+
+
+def test_suspended_leader_whose_peer_has_restarted_waits_for_it_before_it_starts_jobs() -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS)
+    old, backup = owner_first(cluster)
+    jobs = old.put("mail", 3, 2_000)
+    cluster.run(100)
+    old.stopped = True
+    cluster.run(30_000)
+    assert len(cluster.runs_of(jobs)) == len(jobs)
+    cluster.kill(backup.name)
+    old.stopped = False
+    cluster.run(2_000)
+    prepared(cluster.restart(backup.name, old.name))
+    cluster.run(20_000)
+    assert len(cluster.runs_of(jobs)) == len(jobs)
