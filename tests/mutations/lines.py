@@ -129,8 +129,8 @@ LINES: dict[str, LineMutation] = {
     "a node with unconfirmed membership starts jobs": LineMutation(
         "P2",
         "engine",
-        "self._dispatcher.is_unconfirmed = self._membership.is_unconfirmed",
-        "self._dispatcher.is_unconfirmed = False",
+        "self._dispatcher.is_unconfirmed = self._membership.is_unconfirmed or",
+        "self._dispatcher.is_unconfirmed = False or",
     ),
     "an owner resumes immediately after a blocked loop": LineMutation(
         "P2", "failover.placement", "self.rejoin.verify(log, now_ms)", "pass", "late"
@@ -199,7 +199,7 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P6: the cluster recovers by itself ---
     "two owners meet, and neither steps down": LineMutation(
-        "P6", "failover.placement", "self.handoffs.hand_off(log, owner.incarnation, now_ms)", "pass"
+        "P6", "failover.placement", "self.handoffs.hand_off(log, owner, now_ms)", "pass"
     ),
     "a new owner does not announce itself": LineMutation(
         "P6",

@@ -256,7 +256,7 @@ class Offers:
     def _accept(self, shard_id: ShardId, offer: _Offer, now_ms: int) -> None:
         context, prepared = self._context, None if offer.merge is None else offer.merge.target
         is_own = shard_id.name == "own"
-        target = context.shards.own if is_own else self._ownership.become_owner(shard_id.term + 1, prepared)
+        target = context.shards.own if is_own else self._ownership.become_owner(shard_id, prepared)
         self._takeover.drop(shard_id, now_ms)
         self._imports.finish(now_ms)
         merge = offer.merge if offer.merge is not None and target is prepared else offer.start_merge(target, shard_id)

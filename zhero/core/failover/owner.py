@@ -88,6 +88,13 @@ class Ownership:
         return self._delayed_shard_id
 
     @property
+    def rival(self) -> Incarnation | None:
+        """The other member to which this node must hand off a delayed shard that it serves, or None."""
+        owner = self.owner
+        is_other = owner is not None and owner in self._member_list and owner != self._member_list.local.incarnation
+        return owner if is_other and not self._needs_announcement else None
+
+    @property
     def is_local(self) -> bool:
         return self._shards.delayed is not None and self._shards.delayed.role is Role.SERVING
 
@@ -114,7 +121,7 @@ class Ownership:
         self._shards.prepare(log)
         return log
 
-    def become_owner(self, term: int, log: ShardLog | None = None) -> ShardLog:
+    def become_owner(self, source: ShardId | None, log: ShardLog | None = None) -> ShardLog:
         """Make this node the leader that manages the delayed queue, and return the queue's shard.
 
         If this node is already the leader, return the existing shard.
@@ -123,16 +130,20 @@ class Ownership:
         creates a new schedule for each periodic task that has none in the shard.
 
         Args:
+            source: The shard that the caller merges into the result. If a member is already the leader of another
+                delayed shard, this node does not announce itself, and hands the result off to that member.
             log: A shard from `prepare_shard` to use instead of an empty one.
         """
         if self._shards.delayed is not None:
             return self._shards.delayed
+        term = self._max_term = max(0 if source is None else source.term, self._max_term) + 1
         log = log or self.prepare_shard(term)
-        log.term = max(term, self._max_term + 1)
+        log.term = term
         log.shard.epoch = max(log.shard.epoch, log.term)
         log.peer_count = len(self._member_list.peers)  # so that even the first imported job waits for replication
         log.become(Role.SERVING)
-        self._needs_announcement = True
+        current = self._delayed_shard_id
+        self._needs_announcement = current is None or current == source or current.primary not in self._member_list
         return self._shards.activate(log)
 
     def create_for_handoff(self) -> ShardLog:
@@ -252,7 +263,7 @@ class Ownership:
             if log.role is Role.SERVING and not self._needs_announcement:
                 self.resume(now_ms)  # The other owner died before the handoff.
         elif self._may_claim(now_ms) and not has_replica:
-            self.become_owner(self._max_term + 1)
+            self.become_owner(None)
             self.announce_if_new(now_ms)
         elif now_ms < self._claim_at_ms() and self._member_list.lifecycle.stage in SERVING_STAGES:
             self._pending_claim_at_ms = self._claim_at_ms()

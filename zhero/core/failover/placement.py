@@ -218,6 +218,7 @@ class Placement:
             self._salvage.process_pending(now_ms)
             self.isolation.process_pending(now_ms)
             self._queries.process_pending(now_ms)
+            self._yield_to_owner(now_ms)  # A takeover may have given this node a second delayed shard.
         self.offers.process_pending(now_ms)
         self._duplicates.process_pending(now_ms)
         self._in_doubt.process_pending(now_ms)
@@ -227,19 +228,22 @@ class Placement:
         if not self._members.local.join_number:
             return
         self.ownership.process_pending(now_ms, has_replica=self.takeover.is_pending("delayed"))
-        current, log = self.ownership.delayed_shard_id, self._shards.delayed
+        self._yield_to_owner(now_ms)
+        current = self.ownership.delayed_shard_id
         owner = None if current is None else self._members.get(current.primary)
-        if current is None or owner is None or owner is self._members.local:
+        if current is None or owner is None or self._shards.delayed is not None:
             return
-        if log is not None:
-            if log.role is Role.SERVING:
-                self.handoffs.hand_off(log, owner.incarnation, now_ms)
-        elif owner.is_lagging and owner.loop_lag_ms >= SUPERSEDE_AFTER_MS and not self.takeover.is_pending("delayed"):
+        if owner.is_lagging and owner.loop_lag_ms >= SUPERSEDE_AFTER_MS and not self.takeover.is_pending("delayed"):
             replica = self._context.replicas.get(current)
             backups = [] if replica is None or replica.role is BackupRole.OFFERED else replica.backups
             responsive = [item for item in map(self._members.get, backups) if item is not None and not item.is_lagging]
             if responsive and responsive[0] is self._members.local:
                 self.takeover.start(current, now_ms)
+
+    def _yield_to_owner(self, now_ms: int) -> None:
+        log, owner = self._shards.delayed, self.ownership.rival
+        if log is not None and log.role is Role.SERVING and owner is not None:
+            self.handoffs.hand_off(log, owner, now_ms)
 
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
         """Return a `(waiting node, awaited node)` pair for each blocked failover. A cycle would be a deadlock."""

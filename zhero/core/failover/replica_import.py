@@ -83,7 +83,7 @@ class ReplicaImports:
         """Start to merge a replica. A small replica is merged completely in this call."""
         context, shard_id, shard = self._context, query.shard_id, replica.shard
         replica.become(BackupRole.IMPORTING)
-        target = context.shards.own if shard_id.name == "own" else self._ownership.become_owner(shard_id.term + 1)
+        target = context.shards.own if shard_id.name == "own" else self._ownership.become_owner(shard_id)
         query.expect_assignments_of(shard)
         reported = {assignment.run.job for assignments in query.assignments.values() for assignment in assignments}
         first_batch = {job for job in chain(shard.occurrences, reported) if job in shard}

@@ -225,3 +225,19 @@ def test_member_follows_the_remaining_leader_when_one_of_two_competing_leaders_d
     member_list.remove(entry, MemberState.DEAD, 3)
     ownership.handle_member_removed(best.incarnation, 3)
     assert ownership.owner == other.incarnation
+
+
+def test_backup_that_returns_late_gives_the_old_delayed_queue_to_the_new_leader() -> None:
+    cluster = form_cluster("a", "b", "c", disks=True)
+    jobs = cluster.peers["a"].put("t", 3, delay_ms=30_000)
+    cluster.run(100)
+    for peer in cluster.peers.values():
+        peer.running = False
+    for name, seeds in (("c", ()), ("b", ("c",))):  # Only "b" has a replica, and the old leader never returns.
+        peer = cluster.restart(name, *seeds)
+        peer.run_duration_ms = 5
+        peer.define(T)
+        cluster.run(10_000)
+    assert [event.owner.name for event in peer.events_of(OwnerChanged)] == ["c"]
+    cluster.run(20_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
