@@ -111,7 +111,7 @@ model: EXAMPLES = 2000
 model: SEED = 1
 model: ARGS = -k behaves
 model: $(INSTALLED)
-	ZHERO_MODEL_EXAMPLES=$(EXAMPLES) ZHERO_MODEL_SEED=$(SEED) $(BIN)/python -m pytest -q tests/property/queue_model \
+	MODEL_EXAMPLES=$(EXAMPLES) MODEL_SEED=$(SEED) $(BIN)/python -m pytest -q tests/property/queue_model \
 		$(ARGS) --hypothesis-show-statistics
 
 # A mutation runs only until a simulation detects it. The hardest ones need about 70 seeds.

@@ -70,6 +70,7 @@ class Job(_Brief):
     enqueued_at: int = 0
     ready_at: int = 0
     line_at: int = 0  # the position in a FIFO limit: the due time of a delayed job, or else the enqueue time
+    released_at: int = -1  # when a job that this one had to wait for ended; another job may start in that moment
     tries: int = 0
     attempt: int = 0
     has_turn: bool = False  # waits for a retry, and blocks the later jobs of its FIFO limits
@@ -189,6 +190,7 @@ class Queue:
             successor = successor.successor
         successor.ids += job.ids
         job.state, job.ids = "merged", []
+        self._release_followers(job)
 
     def enqueue_flow(self, flow: Flow) -> None:
         self.flows.append(flow)
@@ -302,8 +304,14 @@ class Queue:
         self._wait(job, self.now + delay_ms)
         self._give_way(job)
 
+    def _release_followers(self, job: Job) -> None:
+        steps = [] if job.flow is None else [*job.flow.chain, job.flow.cleanup]
+        for other in filter(None, [*steps, *self.duplicates(job, "ready")[:1]]):
+            other.released_at = self.now
+
     def _end(self, job: Job, state: str) -> None:
         job.state, job.has_turn = state, False
+        self._release_followers(job)
         if state == "dead":
             self._give_way(job)
         flow = job.flow
@@ -327,7 +335,7 @@ class Queue:
         assert obstacle is None, f"a job started although {obstacle}: {job}"
         self.start_count += 1
         rivals = [other for other in self.jobs if other is not job and self._obstacle(other, is_strict=True) is None]
-        rivals = [other for other in rivals if other.flow is None or other.ready_at < self.now]
+        rivals = [other for other in rivals if other.released_at < self.now]
         if self.now > self.changed_at:  # After a restart, an interrupted job becomes ready a moment later.
             self._check_order(job, rivals)
         self.rate_starts += [(pool, self.now) for pool, limit in self.pools(job).items() if limit.interval_ms]
@@ -411,7 +419,7 @@ class Queue:
             return other.has_turn and (is_strict or not job.has_turn)
         if other.state != "ready" or (other.task, other.key) in self.pauses or self._waits_for_duplicate(other):
             return False
-        if other.flow is not None and other.ready_at == self.now and not is_strict:
-            return False  # The permit of the previous step can be free a moment before this step is ready.
+        if other.released_at == self.now and not is_strict:
+            return False
         own, others = (-self.priority(job), job.line_at), (-self.priority(other), other.line_at)
         return others <= own if is_strict else others < own

@@ -19,8 +19,8 @@ from zhero.runtime.execution import executor
 from .machine import QueueMachine
 from .regressions import REGRESSIONS, Regression
 
-EXAMPLES = int(os.environ.get("ZHERO_MODEL_EXAMPLES", "0"))
-SEED = int(os.environ.get("ZHERO_MODEL_SEED", "0"))
+EXAMPLES = int(os.environ.get("MODEL_EXAMPLES", "0"))
+SEED = int(os.environ.get("MODEL_SEED", "0"))
 STEP_COUNT = 20
 
 
@@ -28,6 +28,7 @@ STEP_COUNT = 20
 def deterministic_executor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Turn prefetching off, because it depends on how long jobs really take. Also silence the log."""
     monkeypatch.setattr(executor, "SHORT_JOB_S", 0)
+    monkeypatch.delenv("ZHERO_TIMES", raising=False)  # A node refuses variables that are not settings.
     logging.disable(logging.CRITICAL)
     yield
     logging.disable(logging.NOTSET)
