@@ -385,6 +385,12 @@ class FaultHistory:
             )
         )
 
+    def has_left_alone(self, node: SimNode) -> bool:
+        """Return whether the process shut down with its journal while no peer could hold replicas of its shards."""
+        death = self._deaths.get(node.incarnation)
+        has_left = node.observed.has_left and node.disk is not None
+        return has_left and death is not None and not death.established_peers_count
+
     def last_death_us(self) -> int:
         """Return the last time that a process exited or was declared dead."""
         return max(

@@ -240,7 +240,12 @@ class RunChecker:
             involved.update(dict.fromkeys(self._histories.jobs[history.parent].enqueue_nodes))
         since_us = min(since_us, min_us) - self._fault_window_us
         fault_history = self._fault_history
-        return fault_history.find_fault(involved, since_us) or fault_history.find_partitioned_owners(since_us)
+        exemption = fault_history.find_fault(involved, since_us) or fault_history.find_partitioned_owners(since_us)
+        # A node that starts before the last node of a stopped cluster cannot know what that node did alone. See "Known
+        # defects" in docs/internals/faults.md.
+        if not exemption and any(fault_history.has_left_alone(finish.node) for finish in history.finishes):
+            return "the job had finished on a node that then left alone with its journal"
+        return exemption
 
     # --- content of a run ---------------------------------------------------------------------------------------------
 
