@@ -7,8 +7,8 @@ network partition. The new primary gives the waiting at-most-once jobs the state
 The doubt ends in one of three ways:
 
 - An operator runs `zhero retry` or `zhero cancel`.
-- The old primary returns and hands off its shard, which shows the state of each job (see `reconcile.py`). A job that is
-  missing from that shard gets the status "lost".
+- The old primary returns and hands off its shard, which shows the state of each job (see `reconcile.py`). A job that
+  the shard has finished is removed, and any other job that is missing from it gets the status "lost".
 - The old primary returns, but hands off no shard within `HANDOFF_WAIT_MS`, because it gave the shard to another node
   earlier. All the jobs get the status "lost".
 """

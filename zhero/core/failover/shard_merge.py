@@ -20,10 +20,10 @@ from ..schema.records import Chunk
 from ..schema.values import JobState
 from .reconcile import merge
 
-_REMOVABLE = (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.COMPLETED, JobState.DEAD)
+_REMOVABLE = (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.COMPLETED, JobState.DEAD, JobState.DOUBTFUL)
 """The states in which a merge removes a local job that has already finished in the other shard.
 
-An assigned or running job continues. `in_doubt.py` handles jobs in the state DOUBTFUL.
+An assigned or running job continues.
 """
 
 

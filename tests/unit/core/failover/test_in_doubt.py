@@ -6,7 +6,8 @@ from functools import partial
 
 from tests.unit.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.failover.in_doubt import HANDOFF_WAIT_MS
-from zhero.core.schema.events import JobsInDoubt
+from zhero.core.limits import Limits
+from zhero.core.schema.events import JobFinished, JobsInDoubt
 from zhero.core.schema.gossip import MemberUpdates
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.members import MemberState, MemberUpdate
@@ -139,3 +140,13 @@ def test_member_that_rejoins_is_not_assumed_to_have_crashed() -> None:
     cluster.kill("a")
     cluster.run(2_000)
     assert member_list.has_stopped_for_certain(last)
+
+
+def test_job_that_its_primary_finished_long_ago_is_not_reported_as_lost() -> None:
+    cluster = form_cluster("a", "b", "c", limits=Limits(id_ttl_ms=1_000))
+    successor, (job,) = taken_over(cluster, 1)
+    cluster.run(130_000)  # The primary runs the job, and its result and its id expire.
+    assert len(cluster.runs_of([job])) == 1
+    cluster.heal()
+    cluster.until(lambda: successor.engine.shards.find_job(job) is None, 90_000)
+    assert not [event for event in successor.events_of(JobFinished) if event.job == job]
