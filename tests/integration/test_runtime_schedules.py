@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Generator
@@ -146,6 +147,38 @@ async def test_schedule_that_is_never_due_draws_a_warning(
     assert await node.plans() == []
 
 
+@pytest.mark.parametrize(
+    ("given", "warning"),
+    [
+        ({"until": 3600}, "until=3600 is read as milliseconds since 1970; for a duration, pass a timedelta"),
+        ({"tz": "UTC"}, "tz='UTC' has no effect with `frequency`"),
+    ],
+)
+async def test_doubtful_argument_draws_a_warning(
+    node: TestNode, given: dict[str, Any], warning: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    await node.plan("it", sync, {"customer": 7}, frequency=DAY, **given)
+    assert warning in caplog.text
+
+
+async def test_skipped_run_is_logged_with_its_exact_due_time(node: TestNode, caplog: pytest.LogCaptureFixture) -> None:
+    period = timedelta(seconds=10)
+    plan = await node.plan("slow", slow, {"minutes": 5}, frequency=period)
+    await node.advance(2.5 * period)
+    (due,) = re.findall(r"scheduled run skipped task=slow due=(\S+): ", caplog.text)
+    assert datetime.fromisoformat(due) - period == plan.next_at
+
+
+async def test_removal_keeps_a_job_that_is_already_enqueued(node: TestNode) -> None:
+    await node.pause(sync)
+    plan = await node.plan("daily", sync, {"customer": 7}, cron="0 9 * * *")
+    await node.advance(DAY)
+    await plan.remove()
+    await node.resume(sync)
+    await node.advance(3 * DAY)
+    assert ran == [(7, "daily 2026-01-01T09:00+00:00")]
+
+
 async def test_longer_duration_extends_the_schedule(node: TestNode) -> None:
     await node.plan("trial", sync, {"customer": 7}, cron="0 9 * * *", until=3 * DAY)
     await node.plan("trial", sync, {"customer": 7}, cron="0 9 * * *", until=30 * DAY)
@@ -236,7 +269,7 @@ async def test_schedule_can_be_paused_resumed_run_and_removed(node: TestNode) ->
     await node.advance(DAY)
     assert len(ran) == 3
     for operation in (plan.pause, plan.resume, plan.run_now, plan.remove):
-        with pytest.raises(JobNotFound, match="no runtime schedule named 'hourly'"):
+        with pytest.raises(JobNotFound, match="no dynamic schedule named 'hourly'"):
             await operation()
 
 
@@ -276,6 +309,12 @@ async def test_only_the_latest_of_several_missed_scheduled_runs_is_executed(node
         ({"cron": "@daily", "until": timedelta(0)}, ParamsInvalid, "already passed"),
         ({"task": "call_api", "params": {"token": "s3cret"}, "cron": "@daily"}, ParamsInvalid, "token is sensitive"),
         ({"name": "", "cron": "@daily"}, ParamsInvalid, "name=''"),
+        ({"name": "a\nb", "cron": "@daily"}, ParamsInvalid, r"^dynamic schedule: name='a\\nb': a name must"),
+        ({"name": "n" * 5000, "cron": "@daily"}, ParamsInvalid, "^dynamic schedule: name=.{,210}: a name must"),
+        ({"params": ["x"], "cron": "@daily"}, ParamsInvalid, "^dynamic schedule 'it': params: expected a dict.*list$"),
+        ({"params": 7, "cron": "@daily"}, ParamsInvalid, "params: expected a dict"),
+        ({"cron": "@daily", "times": 2**70}, ParamsInvalid, f"times={2**70}: the number is too large"),
+        ({"frequency": "1h"}, ParamsInvalid, r"frequency='1h': .*such as timedelta\(hours=1\)$"),
     ],
 )
 async def test_invalid_schedule_is_rejected(
@@ -344,7 +383,7 @@ async def test_client_and_command_line_manage_schedules() -> None:
         shown = await asyncio.to_thread(run_cli, "schedules")
         assert [line.split()[0] for line in shown.splitlines()] == ["SCHEDULE", "by-client", "by-shell"]
         assert "paused" in shown
-        assert "no runtime schedule named 'gone'" in await asyncio.to_thread(run_cli, "plan", "gone", "--remove")
+        assert "no dynamic schedule named 'gone'" in await asyncio.to_thread(run_cli, "plan", "gone", "--remove")
 
 
 MEMBER = """

@@ -178,8 +178,9 @@ def in_zone(timestamp_ms: int, name: str) -> datetime:
 
 
 def format_timestamp(timestamp_ms: int, zone: str = "UTC") -> str:
-    """Format milliseconds since the epoch as ISO 8601 in the given time zone, to the minute."""
-    return in_zone(timestamp_ms, zone).isoformat(timespec="minutes")
+    """Format milliseconds since the epoch as ISO 8601 in the given time zone, without zero seconds or fractions."""
+    precision = "milliseconds" if timestamp_ms % 1000 else "seconds" if timestamp_ms % 60_000 else "minutes"
+    return in_zone(timestamp_ms, zone).isoformat(timespec=precision)
 
 
 def describe(text: str) -> str:

@@ -1,7 +1,8 @@
-"""The API for runtime schedules, which an application creates while it runs in order to enqueue a job repeatedly."""
+"""The API for dynamic schedules, which an application creates while it runs in order to enqueue a job repeatedly."""
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Mapping
 from dataclasses import field, fields
 from datetime import datetime, timedelta, tzinfo
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from ..codec.values import decode
 from ..core.jobs.schedule_rules import new_record
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import PRIORITY_MAX
+from ..core.limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PRIORITY_MAX
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.requests import Enqueue, Refusal, Refused
 from ..core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
@@ -34,6 +35,12 @@ from .schedule_requests import list_records, send_request
 
 if TYPE_CHECKING:
     from .task import Task
+
+TIMES_MAX = 2**64 - 1
+"""The largest value of `times` that can be stored."""
+
+_SHORT = reprlib.Repr()
+_SHORT.maxstring = _SHORT.maxother = NAME_MAX_LENGTH + 2  # a valid name is shown whole, with its quotes
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +124,7 @@ def _to_plan(record: ScheduleRecord, hub: ScheduleApi) -> Plan:
 
 
 class ScheduleApi(Channel):
-    """The methods of nodes and clients that create, list and change runtime schedules."""
+    """The methods of nodes and clients that create, list and change dynamic schedules."""
 
     def find_task(self, name: str) -> Task | None:
         """Return the task with this name, or None if this node or client does not have the task."""
@@ -170,7 +177,7 @@ class ScheduleApi(Channel):
         """
         local_task = self.find_task(task) if isinstance(task, str) else task
         task_name = task if isinstance(task, str) else task.name
-        arguments = dict(params or {})
+        arguments = _parse_params(name, params)
         if local_task is None:
             await self._require_task(task_name)
         else:
@@ -184,16 +191,24 @@ class ScheduleApi(Channel):
         )
         record = await self._request_schedule("set", wanted)
         # This is no error, because a program that calls `plan` at startup must still start after the end time.
-        if not (record.is_active or record.cursor.last):
+        if not record.is_active and isinstance(until, int | float) and until <= DURATION_MAX_MS:
+            LOG.warning(
+                "! schedule has ended name=%r: until=%s is read as milliseconds since 1970; for a duration, pass a "
+                "timedelta, such as timedelta(seconds=%s)",
+                name,
+                until,
+                until,
+            )
+        elif not (record.is_active or record.cursor.last):
             LOG.warning("! schedule will never run name=%r: it is not due before until=%s", name, until)
         return _to_plan(record, self)
 
     async def plans(self) -> list[Plan]:
-        """Return a snapshot of every runtime schedule that has not ended, sorted by name."""
+        """Return a snapshot of every dynamic schedule that has not ended, sorted by name."""
         return [_to_plan(record, self) for record in await list_records(self)]
 
     async def pause_plan(self, name: str) -> None:
-        """Pause a runtime schedule. Runs that become due during the pause are skipped.
+        """Pause a dynamic schedule. Runs that become due during the pause are skipped.
 
         Args:
             name: The name of the schedule.
@@ -204,7 +219,7 @@ class ScheduleApi(Channel):
         await self._request_schedule("pause", ScheduleRecord(name))
 
     async def resume_plan(self, name: str) -> None:
-        """Resume a paused runtime schedule. Its next job is enqueued at the first due time after now.
+        """Resume a paused dynamic schedule. Its next job is enqueued at the first due time after now.
 
         Args:
             name: The name of the schedule.
@@ -230,7 +245,7 @@ class ScheduleApi(Channel):
         return await enqueue_encoded(self, record.definition.task, record.definition.params, job_options_of(record))
 
     async def remove_plan(self, name: str) -> None:
-        """Remove a runtime schedule. Jobs that it has already enqueued still run.
+        """Remove a dynamic schedule. A job that it has already enqueued still runs, unless you cancel it.
 
         A schedule that has ended can be removed too. `plan` then starts it again from the beginning.
 
@@ -261,7 +276,7 @@ class ScheduleApi(Channel):
         else:
             result = await send_request(self, ScheduleRequest(action, record))
         if result is None:
-            raise JobNotFound(f"there is no runtime schedule named {record.name!r}")
+            raise JobNotFound(f"there is no dynamic schedule named {_SHORT.repr(record.name)}")
         return result
 
 
@@ -287,6 +302,28 @@ def _check_task(name: str, task: Task) -> tuple[tuple[str, int], ...]:
     return tuple((option, int(value)) for option, value in usable if value is not None)
 
 
+def _invalid_argument(name: object, argument: str, value: object, problem: object) -> ParamsInvalid:
+    """Return the error for an invalid argument of `Node.plan`. Long values are shortened."""
+    subject = "dynamic schedule" if argument == "name" else f"dynamic schedule {_SHORT.repr(name)}"
+    return ParamsInvalid(f"{subject}: {argument}={_SHORT.repr(value)}: {problem}")
+
+
+def _parse_params(name: object, params: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the job arguments of a schedule as a dict.
+
+    Raises:
+        ParamsInvalid: `params` cannot be converted to a dict.
+    """
+    try:
+        return dict(params or {})
+    except (TypeError, ValueError):
+        # The message omits the value, which may contain a sensitive argument.
+        raise ParamsInvalid(
+            f"dynamic schedule {_SHORT.repr(name)}: params: expected a dict of keyword arguments, such as "
+            f"{{'customer': 7}}, but got {type(params).__name__}"
+        ) from None
+
+
 def _parse_timing(
     name: object, cron: object, tz: object, frequency: object, until: object, times: object, now_ms: int
 ) -> Timing:
@@ -299,6 +336,8 @@ def _parse_timing(
     try:
         options.name(name)
         field_name, value = "frequency", frequency
+        if not isinstance(frequency, int | float | timedelta) or isinstance(frequency, bool):
+            raise ValueError("expected a number of milliseconds or a timedelta, such as timedelta(hours=1)")
         every_ms = options.frequency_ms(frequency)
         field_name, value = "cron", cron
         expression, prefix_zone = ("", None) if cron is None else parse_expression(cron)
@@ -310,6 +349,8 @@ def _parse_timing(
         field_name, value = "times", times
         if times is not None and (not isinstance(times, int) or isinstance(times, bool) or times < 1):
             raise ValueError("expected an integer of at least 1, or None for no maximum")
+        if times is not None and times > TIMES_MAX:
+            raise ValueError("the number is too large; pass None for no maximum")
         field_name, value = "until", until
         until_ms = duration_ms = 0
         if isinstance(until, timedelta):
@@ -318,9 +359,11 @@ def _parse_timing(
             until_ms = max(1, options.timestamp_ms(until))
             options.until_ms(until_ms, now_ms)  # refuses a timestamp in the wrong unit
     except ValueError as error:
-        raise ParamsInvalid(f"plan {name}: {field_name}={value!r}: {error}") from None
+        raise _invalid_argument(name, field_name, value, error) from None
     for surprise in find_surprises(cron_text) if cron_text else ():
-        LOG.warning("! plan %s: cron=%r: %s", name, cron, surprise)
-    if every_ms and zone not in (None, "UTC"):
-        LOG.warning("! plan %s: tz=%r has no effect with `frequency`: use `cron` for a time of day", name, zone)
+        LOG.warning("! dynamic schedule %r: cron=%r: %s", name, cron, surprise)
+    if every_ms and zone is not None:
+        LOG.warning(
+            "! dynamic schedule %r: tz=%r has no effect with `frequency`: use `cron` for a time of day", name, zone
+        )
     return Timing(cron_text, every_ms, times or 0, until_ms, duration_ms)

@@ -39,7 +39,7 @@ async def run_schedule_job(channel: Channel, run: Run) -> None:
     """
     request = decode_request(run.params, run.enqueued_at_ms)
     if request is None:
-        raise Discard("the arguments are not a runtime schedule; create schedules with `plan`")
+        raise Discard("the arguments are not a dynamic schedule; create schedules with `plan`")
     record, now_ms = request.record, channel.time_of_day_ms()
     if record.cursor.next_ms > now_ms or record.pause.is_paused:
         raise Snooze("the schedule is not due yet", run_in=timedelta(milliseconds=rules.row_delay_ms(record, now_ms)))

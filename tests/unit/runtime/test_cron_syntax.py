@@ -113,5 +113,5 @@ def test_runtime_schedule_takes_the_same_spellings(caplog: pytest.LogCaptureFixt
     finally:
         node.stop()
     assert (plan.cron, plan.tz) == ("*/90 9 * * 6,0", "Asia/Tokyo")
-    assert "plan it: cron=" in caplog.text
-    assert "plan hourly: tz='Asia/Tokyo' has no effect" in caplog.text
+    assert "dynamic schedule 'it': cron=" in caplog.text
+    assert "dynamic schedule 'hourly': tz='Asia/Tokyo' has no effect" in caplog.text
