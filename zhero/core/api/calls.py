@@ -40,6 +40,7 @@ from ..schema.requests import (
     StartTask,
     StopTask,
 )
+from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.timestamps import earliest
 from .admission import Admission
 from .cluster_calls import ClusterCalls
@@ -57,6 +58,12 @@ _ALIAS_CALLS = (AwaitResult, CancelJob, RetryDeadLetter, DiscardDeadLetter)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
 _FAST_PATH_CALLS = (Enqueue, AwaitResult)
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
+
+
+def _is_scheduled_run(call: Call) -> bool:
+    """Return whether a call enqueues the job of a runtime schedule, which does not need this node's own shard."""
+    # The job goes to the owner. While the call waited for a recovering shard, the owner would skip the following runs.
+    return isinstance(call, Enqueue) and call.keyed and scheduled_run_of(call.carried) is not None
 
 
 class Calls:
@@ -167,7 +174,7 @@ class Calls:
         is_not_ready = (
             not self._membership.is_member
             or majority.is_awaiting_first_lease
-            or (self._shards.own.role is not Role.SERVING and not will_refuse)
+            or (self._shards.own.role is not Role.SERVING and not will_refuse and not _is_scheduled_run(call))
         )
         return is_not_ready and not isinstance(call, CLUSTER_QUERIES)
 

@@ -226,7 +226,9 @@ class ClusterCalls:
         return self._own_answers[type(call)](call, now_ms)
 
     def _own_pages(self, call: ListJobs) -> Pages:
-        return self._inspection.list_pages(call, self._scheduler.next_occurrences(), self._limits.answer_max_bytes)
+        return self._inspection.list_pages(
+            call, self._scheduler.next_occurrences(), self._limits.answer_max_bytes, self._ownership.owner
+        )
 
     def _send_page(self, incarnation: Incarnation, ref: int, page: JobList, more: bool, now_ms: int) -> None:
         if incarnation in self._member_list:

@@ -36,6 +36,7 @@ from ..schema.requests import (
     ScheduleInfo,
     Stats,
 )
+from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Pause, Queue
 from .listing import Pages, list_pages
 from .minutes import MinuteHistory
@@ -133,10 +134,16 @@ class Inspection:
                     found[row] = info
         return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
 
-    def list_pages(self, call: ListJobs, upcoming: list[JobInfo], page_bytes: int) -> Pages:
+    def list_pages(self, call: ListJobs, upcoming: list[JobInfo], page_bytes: int, owner: Incarnation | None) -> Pages:
         """Return the pages of a job listing, which shows either unfinished jobs or dead letters."""
         # Orphaned shards come first, so a job that is imported meanwhile is listed twice and not missed.
-        return list_pages(call, [*self._orphaned_shards(), *[log.shard for log in self._shards]], upcoming, page_bytes)
+        shards = [*self._orphaned_shards(), *[log.shard for log in self._shards]]
+        local = self._member_list.local.incarnation
+        if call == ListJobs(SCHEDULE_TASK) and owner is not None and owner != local and owner in self._member_list:
+            # A delayed shard from before a restart or a failover may have schedules that the owner has since removed.
+            current = [log.shard for log in self._shards if log.primary == local]
+            shards = [shard for shard in shards if shard.name != "delayed" or shard in current]
+        return list_pages(call, shards, upcoming, page_bytes)
 
     def _all_shards(self) -> list[Shard]:
         """Return the shards whose jobs this node reports in queries.

@@ -13,7 +13,8 @@ from zhero.codec.values import decode, encode
 from zhero.core.dispatch.calendar import no_cron_times
 from zhero.core.jobs.schedule_rules import new_record
 from zhero.core.limits import Limits
-from zhero.core.schema.ids import NO_JOB, JobId
+from zhero.core.schema.ids import NO_JOB, JobId, keyed_id
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -27,6 +28,7 @@ from zhero.core.schema.requests import (
     Refused,
 )
 from zhero.core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
+from zhero.core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
 from zhero.core.schema.schedules import SCHEDULE_TASK
 from zhero.core.schema.values import Disposition, JobInfo, Outcome, RunReport, Status, TaskSpec
 from zhero.errors import TaskInvalid
@@ -136,6 +138,40 @@ def test_owner_that_returns_with_its_journal_undoes_no_change(action: Action) ->
     cluster.run(15_000)
     assert ask(other, "find") == (changed if changed.is_active else None)
     assert len(rows(other)) == changed.is_active
+
+
+def restart_owner_after_removal() -> tuple[Peer, Peer]:
+    """Return a former owner that is recovering, and the current owner, which has removed the schedule "it"."""
+    cluster = form_cluster("a", "b", "c", specs=SPECS, disks=True)
+    former, other = owner_and_other(cluster)
+    require(other, "set")
+    ask(other, "set", name="kept")
+    cluster.run(500)
+    cluster.kill(former.name)
+    cluster.run(8_000)
+    require(other, "remove")
+    absent, owner = sorted((peer for peer in cluster.peers.values() if peer.running), key=lambda peer: peer.is_owner)
+    cluster.kill(absent.name)  # the former owner waits for this peer before it verifies its shards
+    cluster.run(8_000)
+    returned = cluster.restart(former.name, owner.name)
+    returned.define(T, *SPECS)
+    cluster.until(lambda: returned.engine.owner == owner.incarnation)
+    return returned, owner
+
+
+def test_removed_schedule_is_not_listed_while_a_former_owner_recovers() -> None:
+    returned, owner = restart_owner_after_removal()
+    for _ in range(16):
+        assert [[row.key for row in rows(peer)] for peer in (returned, owner)] == [["kept"], ["kept"]]
+        owner.cluster.run(500)
+
+
+def test_recovering_node_enqueues_a_scheduled_run_without_waiting_for_its_shards() -> None:
+    returned, owner = restart_owner_after_removal()
+    job, headers = keyed_id(T.name, "kept 1"), ((SCHEDULED_RUN_HEADER, ScheduledRun(1, 0, "UTC").text),)
+    returned.ask(Enqueue(T.name, [(job, NO_PARAMS)], keyed=True, key="kept 1", carried=headers))
+    owner.cluster.run(500)
+    assert returned.answer == Accepted([job])
 
 
 def test_node_that_started_alone_resets_nothing_when_it_meets_the_cluster() -> None:
