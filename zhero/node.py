@@ -717,7 +717,7 @@ async def run_flow(flow: str) -> None:
 
 @task(
     name=SCHEDULE_TASK,
-    description="enqueue the due job of a runtime schedule",
+    description="enqueue the due job of a dynamic schedule",
     announce=False,
     result_ttl=0,
     retries=10**9,  # an error must not end the schedule

@@ -51,7 +51,7 @@ export const schedules = {
         ["Next run", (task) => nextRunCell(task, data.now), "wide"],
         ...actionColumn(periodicTaskButtons),
       ], data.tasks, (task) => task.name) : null,
-      data.plans.length ? h("h2", {}, "Created at runtime") : null,
+      data.plans.length ? h("h2", {}, "Dynamic schedules") : null,
       data.plans.length ? table([
         ["Name", (schedule) => h("b", {}, schedule.name), "main"],
         ["Task", (schedule) => schedule.task],
