@@ -13,8 +13,11 @@ BACKOFF_MS = 105
 SNOOZE_MS = 305
 RATE_MARGIN = 1.05
 LOWER_PRIORITY_EVERY = 16
-TURNS_MAX = 2
-"""How often the other task may get a shared permit while the first job of a task waits for it."""
+TURNS_MAX = 4
+"""How often the other task may get a shared permit while the first job of a task waits for it.
+
+Each version of a task's code gets its own turn.
+"""
 WAITING = ("delayed", "ready")
 LIVE = (*WAITING, "running")
 
@@ -363,6 +366,7 @@ class Queue:
             if other.task == job.task:
                 # Jobs from different deploys take turns, and a job that is retried or replaced may keep its place.
                 is_comparable = self.changed_at <= min(job.enqueued_at, other.enqueued_at) and other in same_pools
+                is_comparable &= job.previous is None and other.previous is None  # So do steps that take results.
                 is_later = other.ready_at < job.ready_at and other.line_at < job.line_at
                 assert not (is_comparable and is_later) or job.attempt or job.was_replaced, f"{job} overtook {other}"
             elif any(pool in pools and not limit.in_order for pool, limit in self.pools(other).items()):

@@ -101,7 +101,7 @@ REGRESSIONS = {
         (ReadyQueue, "_take_from", take_first_task),
         "another task keeps the shared limit",
         (ONE_SHARED, ONE_SHARED),
-        [("enqueue_several", [("a", 1)] * 5 + [("b", 1)]), ("finish_several", 0, ["return"] * 5)],
+        [("enqueue_several", [("a", 1)] * 7 + [("b", 1)]), ("finish_several", 0, ["return"] * 7)],
     ),
     "TooMany pauses all limits": Regression(
         (limit_pauses, "limits_to_pause", lambda task, limits: list(limits)),
