@@ -147,7 +147,10 @@ class JobModel:
             if report.disposition is Disposition.DONE:
                 self.state.finish(job, report.outcome, step.now_ms)
             elif report.disposition is Disposition.CANCELLED or (runs_again and job.cancel_requested):
-                self.state.finish(job, CANCELLED, step.now_ms)
+                # An at-most-once job that a shutdown has interrupted is reported as lost.
+                self.state.finish(
+                    job, report.outcome if report.outcome.status is Status.LOST else CANCELLED, step.now_ms
+                )
             elif runs_again:
                 not_before_us = step.node_clock_us + max(1, report.delay_ms) * 1000
                 self.state.requeue(job, not_before_us, counted=report.disposition is Disposition.RETRY)
