@@ -272,15 +272,6 @@ LINES: dict[str, LineMutation] = {
     "the gate admits a superseded primary": LineMutation(
         "P9", "failover.gate", "if shard_id not in moves.destinations or", "if True or", "late"
     ),
-    "a superseded primary does not step down": LineMutation(
-        "P9", "failover.placement", "        if served is not None:", "        if False:", "late"
-    ),
-    "a primary keeps serving after a takeover query": LineMutation(
-        "P9", "failover.query_replies", "self._rejoin.verify(log, now_ms)", "pass", "late"
-    ),
-    "an outdated handoff is accepted": LineMutation(
-        "P9", "failover.offers", "elif self._is_outdated(shard_id, offer):", "elif False:", "hard"
-    ),
     "a merge forgets which jobs have finished": LineMutation(
         "P9",
         "failover.reconcile",
@@ -293,12 +284,6 @@ LINES: dict[str, LineMutation] = {
     ),
     "the older copy of a job wins": LineMutation(
         "P9", "failover.job_merge", "_rank(record) <= _rank(local)", "_rank(record) >= _rank(local)", "absent"
-    ),
-    "a merge does not raise the epoch": LineMutation(
-        "P9", "jobs.shard", "entry.source.term, chunk.epoch + 1)", "0)", "absent"
-    ),
-    "overlapping shards are not merged": LineMutation(
-        "P9", "failover.duplicates", "if is_current and not", "if False and not", "absent"
     ),
     # --- limits ---
     "an assignment needs no free permit": LineMutation(

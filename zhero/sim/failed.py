@@ -135,6 +135,7 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (2001, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "absences", "schedules")),
     (8116, "some", ("limits", "deploys")),
     (8138, "some", ("limits", "deploys")),
+    (330140, "some", ("checkpoints", "pauses")),
     (310004, "some", ()),
     (310043, "some", ()),
     (310059, "some", ("limits", "flows")),

@@ -14,11 +14,13 @@ from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..replication.backup import Replica
 from ..replication.roles import BackupRole, Role
+from ..schema.entries import Imported
 from ..schema.events import TakeoverCompleted
 from ..schema.gossip import LINEAGE_PROTOCOL
 from ..schema.ids import JobId
 from ..schema.members import ShardId
 from ..schema.messages import QueryAssignments
+from ..schema.records import Chunk
 from .context import FailoverContext
 from .handoff import Handoffs
 from .owner import Ownership
@@ -106,6 +108,8 @@ class Salvage:
             merge(target, chunk.shifted(offset_ms), source, now_ms, is_source_current=False)
             for chunk in export_jobs(shard, jobs)
         )
+        # Claim no entry of these logs, but list them, so that this shard merges with the one that continues them.
+        target.append(Imported(source, Chunk(known_logs=[(log_id, 0) for log_id in shard.lineage.known])))
         requeue_orphans(context, target, now_ms)
         context.outbox.emit(TakeoverCompleted(self._members.name_of(shard_id.primary), count))
         if target.role is Role.PREPARING and owner is not None:

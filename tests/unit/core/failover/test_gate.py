@@ -66,6 +66,16 @@ def test_member_cannot_send_messages_for_the_shard_of_another_primary() -> None:
     assert shard_id not in cluster.peers["c"].engine.replicas
 
 
+def test_primary_that_learns_of_its_successor_steps_down_and_hands_its_jobs_over() -> None:
+    cluster = form_cluster("a", "b", slots=0)
+    old, new = cluster.peers["a"], cluster.peers["b"]
+    (job,) = old.put("t")
+    log = old.engine.shards.own
+    receive(old, new, ShardMoved(log.id, new.engine.shards.own.id))
+    assert log.role is Role.HANDING_OFF
+    cluster.until(lambda: job in new.engine.shards.own.shard and log.role is Role.RETIRED)
+
+
 def test_primary_that_answers_a_takeover_query_stops_serving_until_it_has_verified_its_role() -> None:
     cluster = form_cluster("a", "b", "c")
     leader = cluster.peers["a"]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from zhero.core.draining import Draining
 from zhero.core.limits import Limits
-from zhero.core.schema.messages import HandoffChunk
+from zhero.core.schema.messages import HandoffChunk, ShardMoved
 from zhero.core.schema.requests import Leave
 
 
@@ -13,20 +16,22 @@ def leave_to_paused_member(cluster: Cluster, source: Peer, successor: Peer) -> N
     ref = source.ask(Leave(200))
     cluster.until(lambda: ref in source.replies)
     assert any(isinstance(message, HandoffChunk) for _, frame in successor.inbox for message in frame.reliable)
-    cluster.kill(source.name)
+    source.running = False
 
 
 def set_slots(peer: Peer, count: int) -> None:
     peer.do(lambda now_ms: peer.engine.set_capacity(count, now_ms))
 
 
-def test_paused_successor_refuses_a_shard_that_a_backup_has_taken_over() -> None:
-    cluster = form_cluster("a", "b", "c", limits=Limits(backups=2), slots=0)
-    source = cluster.peers["c"]
+def test_paused_successor_refuses_a_shard_that_a_backup_has_taken_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Draining, "_caught_up_backup", lambda self, log: None)  # The oldest member gets the offer.
+    cluster = form_cluster("a", "b", "c", "d", slots=0)
+    successor, *others = cluster.peers.values()
+    source, backup = next(
+        (peer, other) for peer in others for other in others if other.incarnation in peer.engine.shards.own.backups
+    )
     jobs = source.put("once", 5)
     cluster.run(100)
-    successor, backup = cluster.peers["a"], cluster.peers["b"]
-    set_slots(successor, 0)
     leave_to_paused_member(cluster, source, successor)
     set_slots(backup, 4)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
@@ -41,6 +46,7 @@ def test_paused_successor_refuses_a_shard_that_a_backup_has_taken_over() -> None
     assert not any(job in successor.engine.shards.own.shard for job in jobs)
     set_slots(successor, 4)
     cluster.run(10_000)
+    assert successor.incarnation not in {message.into.primary for message in cluster.sent(ShardMoved)}
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
 
