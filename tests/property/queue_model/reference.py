@@ -367,7 +367,7 @@ class Queue:
                 # Jobs from different deploys take turns, and a job that is retried or replaced may keep its place.
                 is_comparable = self.changed_at <= min(job.enqueued_at, other.enqueued_at) and other in same_pools
                 is_comparable &= job.previous is None and other.previous is None  # So do steps that take results.
-                is_later = other.ready_at < job.ready_at and other.line_at < job.line_at
+                is_later = max(other.ready_at, other.released_at) < job.ready_at and other.line_at < job.line_at
                 assert not (is_comparable and is_later) or job.attempt or job.was_replaced, f"{job} overtook {other}"
             elif any(pool in pools and not limit.in_order for pool, limit in self.pools(other).items()):
                 other.skipped_turns += 1
