@@ -13,7 +13,14 @@ from zhero.core.limits import PROFILES, STUCK_AFTER_MS, Limits
 from zhero.core.membership.membership import Membership
 from zhero.core.schema.effects import Persist
 from zhero.core.schema.entries import Assigned, Put
-from zhero.core.schema.messages import AppendEntries, AssignJobs, CheckAssignments, ReturnJobs, WindowUpdate
+from zhero.core.schema.messages import (
+    ActiveAssignments,
+    AppendEntries,
+    AssignJobs,
+    CheckAssignments,
+    ReturnJobs,
+    WindowUpdate,
+)
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, CountJobs, Enqueue, JobCounts, Leave
 from zhero.core.schema.values import TaskSpec
@@ -286,7 +293,7 @@ def test_worker_rejects_jobs_from_a_primary_whose_shard_is_being_taken_over() ->
     a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     shard_id = a.engine.shards.own.id
-    b.engine._assignments.answer_recovery_query(c.incarnation, 1, shard_id, None, has_replica=False)  # pyright: ignore[reportPrivateUsage]
+    b.engine._assignments.answer_recovery_query(c.incarnation, shard_id, ActiveAssignments(1, [], None, False))  # pyright: ignore[reportPrivateUsage]
     jobs = a.put("t", 20)
     cluster.run(1_000)
     assert cluster.sent(ReturnJobs)
