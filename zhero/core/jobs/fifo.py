@@ -18,8 +18,8 @@ from ..schema.constraints import PoolKey
 from ..schema.ids import JobId
 from ..schema.values import WorkKey
 
-_Rank = tuple[int, int, int, JobId]
-"""The position of a job in its lines: its negated priority, its age (a time and a log index) and its id."""
+_Rank = tuple[int, int, int, int, JobId]
+"""The position of a job in its lines: its negated priority, its age (see `JobQueue.age_of`) and its id."""
 
 
 class _Turn(Enum):
@@ -69,10 +69,12 @@ class FifoOrder:
         """Iterate over the jobs that wait for an earlier job."""
         return (job for job, position in self._positions.items() if position.turn is _Turn.BLOCKED)
 
-    def add(self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...], priority: int, age: tuple[int, int]) -> bool:
+    def add(
+        self, job: JobId, work: WorkKey, keys: tuple[PoolKey, ...], priority: int, age: tuple[int, int, int]
+    ) -> bool:
         """Add a ready job to the lines `keys`. Return True if the job has started before and still has its turn.
 
-        `age` is the time at which the job was enqueued or became due, and the index of the entry that enqueued it.
+        `age` is the key that `JobQueue.age_of` returns.
         """
         position = self._positions.get(job)
         if position is not None and position.turn is _Turn.STARTED and position.keys == keys:

@@ -305,9 +305,15 @@ class JobQueue(JobStore):
             return False
         return not self.unique.is_blocked(record)
 
-    def age_of(self, job: JobId) -> tuple[int, int]:
-        """Return a key that sorts ready jobs from oldest to newest: when the job became ready, and its log index."""
-        return self._ready_at_ms(job), self.lineage.origins.get(job, 0) & INDEX_MASK
+    def age_of(self, job: JobId) -> tuple[int, int, int]:
+        """Return a key that sorts ready jobs from oldest to newest.
+
+        The key consists of the time when the job became ready, its log index, and its position in its workflow.
+        """
+        # The jobs of a workflow share a log index, and their ids are hashes, which have no useful order.
+        record = self._records.get(job)
+        order = 0 if record is None else self.steps.order_of(record)
+        return self._ready_at_ms(job), self.lineage.origins.get(job, 0) & INDEX_MASK, order
 
     def _ready_at_ms(self, job: JobId) -> int:
         packed = self.ready.get(job)

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import islice
 
+from ..limits import STEPS_MAX_COUNT
 from ..schema.ids import JobId, step_id
 from ..schema.records import JobRecord
 from ..schema.values import JobState, Progress
@@ -34,13 +35,22 @@ class FlowSize:
         element_bytes: For each mapped step, by number, the size of its completed elements.
     """
 
-    __slots__ = ("_counted", "dead_bytes", "element_bytes", "idle_bytes", "root_state")
+    __slots__ = ("_counted", "_positions", "dead_bytes", "element_bytes", "idle_bytes", "root_state")
 
     def __init__(self) -> None:
         self.idle_bytes = self.dead_bytes = 0
         self.root_state = JobState.ABSENT
         self.element_bytes: dict[int, int] = {}
         self._counted: dict[JobId, tuple[JobState, int]] = {}
+        self._positions: dict[int, dict[JobId, int]] = {}
+
+    def position_of(self, job: JobId, step: StepSpec) -> int:
+        """Return the position of an element's job in the list of its mapped step."""
+        # Only the job's id contains the position, as part of a hash.
+        positions = self._positions.setdefault(step.number, {})
+        while job not in positions and (count := len(positions)) < STEPS_MAX_COUNT:
+            positions[step_id(step.flow, step.number, count)] = count
+        return positions.get(job, STEPS_MAX_COUNT)
 
     @property
     def total_bytes(self) -> int:
@@ -140,6 +150,14 @@ class StepIndex:
         else:
             self.ended.pop(step.flow, None)
             self.evicted.discard(step.flow)
+
+    def order_of(self, record: JobRecord) -> int:
+        """Return a key that sorts the jobs of a workflow by step and list position. It is 0 for all other jobs."""
+        step = record.header.step
+        if step is None:
+            return 0
+        position = self.sizes[step.flow].position_of(record.job, step) if step.is_element else 0
+        return step.number * (STEPS_MAX_COUNT + 1) + position
 
     def awaited_tasks(self, record: JobRecord, live: Mapping[JobId, JobRecord]) -> tuple[str, ...]:
         """Return the names of the tasks that a workflow job is waiting for. Job listings show these names.
