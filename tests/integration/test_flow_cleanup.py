@@ -43,7 +43,13 @@ async def report(value: Any, failures: list[zhero.StepFailure]) -> None:
     RUNS.append((value, [(item.task, item.element, item.status, item.kind) for item in failures]))
 
 
-TASKS = [split, work, report]
+@zhero.task
+async def release(value: str | None, suffix: str) -> str:
+    RUNS.append(("release", value))
+    return f"{value}{suffix}"
+
+
+TASKS = [split, work, report, release]
 CANCELLED = ("runFlow", None, "cancelled", "JobCancelled")
 
 
@@ -126,6 +132,37 @@ async def test_failure_step_runs_once_even_if_the_workflow_is_retried() -> None:
         assert await node.retry(job.id)
         assert await job.result(TIMEOUT_S) == "a"
         assert RUNS == ["a", "alert", "a"]
+
+
+@pytest.mark.parametrize("retries_step", [False, True])
+async def test_ordinary_step_gets_the_result_of_a_cleanup_step_only_after_the_retry(retries_step: bool) -> None:
+    FAILING.add("a")
+    async with TestNode(TASKS) as node:
+        flow = zhero.Flow("passed on")
+        first = flow.add(release, flow.add(work, "a"), "!", run_on="ended")
+        flow.add(work, flow.add(release, first, "?", run_on="ended"))
+        job = await flow.enqueue()
+        with pytest.raises(zhero.JobFailed, match="no a"):
+            await job.result(TIMEOUT_S)
+        assert RUNS == ["a", ("release", None), ("release", "None!")]
+        FAILING.clear()
+        assert await node.retry(next(iter(await node.failed_jobs("work"))) if retries_step else job.id)
+        assert await job.result(TIMEOUT_S) == "a!?"
+        assert RUNS[3:] == ["a", ("release", "a"), ("release", "a!"), "a!?"]
+
+
+async def test_cleanup_step_runs_again_if_the_retry_overtakes_it() -> None:
+    FAILING.add("a")
+    async with TestNode(TASKS) as node:
+        flow = zhero.Flow("overtaken")
+        flow.add(work, flow.add(release.options(run_in=60), flow.add(work, "a"), "!", run_on="ended"))
+        job = await flow.enqueue()
+        await node.advance(1)
+        FAILING.clear()
+        assert await node.retry(next(iter(await node.failed_jobs("work"))))
+        await node.advance(130)
+        assert await job.result(TIMEOUT_S) == "a!"
+        assert RUNS == ["a", "a", ("release", None), ("release", "a"), "a!"]
 
 
 async def test_step_that_was_cancelled_alone_counts_as_a_failure() -> None:

@@ -8,7 +8,8 @@ step.
 - A successful step is COMPLETED. It stays in the shard with its result until the workflow ends.
 - A *mapped* step runs one job for each element of a list. When all these jobs have succeeded, the list of their results
   becomes the step's result.
-- A *cleanup* step starts when no other step is running or can start.
+- A *cleanup* step starts when no other step is running or can start. If its arguments reflect a failure, its result is
+  *provisional*: ordinary steps do not receive the result, and the step runs again after a successful retry.
 - The root job succeeds when all steps have succeeded. If no step can run any more, the root job becomes a dead letter
   that names the failed step. Steps that depend on the failed step keep waiting, so a retry continues from there.
 - When the root job has left the shard, the workflow has *ended*, and its other jobs are removed. If the workflow was
@@ -30,11 +31,21 @@ from ..limits import STEPS_MAX_COUNT, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
-from ..schema.entries import Adopted, DeadLettered, DeadLetterRemoved, Done, Put, Replaced, Revived, StepCompleted
+from ..schema.entries import (
+    Adopted,
+    DeadLettered,
+    DeadLetterRemoved,
+    Done,
+    Put,
+    Replaced,
+    Revived,
+    StepCompleted,
+    Unassigned,
+)
 from ..schema.ids import JobId, step_id
 from ..schema.timestamps import deadline_after
-from ..schema.values import SUCCEEDED, Failure, JobState, Outcome, Status
-from ..schema.workflows import NEVER_MS, StepSpec
+from ..schema.values import SUCCEEDED, Failure, Header, JobState, Outcome, Status
+from ..schema.workflows import NEVER_MS, PROVISIONAL, StepSpec
 from .graph import MappedStep, WorkflowGraph, record_of, step_of
 from .step_inputs import InputTooLarge, StepInputs, ValueCodec, describe_failure
 from .step_results import CANNOT_START, could_not_start, is_not_kept, not_kept, unusable
@@ -219,6 +230,9 @@ class WorkflowRunner:
         if flow in log.shard.dead and graph.dead and not graph.active:
             return  # The workflow has failed, and no step was retried since.
         while self._start_steps(log, graph, now_ms) and not graph.active:
+            if graph.provisional and not graph.has_failed():
+                graph = self._reset_provisional(log, graph)
+                continue
             cleanups = graph.runnable_cleanups()
             if cleanups:
                 graph.ready.extendleft(reversed(cleanups))
@@ -230,6 +244,17 @@ class WorkflowRunner:
                 return
         if graph.active:
             revive_flow(log, flow)
+
+    def _reset_provisional(self, log: ShardLog, graph: WorkflowGraph) -> WorkflowGraph:
+        """Make the cleanup steps with provisional results wait again, and return the workflow's new graph."""
+        for number in sorted(graph.provisional):
+            job = graph.jobs[number]
+            # The transition table leads out of the state COMPLETED only through an assignment.
+            log.append(Adopted([job], [log.shard.record_of(job).attempt + 1], self._member_list.local.incarnation))
+            log.append(Unassigned([job]))
+            _suspend(log, job)
+        log.shard.steps.graphs[graph.flow] = graph = WorkflowGraph(log.shard, graph.flow)
+        return graph
 
     def _start_steps(self, log: ShardLog, graph: WorkflowGraph, now_ms: int) -> bool:
         """Start the ready steps and elements. Return False if some of them were deferred."""
@@ -276,7 +301,8 @@ class WorkflowRunner:
         if step.each:
             self._start_mapped_step(log, graph, step, params, now_ms)
         else:
-            log.append(Replaced(job, params, _due_at_ms(step, now_ms)))
+            header = _marked_header(log.shard.record_of(job).header, graph.would_be_provisional(step))
+            log.append(Replaced(job, params, _due_at_ms(step, now_ms), header=header))
             graph.update(job)
 
     def _start_mapped_step(
@@ -461,6 +487,14 @@ def _suspend_unstarted(log: ShardLog, jobs: Collection[JobId]) -> None:
         outcome = record.outcome if record is not None and record.state is JobState.READY else None
         if outcome is not None and could_not_start(outcome.failure):
             _suspend(log, job)
+
+
+def _marked_header(header: Header, is_provisional: bool) -> Header | None:
+    """Return `header` with or without the mark `PROVISIONAL`, or None if it needs no change."""
+    if (PROVISIONAL in header.carried) == is_provisional:
+        return None
+    others = tuple([pair for pair in header.carried if pair != PROVISIONAL])
+    return replace(header, carried=(*others, PROVISIONAL) if is_provisional else others)
 
 
 def _due_at_ms(step: StepSpec, now_ms: int) -> int:

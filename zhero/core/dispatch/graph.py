@@ -14,7 +14,7 @@ from ..lazy_dataclass import dataclass
 from ..schema.ids import JobId
 from ..schema.records import JobRecord
 from ..schema.values import JobState
-from ..schema.workflows import StepSpec
+from ..schema.workflows import PROVISIONAL, StepSpec
 
 _ACTIVE = JobState.READY
 """The state that the graph records for every job that is running or can run."""
@@ -49,6 +49,7 @@ class WorkflowGraph:
         dead: The steps and elements that are dead letters, oldest first.
         blocked: For each waiting step, the dependencies that have not succeeded yet.
         cleanups: The waiting cleanup steps.
+        provisional: The completed cleanup steps whose results ordinary steps must not receive (see `PROVISIONAL`).
         ready: The steps that can start now.
         mapped: The mapped steps that have started and not finished.
         unqueued: The numbers of the mapped steps that have elements without a job.
@@ -66,6 +67,7 @@ class WorkflowGraph:
         self.dead: dict[JobId, None] = {}
         self.blocked: dict[int, set[int]] = {}
         self.cleanups: set[int] = set()
+        self.provisional: set[int] = set()
         self.ready: deque[int] = deque()
         self.mapped: dict[int, MappedStep] = {}
         self.unqueued: deque[int] = deque()
@@ -82,6 +84,7 @@ class WorkflowGraph:
         self._steps = {record.job: step_of(shard, record.job) for record in records}
         self.jobs = {step.number: job for job, step in self._steps.items() if not step.is_element}
         completed = {number for number, job in self.jobs.items() if job in shard.steps.completed}
+        self.provisional = set(filter(self._is_provisional, completed))
         for number, job in self.jobs.items():
             step = self._steps[job]
             if number in completed:
@@ -89,7 +92,7 @@ class WorkflowGraph:
             for source in [source for step_input in step.inputs for source in step_input.steps]:
                 self.consumers.setdefault(source, set()).add(number)
             if job == self.flow or shard.state(job) is JobState.WAITING:
-                self.blocked[number] = set(step.needs) - completed
+                self.blocked[number] = (set(step.needs) - completed) | self._withheld_from(step)
                 for dependency in step.needs:
                     self._dependents.setdefault(dependency, []).append(number)
                 if step.is_cleanup:
@@ -98,6 +101,38 @@ class WorkflowGraph:
         for record in sorted(records, key=lambda record: (record.ended_at_ms, self._steps[record.job].number)):
             if record.job != self.flow:
                 self._record_state(record.job, self._state_in_shard(record.job))
+
+    def _is_provisional(self, number: int) -> bool:
+        return PROVISIONAL in self.shard.record_of(self.jobs[number]).header.carried
+
+    def _withheld_from(self, step: StepSpec) -> set[int]:
+        """Return the completed steps for which `step` must keep waiting, because their results are provisional."""
+        if step.is_cleanup or not self.provisional:
+            return set()
+        return {source for item in step.inputs for source in item.steps if source in self.provisional}
+
+    def would_be_provisional(self, step: StepSpec) -> bool:
+        """Return whether the result of `step` would be provisional if the step started now (see `PROVISIONAL`)."""
+        if self.has_ended or not step.is_cleanup:
+            return False
+        sources = {source for item in step.inputs for source in item.steps}
+        sees_failure = (
+            not sources.isdisjoint(self.blocked[0])
+            or not sources.isdisjoint(self.provisional)
+            or (any(item.kind == "failures" for item in step.inputs) and self.has_failed())
+        )
+        return sees_failure and self._feeds_ordinary_step(step.number)
+
+    def _feeds_ordinary_step(self, number: int) -> bool:
+        """Return whether a result reaches an ordinary step or the root job, directly or through cleanup steps."""
+        pending, seen = [number], {number}
+        while pending:
+            consumers = self.consumers.get(pending.pop(), set()).intersection(self.jobs) - seen
+            if not all(self._steps[self.jobs[consumer]].is_cleanup for consumer in consumers):
+                return True
+            pending += consumers
+            seen |= consumers
+        return False
 
     def _state_in_shard(self, job: JobId) -> JobState:
         state = self.shard.state(job)
@@ -150,9 +185,13 @@ class WorkflowGraph:
 
     def handle_success(self, number: int) -> None:
         """Unblock the steps that depend on step `number`, which has succeeded."""
+        if self._is_provisional(number):
+            self.provisional.add(number)
         for dependent in self._dependents.get(number, ()):
             needs = self.blocked.get(dependent)
             if needs is not None and number in needs:
+                if number in self._withheld_from(self._steps[self.jobs[dependent]]):
+                    continue
                 needs.remove(number)
                 self._start_if_unblocked(dependent)
 

@@ -57,7 +57,7 @@ from ..schema.records import (
 )
 from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION, Version
-from ..schema.workflows import is_never
+from ..schema.workflows import PROVISIONAL, is_never
 from .lineage import INDEX_BITS
 from .queue import JobQueue
 from .transitions import TRANSITIONS
@@ -418,7 +418,8 @@ class Shard(JobQueue):
         record.due_at_ms = record.started_at_ms = 0
         record.progress_version = Version(self.epoch, self.last_index)
         # A step whose result is unusable can still fail and be retried, and needs its arguments for that.
-        if not step.each and (entry.outcome.failure is None or step.is_result_used is not None):
+        may_fail = entry.outcome.failure is not None and step.is_result_used is None
+        if not (step.each or may_fail or PROVISIONAL in record.header.carried):
             record.params = NO_PARAMS
         self.bytes += record.size
         self.steps.update(record)

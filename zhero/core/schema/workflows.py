@@ -19,6 +19,12 @@ NEVER_MS = 1 << 47
 A log entry with this value moves the job to the state WAITING.
 """
 
+PROVISIONAL = ("zhero-provisional", "1")
+"""The carried header of a cleanup step whose arguments reflect a failure, and whose result an ordinary step needs.
+
+Only other cleanup steps receive the result of such a run. The step runs again when a retry has removed the failure.
+"""
+
 InputKind = Literal["result", "partial", "failures"]
 
 
