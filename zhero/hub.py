@@ -319,6 +319,7 @@ class Hub(ScheduleApi):
 
         Returns:
             True if the job was requeued, or False if it is not a dead letter or a newer unique job has replaced it.
+            Also False for a workflow that has failed only because a step was cancelled, discarded or lost.
 
         Raises:
             JobNotFound: The job is unknown.

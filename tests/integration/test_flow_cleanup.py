@@ -173,9 +173,10 @@ async def test_step_that_was_cancelled_alone_counts_as_a_failure() -> None:
         job = await flow.enqueue()
         (step,) = (await node.all_jobs("work")).values()
         assert await node.cancel(step.id)
-        with pytest.raises(zhero.JobFailed, match="step 1 was cancelled"):
+        with pytest.raises(zhero.JobFailed, match=r"step 1 \(work\) was cancelled"):
             await job.result(TIMEOUT_S)
-        assert RUNS == [(1, [(None, None, "cancelled", "JobCancelled")])]
+        assert RUNS == [(1, [("work", None, "cancelled", "JobCancelled")])]
+        assert not await node.retry(job.id)
 
 
 async def test_cleanup_step_runs_after_the_steps_of_a_cancelled_workflow_have_stopped() -> None:

@@ -58,7 +58,8 @@ class StepFailure:
 
     Attributes:
         job_id: The id of the job, which `node.retry` and `zhero job` accept.
-        task: The name of the task. None if the step was cancelled, discarded or lost, and its job no longer exists.
+        task: The name of the task. Can be None after a restart or a failover, if the step was cancelled, discarded or
+            lost before.
         element: For a job of `Flow.map`, the zero-based position of its element in the list. Otherwise None.
         status: The job's status, such as "failed", "timed_out" or "cancelled".
         kind: The name of the exception's class.

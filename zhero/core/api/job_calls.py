@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from ..dispatch.flows import remove_dead_letter, revive_flow
+from ..dispatch.flows import has_nothing_to_retry, remove_dead_letter, revive_flow
 from ..dispatch.scheduler import Scheduler
 from ..dispatch.unique import newer_duplicate
 from ..dispatch.waiters import Waiters
@@ -195,6 +195,8 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif newer_duplicate(log.shard, log.shard.dead[job]) is not None:
             self._replies.send(caller, ActionResult(False))  # The old arguments would overwrite the newer job's work.
+        elif has_nothing_to_retry(log, job):
+            self._replies.send(caller, ActionResult(False))
         else:
             step = log.shard.dead[job].header.step
             log.append(Revived(job, self._new_target(log, job)))

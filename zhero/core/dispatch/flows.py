@@ -75,6 +75,12 @@ def revive_flow(log: ShardLog, flow: JobId) -> None:
         _suspend(log, flow)
 
 
+def has_nothing_to_retry(log: ShardLog, job: JobId) -> bool:
+    """Return whether `job` is a failed workflow without a failed step. A cancelled or discarded step is gone."""
+    jobs = log.shard.steps.jobs.get(job)
+    return jobs is not None and not any(other != job and other in log.shard.dead for other in jobs)
+
+
 def remove_dead_letter(log: ShardLog, job: JobId) -> None:
     """Delete a dead letter. If it is a failed workflow, its steps are deleted too."""
     shard = log.shard

@@ -176,7 +176,7 @@ def _failed_jobs(graph: WorkflowGraph) -> Iterator[tuple[JobId, str | None, int,
         return
     missing = Outcome(Status.CANCELLED, b"", Failure("JobCancelled", f"the step {_MISSING}"))
     for number in sorted(graph.blocked[0].difference(graph.jobs)):
-        yield step_id(graph.flow, number), None, 0, missing
+        yield step_id(graph.flow, number), shard.steps.sizes[graph.flow].removed_tasks.get(number), 0, missing
     for number, mapped in graph.mapped.items():
         task, unqueued = shard.record_of(graph.jobs[number]).header.task, dict(mapped.unqueued)
         for job in mapped.jobs:
@@ -188,7 +188,12 @@ def describe_failure(graph: WorkflowGraph) -> Failure:
     """Build the `Failure` of a failed workflow. Its message names the first failed step and that step's error."""
     if not graph.dead:
         missing = min(graph.blocked[0].difference(graph.jobs), default=None)
-        return Failure(STEP_FAILED, f"{'a step' if missing is None else f'step {missing}'} {_MISSING}")
+        missing = min(graph.mapped, default=None) if missing is None else missing
+        if missing is None:
+            return Failure(STEP_FAILED, f"a step {_MISSING}")
+        task = graph.shard.steps.sizes[graph.flow].removed_tasks.get(missing)
+        name = f"step {missing}" if task is None else f"step {missing} ({task})"
+        return Failure(STEP_FAILED, f"{'a job of ' if missing in graph.mapped else ''}{name} {_MISSING}")
     first = graph.shard.dead[next(iter(graph.dead))]
     failure = None if first.outcome is None else first.outcome.failure
     reason = "unknown error" if failure is None else f"{failure.kind}: {failure.message}"

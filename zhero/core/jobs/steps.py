@@ -32,14 +32,16 @@ class FlowSize:
         idle_bytes: The size of the waiting and completed jobs.
         dead_bytes: The size of the dead letters.
         root_state: The state of the root job when the index was last updated.
+        removed_tasks: The task of each step, by number, that has left this replica. Snapshots do not include it.
         element_bytes: For each mapped step, by number, the size of its completed elements.
     """
 
-    __slots__ = ("_counted", "_positions", "dead_bytes", "element_bytes", "idle_bytes", "root_state")
+    __slots__ = ("_counted", "_positions", "dead_bytes", "element_bytes", "idle_bytes", "removed_tasks", "root_state")
 
     def __init__(self) -> None:
         self.idle_bytes = self.dead_bytes = 0
         self.root_state = JobState.ABSENT
+        self.removed_tasks: dict[int, str] = {}
         self.element_bytes: dict[int, int] = {}
         self._counted: dict[JobId, tuple[JobState, int]] = {}
         self._positions: dict[int, dict[JobId, int]] = {}
@@ -129,6 +131,7 @@ class StepIndex:
         if step is None or record.job not in self.jobs.get(step.flow, ()):
             return
         del self.jobs[step.flow][record.job]
+        self.sizes[step.flow].removed_tasks[step.number] = record.header.task
         self._set_state(record, step, JobState.ABSENT)
         if not self.jobs[step.flow]:
             del self.jobs[step.flow], self.sizes[step.flow], self.ended[step.flow], self.changed[step.flow]
