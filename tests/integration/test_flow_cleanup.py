@@ -255,3 +255,22 @@ async def test_misuse_of_cleanup_features_is_refused() -> None:
         with pytest.raises(zhero.ParamsInvalid, match='depends on a step with run_on="failed"'):
             await flow.enqueue()
         assert not await node.all_jobs()
+
+
+async def test_errors_say_where_options_and_placeholders_are_allowed() -> None:
+    flow = zhero.Flow("refused")
+    words = flow.add(split, "a b")
+    with pytest.raises(zhero.ParamsInvalid, match=r"flow\.map has no option run_on"):
+        flow.map(work, words, run_on="ended")
+    for value in ({"words": words}, [[words]]):
+        with pytest.raises(zhero.ParamsInvalid, match="a placeholder must be a whole argument"):
+            flow.add(report, value, [])
+
+
+async def test_error_of_a_failed_workflow_names_the_workflow() -> None:
+    FAILING.add("a")
+    async with TestNode(TASKS):
+        flow = zhero.Flow("invoice 17")
+        flow.add(work, "a")
+        with pytest.raises(zhero.JobFailed, match=r"^workflow 'invoice 17' failed: StepFailed: work"):
+            await (await flow.enqueue()).result(TIMEOUT_S)

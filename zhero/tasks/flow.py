@@ -19,8 +19,8 @@ from ..core.schema.requests import Enqueue, NewStep
 from ..core.schema.workflows import WORKFLOW_TASK, InputKind, StepInput, StepSpec
 from ..errors import ParamsInvalid, TaskInvalid
 from . import options
-from .flow_options import take_step_options
-from .flow_values import CleanupInput, Placeholder, StepFailure
+from .flow_options import may_take, take_step_options
+from .flow_values import CleanupInput, Placeholder, StepFailure, find_placeholder
 from .function_task import FunctionTask
 from .internals import internals
 from .job import NO_OPTIONS, Channel, Job, encode_params, send_enqueue
@@ -251,6 +251,10 @@ class Flow:
         """
         retries = take_step_options(task, items, kwargs, ("retries",)).get("retries")
         name = task if isinstance(task, str) else task.name
+        if "run_on" in kwargs and not may_take(task, "run_on"):
+            raise ParamsInvalid(
+                f"task {name}: flow.map has no option run_on, only retries: add a cleanup step with flow.add"
+            )
         results = {key: value for key, value in kwargs.items() if _steps_in(value)}
         if len(items) == 1 and not isinstance(task, str):
             each = internals(task).first_param()
@@ -330,6 +334,12 @@ class Flow:
         bound = kwargs if isinstance(task, str) else internals(task).bound_params(args, kwargs)
         inputs = {key: found for key, value in bound.items() if (found := self._input_of(name, value, run_on))}
         params: Mapping[str, Any] = {key: value for key, value in bound.items() if key not in inputs}
+        for key, value in params.items():
+            if (nested := find_placeholder(value)) is not None:
+                raise ParamsInvalid(
+                    f"task {name}: the argument {key} contains {nested!r}, but a placeholder must be a whole argument "
+                    "or an element of a flat list of steps: pass it as an argument of its own"
+                )
         local_task = None if isinstance(task, str) else task
         if local_task is not None:
             params = internals(local_task).sent_params(params)
@@ -388,6 +398,7 @@ class Flow:
             return self._attach_result_loader(Job(node, WORKFLOW_TASK, call.jobs[0][0], node.ask_soon(call), call.key))
 
     def _attach_result_loader(self, job: Job[Any]) -> Job[Any]:
+        job.label = f"workflow {self.name!r}"
         last = self._steps[self._result_step_index()]
         if last.local_task is not None:
             internals(last.local_task).typed([job])

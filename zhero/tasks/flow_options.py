@@ -34,6 +34,14 @@ def take_step_options(
     return options
 
 
+def may_take(task: Task | str, name: str) -> bool:
+    """Return whether a task may have a parameter `name`. Only the cluster can check a task that is given by name."""
+    if isinstance(task, str) or not (text := internals(task).job_options.definition):
+        return True
+    definition = parse_definition(text)
+    return definition.takes_any or name in (*definition.required, *definition.optional)
+
+
 def _unbound(task: Task, args: Sequence[Any], kwargs: dict[str, Any], declared: dict[str, Any]) -> list[str]:
     """Return the parameters in `declared` that have no value in `args`."""
     for names in ([*declared], *[[name] for name in declared], []):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache
-from typing import Literal, NoReturn
+from typing import Literal, NoReturn, cast
 
 from ..diagnostics.logger import LOG
 
@@ -27,6 +28,26 @@ class Placeholder:
         # This does not raise, because `if previous:` is also a common way to tell a step from None.
         _warn_of_truth_test()
         return True
+
+
+def find_placeholder(value: object) -> Placeholder | None:
+    """Return a placeholder that is nested in the lists, tuples, sets and dicts of `value`, or None."""
+    pending, seen = [value], set[int]()
+    while pending:
+        item = pending.pop()
+        if isinstance(item, Placeholder):
+            return item
+        if id(item) in seen:  # A container can contain itself.
+            continue
+        if isinstance(item, dict):
+            mapping = cast("dict[object, object]", item)
+            seen.add(id(mapping))
+            pending += mapping.values()
+        elif isinstance(item, list | tuple | set | frozenset):
+            items = cast("Iterable[object]", item)
+            seen.add(id(items))
+            pending += items
+    return None
 
 
 @cache

@@ -450,7 +450,7 @@ class Job(Generic[R_co]):
             arguments, and may already have finished. With `enqueue_soon`, the value is False until the job is accepted.
     """
 
-    __slots__ = ("_channel", "_id", "_parse_id", "_pending", "existed", "load", "task")
+    __slots__ = ("_channel", "_id", "_parse_id", "_pending", "existed", "label", "load", "task")
 
     def __init__(
         self,
@@ -465,7 +465,7 @@ class Job(Generic[R_co]):
         self._parse_id = key
         self._pending = pending
         self.load: Callable[[Any], Any] | None = None
-        self.task = task
+        self.task = self.label = task  # `label` names the job in errors
         self.existed = False
         if pending is not None:
             pending.add_done_callback(self._log_refusal)
@@ -728,7 +728,7 @@ class Job(Generic[R_co]):
         if ended.children is not None:
             return cast("R_co", Outcomes.of(ended.children, self.id, self.task, self.load))
         if ended.outcome.status is not Status.SUCCEEDED or ended.outcome.failure is not None:
-            raise error_from_outcome(ended.outcome, self.id, self.task)
+            raise error_from_outcome(ended.outcome, self.id, self.label)
         sent = decode(ended.outcome.result)
         result: R_co = sent if self.load is None else self.load(sent)
         return result
