@@ -78,6 +78,28 @@ async def test_run_that_is_too_late_does_not_displace_the_next_run() -> None:
     assert runs == [NINE + HOUR]
 
 
+async def test_skipped_run_does_not_use_the_rate_limit(caplog: pytest.LogCaptureFixture) -> None:
+    runs: list[datetime] = []
+    task = recording_task(runs, cron="0 * * * *", rate="1/h", max_late=60)
+    async with TestNode([task], now=NINE - MINUTE) as node:
+        await node.advance(4 * HOUR + 30 * MINUTE)
+    # The safety margin of the rate limit makes the run after each start more than a minute late.
+    assert runs == [NINE, NINE + 2 * HOUR, NINE + 4 * HOUR]
+    assert "scheduled run skipped task=report due=2026-01-05T10:00+00:00 " in caplog.text
+
+
+async def test_skipped_job_of_a_dynamic_schedule_does_not_use_the_rate_limit() -> None:
+    runs: list[datetime] = []
+    task = recording_task(runs, rate="1/h")
+    async with TestNode([task], now=NINE - MINUTE) as node:
+        await node.plan("sale", task, cron="0,10 9 * * *", until=NINE + 20 * MINUTE)
+        await node.advance(HOUR + 10 * MINUTE)
+        assert runs == [NINE]
+        await node.enqueue(task)
+        await node.advance()
+        assert runs == [NINE, None]
+
+
 async def test_max_late_does_not_limit_retries() -> None:
     runs: list[datetime] = []
     task = recording_task(runs, lambda: len(runs) == 1, cron="0 9 * * *", max_late=5, retries=1, backoff=600)

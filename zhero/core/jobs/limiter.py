@@ -464,7 +464,8 @@ class Limiter:
         If the rate limit still delays jobs, keep the pool and set a timer to check again later.
         """
         if not pool.lane_count and not pool.timer_at_ms:
-            idle_at_ms = pool.idle_at_ms
+            # A new pool would restore the replicated state, and so count a start that this pool has undone.
+            idle_at_ms = max(pool.idle_at_ms, pool.undone_until_ms)
             if idle_at_ms <= self._now_ms:
                 self._pools.pop(pool.key, None)
             else:

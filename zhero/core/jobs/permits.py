@@ -119,6 +119,7 @@ class PermitPool:
         started_at_ms: When the last job started, or 0 if that is not known.
         timer_at_ms: When the limiter will next check whether a job may start or the pool can be removed; 0 if no timer
             is set.
+        undone_until_ms: The time until which the replicated state still counts a start that was undone, or 0.
     """
 
     __slots__ = (
@@ -133,6 +134,7 @@ class PermitPool:
         "paused_until_ms",
         "started_at_ms",
         "timer_at_ms",
+        "undone_until_ms",
         "waiting",
     )
 
@@ -141,7 +143,7 @@ class PermitPool:
         self.limit = limit
         self.interval_us = _interval_us(limit)
         self.held_count = self.lane_count = self.timer_at_ms = 0
-        self.next_start_us = self.paused_until_ms = self.started_at_ms = 0
+        self.next_start_us = self.paused_until_ms = self.started_at_ms = self.undone_until_ms = 0
         self.last_started = NO_JOB
         self.admitted: dict[WorkClass, int] = {}
         self.waiting: dict[WorkClass, OrderedDict[Lane, None]] = {}
@@ -212,6 +214,8 @@ class PermitPool:
         # If another job has started since, giving the allowance back could let two jobs start too close together.
         if self.last_started == job:
             self.last_started = NO_JOB
+            if self.is_slow:
+                self.undone_until_ms = self.idle_at_ms
             self.next_start_us -= self.interval_us
 
     def add_admitted(self, work_class: WorkClass, count: int) -> None:

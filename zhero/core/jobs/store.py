@@ -546,8 +546,8 @@ class JobStore:
         if header is None:
             return
         if self._limiter is not None:
-            for job in jobs:
-                self._limiter.release(job)
+            for job, outcome in zip(jobs, batch.outcomes, strict=True):
+                self._limiter.release(job, has_started=outcome.status is not Status.SKIPPED)
         count, origins = len(jobs), self.lineage.origins
         for job in jobs:
             if job in origins:
@@ -589,7 +589,7 @@ class JobStore:
         if record.parent:
             self._record_child_outcome(record, outcome)
         if self._limiter is not None:
-            self._limiter.release(job)
+            self._limiter.release(job, has_started=outcome.status is not Status.SKIPPED)
         worker = self._unassign(record)
         record.worker = worker  # keep the worker for display
         del self.records[job]

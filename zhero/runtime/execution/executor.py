@@ -38,6 +38,7 @@ from ...core.schema.scheduled_runs import scheduled_run_of
 from ...core.schema.values import Disposition, Failure, Outcome, Progress, Run, RunReport, Status, interrupted_report
 from ...views.failure_reports import report_run
 from ...views.log import printable
+from ..cron import format_timestamp
 from . import stacks
 from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save
@@ -636,9 +637,10 @@ class Executor:
             or self._node.time_of_day_ms() <= times.start_by_ms
         ):
             return False
-        reason = "no worker was free before the limit that `max_late` or `until` sets"
+        reason = "the run waited for a worker, a limit or a pause for longer than `max_late` or `until` allows"
         job_id = display_id(run.job, run.header.key)
-        self._log.warning("! scheduled run skipped task=%s id=%r: %s", run.header.task, job_id, reason)
+        due = format_timestamp(times.planned_at_ms)
+        self._log.warning("! scheduled run skipped task=%s due=%s id=%r: %s", run.header.task, due, job_id, reason)
         outcome = Outcome(Status.SKIPPED, failure=Failure("TooLate", reason))
         self.finished.append(RunReport(run.job, run.attempt, Disposition.DONE, outcome))
         self._wake_once()
