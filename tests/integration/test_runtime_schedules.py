@@ -349,6 +349,27 @@ async def test_client_can_pause_a_schedule_after_its_argument_is_marked_as_sensi
         assert [item.paused for item in await node.plans()] == [False]
 
 
+@pytest.mark.parametrize("name", ["login", "l" * 40, "ü" * 130], ids=["short", "long", "very long"])
+async def test_argument_that_becomes_sensitive_is_hidden_in_an_existing_schedule(name: str) -> None:
+    tokens: list[str] = []
+
+    async def login(user: str, token: str) -> None:
+        tokens.append(token)
+
+    async with zhero.Node([zhero.task(name=name)(login)]) as node, zhero.Client() as client:
+        await node.plan("old", name, {"user": "ann", "token": "s3cret"}, cron="@yearly")
+        node.set_tasks([zhero.task(name=name, sensitive=["token"])(login)])
+        await node.status()
+        hidden = {"user": "ann", "token": "(hidden)"}
+        for hub in (node, client):
+            assert [plan.params for plan in await hub.plans()] == [hidden]
+            assert [job.params["order"]["params"] for job in (await hub.all_jobs()).values()] == [hidden]
+        await (await client.run_plan("old")).result()
+        assert tokens == ["s3cret"]
+        await node.remove_plan("old")
+        assert "s3cret" not in repr(list((await node.all_jobs()).values()))
+
+
 async def test_unchanged_call_succeeds_without_a_majority() -> None:
     settings: dict[str, Any] = {"partition": "majority", "quorum": 2, "profile": "fast", "drain_timeout": 0}
     async with zhero.Node([sync], **settings) as node:

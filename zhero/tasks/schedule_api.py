@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import field, fields
 from datetime import datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any
@@ -27,6 +27,7 @@ from ..runtime.cron import (
     with_zone,
 )
 from ..views.models import to_json_value
+from ..views.redaction import redact_params
 from . import options
 from .internals import internals
 from .job import Channel, Job, encode_params, enqueue_encoded
@@ -50,7 +51,7 @@ class Plan:
     Attributes:
         name: The name of the schedule.
         task: The name of the task that it enqueues.
-        params: The arguments of each job.
+        params: The arguments of each job, with "(hidden)" in place of values that have since become `sensitive`.
         cron: The cron expression, or None if the schedule uses `frequency`.
         tz: The time zone of `cron`, or None if the schedule uses `frequency`.
         frequency: The period in milliseconds, or 0 if the schedule uses `cron`.
@@ -99,7 +100,7 @@ class Plan:
         await self._hub.remove_plan(self.name)
 
 
-def _to_plan(record: ScheduleRecord, hub: ScheduleApi) -> Plan:
+def _to_plan(record: ScheduleRecord, hub: ScheduleApi, sensitive: Collection[str] = ()) -> Plan:
     name, definition, pause, cursor = record
     timing = definition.timing
     expression_text, zone = split_zone(timing.cron) if timing.cron else (None, None)
@@ -110,7 +111,7 @@ def _to_plan(record: ScheduleRecord, hub: ScheduleApi) -> Plan:
     return Plan(
         name,
         definition.task,
-        decode(definition.params),
+        redact_params(decode(definition.params), sensitive),
         expression_text,
         zone,
         timing.every_ms,
@@ -205,7 +206,7 @@ class ScheduleApi(Channel):
 
     async def plans(self) -> list[Plan]:
         """Return a snapshot of every dynamic schedule that has not ended, sorted by name."""
-        return [_to_plan(record, self) for record in await list_records(self)]
+        return [_to_plan(record, self, sensitive) for record, sensitive in await list_records(self)]
 
     async def pause_plan(self, name: str) -> None:
         """Pause a dynamic schedule. Runs that become due during the pause are skipped.

@@ -105,19 +105,19 @@ async def replace_row(channel: Channel, row: JobId, record: ScheduleRecord, *, i
     return isinstance(answer, Accepted) or answer.done
 
 
-async def list_records(channel: Channel) -> list[ScheduleRecord]:
-    """Return the schedules that have neither ended nor been removed, sorted by name."""
+async def list_records(channel: Channel) -> list[tuple[ScheduleRecord, set[str]]]:
+    """Return the active schedules, sorted by name, each with the names of its task's sensitive parameters."""
     answer = await channel.ask(ListJobs(SCHEDULE_TASK))
     if not isinstance(answer, JobList):
         raise _error_for(answer)
     rows: dict[str, list[JobInfo]] = {}
     for info in answer.jobs:
         rows.setdefault(info.key, []).append(info)
-    records: list[ScheduleRecord] = []
+    records: list[tuple[ScheduleRecord, set[str]]] = []
     for number, name in enumerate(sorted(rows), 1):
         record = _merge_rows(channel, rows[name])
         if record is not None and record.is_active:
-            records.append(record)
+            records.append((record, {param for row in rows[name] for param in row.sensitive}))
         if number % ROWS_PER_ITERATION == 0:
             await asyncio.sleep(0)
     return records

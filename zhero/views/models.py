@@ -17,7 +17,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NO_JOB, display_id, format_job_id
 from ..core.schema.members import Incarnation, MemberState
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
-from ..core.schema.schedules import CRON_FREQUENCY_MS
+from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
 from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Scope
 from ..core.schema.workflows import is_never
 from ..errors import ParamsInvalid, TaskInvalid
@@ -98,18 +98,22 @@ class JobView:
         queue = QUEUE_BY_STATE.get(info.state)
         failure = info.outcome.failure if info.outcome is not None else None
         params, progress = _decode_params(info.params), info.progress
+        # The sensitive arguments of a dynamic schedule are those of the jobs that it enqueues.
+        arguments = _schedule_arguments(params) if info.task == SCHEDULE_TASK else params
         if info.sensitive and (failure is not None or progress is not None):
             # The worker has not redacted these texts if a deploy marked the argument as sensitive after they were made.
-            redact = Redactor(params, info.sensitive).redact
+            redact = Redactor(arguments, info.sensitive).redact
             if failure is not None:
                 failure = Failure(failure.kind, redact(failure.message), redact(failure.traceback))
             if progress is not None:
                 progress = Progress(progress.done, progress.total, redact(progress.text))
+        if info.sensitive:
+            arguments.update(redact_params(arguments, info.sensitive))
         return cls(
             id=display_id(info.job, info.key),
             name=info.task,
             scope=info.scope,
-            params=redact_params(params, info.sensitive),
+            params=params,
             state=info.state.value,
             queue=queue.value if queue is not None else None,
             priority=info.priority,
@@ -421,6 +425,17 @@ def to_json_value(value: object, depth: int = _MAX_DEPTH) -> Any:
 
 def _fields_to_dict(view: View) -> dict[str, Any]:
     return {field.name: to_json_value(getattr(view, field.name)) for field in fields(view)}
+
+
+def _schedule_arguments(params: dict[str, Any]) -> dict[str, Any]:
+    """Return the dict inside a decoded dynamic schedule that holds the arguments of its jobs."""
+    match params:
+        case {"order": {"params": dict()}}:
+            return cast("dict[str, Any]", params["order"]["params"])
+        case {"ended": {"params": dict()}}:
+            return cast("dict[str, Any]", params["ended"]["params"])
+        case _:
+            return {}
 
 
 def _decode_params(data: bytes) -> dict[str, Any]:

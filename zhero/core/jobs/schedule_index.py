@@ -11,14 +11,31 @@ can have several rows, and the schedule is the merge of their records.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from ..schema.ids import JobId
+from ..schema.policies import Policies
 from ..schema.records import JobRecord
 from ..schema.schedule_records import INACTIVE_PREFIX
 
 STALE_KEYS_MAX_COUNT = 1000
 """The index drops the names that have no row when its size exceeds this number plus twice the number of job records."""
+
+_TASK_FIELD = re.compile(rb"\xa4task(?:([\xa0-\xbf])|\xd9(.)|\xda(..))", re.DOTALL)
+"""The MessagePack key `task`, followed by the length of a string in one of its three encodings."""
+
+
+def sensitive_in_schedule(data: bytes, policies: Policies) -> tuple[str, ...]:
+    """Return the names of the sensitive parameters of the task that the encoded schedule `data` enqueues."""
+    # The core cannot decode a schedule here. A job argument that is also called `task` can only add names.
+    names: dict[str, None] = {}
+    for match in _TASK_FIELD.finditer(data):
+        length = match[1][0] - 0xA0 if match[1] else int.from_bytes(match[2] or match[3], "big")
+        policy = policies.get(data[match.end() : match.end() + length].decode(errors="replace"))
+        if policy is not None:
+            names.update(dict.fromkeys(policy.sensitive))
+    return tuple(names)
 
 
 class ScheduleIndex:

@@ -34,13 +34,14 @@ from ..schema.records import (
     JobRecord,
     UniqueWindow,
 )
+from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobInfo, JobState, Outcome, Progress, SortKey, Status
 from .headers import HeaderTable
 from .limiter import Limiter
 from .limiter_states import LimiterStates
 from .lineage import Lineage
 from .result_store import TOMBSTONE_MIN_MS, ResultStore
-from .schedule_index import ScheduleIndex
+from .schedule_index import ScheduleIndex, sensitive_in_schedule
 from .schedules import ScheduleTable
 from .steps import StepIndex
 from .unique import UniqueJobs
@@ -255,7 +256,7 @@ class JobStore:
         for job in jobs:
             packed = self.ready.get(job) or self.delayed.get(job)
             if packed is not None:
-                if packed.find(data, PREFIX_BYTES) >= 0 and not self._sensitive(self.headers.header_of(packed)):
+                if packed.find(data, PREFIX_BYTES) >= 0 and not self._sensitive(self.headers.header_of(packed), packed):
                     found.append(job)
             elif (info := self.info(job)) is not None and has_text(info, text):
                 header = (self.dead.get(job) or self.record_of(job)).header
@@ -264,8 +265,13 @@ class JobStore:
                     found.append(job)
         return found
 
-    def _sensitive(self, header: Header) -> tuple[str, ...]:
-        """Return the names of the arguments that were sensitive when the job was enqueued, or are sensitive now."""
+    def _sensitive(self, header: Header, data: bytes) -> tuple[str, ...]:
+        """Return the names of the arguments that were sensitive when the job was enqueued, or are sensitive now.
+
+        For a runtime schedule, which `data` then contains, the names refer to the arguments of the schedule's jobs.
+        """
+        if header.task == SCHEDULE_TASK:
+            return sensitive_in_schedule(data, self.policies)
         policy, marked = self.policies.get(header.task), header.sensitive
         return marked if policy is None else (*marked, *[name for name in policy.sensitive if name not in marked])
 
@@ -408,7 +414,7 @@ class JobStore:
             parent=parent,
             number=self.occurrence_of(record),
             outcome=outcome,
-            sensitive=self._sensitive(header),
+            sensitive=self._sensitive(header, record.params),
             key=header.key,
             ended_at_ms=record.ended_at_ms,
             progress=progress,
