@@ -157,3 +157,12 @@ async def test_run_that_must_succeed_keeps_all_its_retries() -> None:
         await node.advance(6 * HOUR)
     assert runs[:5] == [runs[0]] * 5
     assert runs[5] > runs[0]
+
+
+async def test_stopping_node_runs_the_jobs_that_a_rate_limit_allows_in_time() -> None:
+    runs: list[Any] = []
+    task = recording_task(runs, rate="5/s")
+    async with TestNode([task]) as node:
+        for _ in range(3):
+            await node.enqueue(task)
+    assert len(runs) == 3

@@ -348,13 +348,12 @@ class Draining:
         return self._has_work() or (successor_may_come and self._shards.jobs_count > 0)
 
     def _has_work(self) -> bool:
-        """Return whether this node can run any ready job. Jobs that are due later do not count."""
+        """Return whether this node can start a ready job before the deadline. Jobs that are due later do not count."""
         local = self._member_list.local
         return local.has_workers and any(
             task in local.specs and task not in self._member_list.pauses.tasks
             for log in self._shards
-            for (task, _), count in (*log.shard.waiting_work().items(), *log.shard.blocked_work().items())
-            if count
+            for task, _ in log.shard.work_that_may_start(self._until_ms)
         )
 
 

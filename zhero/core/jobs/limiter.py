@@ -517,6 +517,20 @@ class Limiter:
                 counts[lane.work_class.work, lane.blocked_on.limit.name] += len(lane.jobs)
         return counts + self._fifo.blocked_counts
 
+    def work_that_may_start(self, before_ms: int) -> set[WorkKey]:
+        """Return the work keys of the blocked jobs, except those that a rate or pause blocks until `before_ms`."""
+        found: set[WorkKey] = set()
+        next_in_order = {work for work, _ in self._fifo.blocked_counts}
+        for lane in self._lanes.values():
+            if lane.blocked_on is None or self._next_job(lane) is None:
+                continue
+            closed = [pool for pool in lane.pools if pool.opens_at_ms(self._now_ms) >= before_ms]
+            if not closed:
+                found.add(lane.work_class.work)
+            elif any(not pool.limit.by for pool in closed):  # a limit without a key blocks all jobs of the task
+                next_in_order.discard(lane.work_class.work)
+        return found | next_in_order
+
     def check(self) -> None:
         """Check the invariants of the limiter.
 

@@ -244,6 +244,11 @@ class JobQueue(JobStore):
             counts[work] += count
         return dict(counts)
 
+    def work_that_may_start(self, before_ms: int) -> set[WorkKey]:
+        """Return the work keys of the ready jobs, except those that a rate or pause blocks until `before_ms`."""
+        work = {work for work, count in self.waiting_work().items() if count}
+        return work if self._limiter is None else work | self._limiter.work_that_may_start(before_ms)
+
     def _blocked_counts(self) -> dict[tuple[WorkKey, str], int]:
         return {} if self._limiter is None else self._limiter.blocked_counts()
 
