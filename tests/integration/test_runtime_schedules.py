@@ -304,6 +304,8 @@ async def test_only_the_latest_of_several_missed_scheduled_runs_is_executed(node
         ({"cron": "@daily", "tz": "Europe/Berlim"}, ParamsInvalid, "tz='Europe/Berlim'.*Berlin"),
         ({"cron": "@daily", "frequency": 1000}, ParamsInvalid, "either `cron` or `frequency`"),
         ({}, ParamsInvalid, "either `cron` or `frequency`"),
+        ({"cron": "@daily", "max_late": 3}, ParamsInvalid, "`max_late` is not supported: only a task that is declared"),
+        ({"cron": "@daily", "customer": 7}, ParamsInvalid, "`customer` is not supported: .* in `params`"),
         ({"cron": "@daily", "times": 0}, ParamsInvalid, "times=0"),
         ({"cron": "@daily", "until": NEW_YEAR.timestamp() + 3600}, ParamsInvalid, "until=.*seconds"),
         ({"cron": "@daily", "until": timedelta(0)}, ParamsInvalid, "already passed"),

@@ -6,7 +6,7 @@ import reprlib
 from collections.abc import Collection, Mapping
 from dataclasses import field, fields
 from datetime import datetime, timedelta, tzinfo
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Never
 
 from ..codec.values import decode
 from ..core.jobs.schedule_rules import new_record
@@ -133,6 +133,7 @@ class ScheduleApi(Channel):
 
     async def plan(
         self,
+        /,
         name: str,
         task: str | Task,
         params: Mapping[str, Any] | None = None,
@@ -142,6 +143,7 @@ class ScheduleApi(Channel):
         frequency: float | timedelta = 0,
         until: float | datetime | timedelta | None = None,
         times: int | None = None,
+        **unsupported: Never,
     ) -> Plan:
         """Create or update a named schedule that enqueues a job repeatedly.
 
@@ -168,6 +170,7 @@ class ScheduleApi(Channel):
             until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
                 the first call that passed it. No run starts after that time.
             times: The number of jobs after which the schedule ends.
+            **unsupported: Any other option, such as `max_late` or `jitter`, is rejected.
 
         Returns:
             A snapshot of the schedule.
@@ -176,6 +179,14 @@ class ScheduleApi(Channel):
             TaskNotFound: No node has the task.
             ParamsInvalid: An argument is invalid. The message names it.
         """
+        if unsupported:
+            option = next(iter(unsupported))
+            advice = (
+                "only a task that is declared with `cron` has this option"
+                if option in ("max_late", "jitter")
+                else "the options are `cron`, `tz`, `frequency`, `until` and `times`; pass job arguments in `params`"
+            )
+            raise ParamsInvalid(f"dynamic schedule {_SHORT.repr(name)}: `{option}` is not supported: {advice}")
         local_task = self.find_task(task) if isinstance(task, str) else task
         task_name = task if isinstance(task, str) else task.name
         arguments = _parse_params(name, params)

@@ -20,7 +20,8 @@ class PauseView:
 
     Attributes:
         name: The name of the task.
-        where: The arguments that a job must have to be paused. If empty, all jobs of the task are paused.
+        where: The arguments that a job must have to be paused. If empty, all jobs of the task are paused. If
+            `TooMany` has paused one key of a limit, a `sensitive` key is shown as "(hidden)".
         since: The time at which the pause began.
         until: The time at which the pause ends, or None if it lasts until the task is resumed.
         limit: The name of the limit that a job of the task has paused with `TooMany`, or None if `pause()` created the

@@ -15,6 +15,7 @@ from ..hub import Hub
 from ..tasks.internals import internals
 from ..tasks.job import NO_OPTIONS, enqueue_from_shell
 from ..views.log import sanitize_untrusted
+from ..views.redaction import HIDDEN
 
 IDS_MAX_COUNT = 1_000
 """The maximum number of job ids in one request."""
@@ -134,7 +135,10 @@ async def _pause(hub: Hub, payload: Payload) -> list[str]:
 async def _resume(hub: Hub, payload: Payload) -> bool:
     """Resume a task by removing all its pause rules. Return whether the task had any pause rules."""
     name = _string_field(payload, "task")
-    resumed = [await hub.resume(name, pause.where) for pause in (await hub.status()).pauses if pause.name == name]
+    pauses = [pause for pause in (await hub.status()).pauses if pause.name == name]
+    # A sensitive key is not known here, so its pause is lifted together with those of all other keys.
+    filters = [{} if pause.limit and HIDDEN in pause.where.values() else pause.where for pause in pauses]
+    resumed = [await hub.resume(name, where) for where in filters]
     return any(resumed)
 
 

@@ -23,6 +23,8 @@ from ..schema.versions import Version
 
 LISTED_MAX_COUNT = 100
 """The maximum number of paused limits in the cluster's status."""
+_HIDDEN = b"\xa8(hidden)"
+"""The MessagePack string that is shown in place of a sensitive key."""
 
 
 def limits_to_pause(task: str, limits: tuple[LimitSpec, ...]) -> list[LimitSpec]:
@@ -62,7 +64,7 @@ class LimitPauses:
             previous = shard.limiter_states.histories.get((name, value), LimitHistory(name, value))
             if until_ms <= previous.paused_until_ms:
                 continue
-            where = NO_PARAMS if limit.by in sensitive else _as_filter(limit.by, value)
+            where = _as_filter(limit.by, _HIDDEN if limit.by in sensitive else value)
             if previous.pause is not None and previous.paused_until_ms > now_ms:
                 since_ms = previous.pause.since_ms
             else:
@@ -103,7 +105,7 @@ class LimitPauses:
             policy = log.shard.policies.get(pause.task, TaskPolicy())
             for limit in policy.limits:
                 if limit.name == history.name:
-                    where = NO_PARAMS if limit.by in policy.sensitive else pause.where
+                    where = _as_filter(limit.by, _HIDDEN) if limit.by in policy.sensitive else pause.where
                     since_ms, until_ms = map(self._rules.wall_clock_ms, (pause.since_ms, pause.until_ms))
                     yield Pause(pause.task, where, since_ms, until_ms, limit=limit.name)
 

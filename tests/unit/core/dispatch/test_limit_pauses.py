@@ -11,14 +11,15 @@ from tests.conversations.harness import Node
 from tests.unit.core.jobs.test_limiter import params_for
 from tests.unit.core.test_recovery import crash, restart
 from tests.unit.engine_cluster import Cluster, form_cluster
+from zhero.codec.values import encode
 from zhero.core.dispatch.limit_pauses import limits_to_pause
 from zhero.core.journal import writer
 from zhero.core.schema.constraints import ALL_TASKS, LimitSpec
 from zhero.core.schema.events import TaskPaused
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import ActionResult, ClusterStatus, GetStatus, PauseJobs
 from zhero.core.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
+from zhero.views.redaction import HIDDEN
 
 HOUR_MS = 3_600_000
 EVERYTHING = LimitSpec(ALL_TASKS, 8)
@@ -78,8 +79,9 @@ def test_pause_is_reported_once_and_listed_until_it_ends() -> None:
 def test_sensitive_key_is_not_shown() -> None:
     node = Node(replace(SYNC, sensitive=("customer",)), capacity=8)
     too_many(node, *node.enqueue("sync", params=params_for(1)))
-    assert [event.where for event in node.events if isinstance(event, TaskPaused)] == [NO_PARAMS]
-    assert [pause.where for pause in node.status().pauses] == [NO_PARAMS]
+    hidden = encode({"customer": HIDDEN}, "params")
+    assert [event.where for event in node.events if isinstance(event, TaskPaused)] == [hidden]
+    assert [pause.where for pause in node.status().pauses] == [hidden]
 
 
 def test_resume_lifts_the_pause_of_one_key_or_of_all_keys() -> None:
