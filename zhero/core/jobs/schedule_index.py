@@ -11,7 +11,6 @@ can have several rows, and the schedule is the merge of their records.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
 from ..schema.ids import JobId
@@ -22,20 +21,34 @@ from ..schema.schedule_records import INACTIVE_PREFIX
 STALE_KEYS_MAX_COUNT = 1000
 """The index drops the names that have no row when its size exceeds this number plus twice the number of job records."""
 
-_TASK_FIELD = re.compile(rb"\xa4task(?:([\xa0-\xbf])|\xd9(.)|\xda(..))", re.DOTALL)
-"""The MessagePack key `task`, followed by the length of a string in one of its three encodings."""
+_TASK_KEY = b"\xa4task"
+"""The key `task` in MessagePack."""
 
 
 def sensitive_in_schedule(data: bytes, policies: Policies) -> tuple[str, ...]:
     """Return the names of the sensitive parameters of the task that the encoded schedule `data` enqueues."""
     # The core cannot decode a schedule here. A job argument that is also called `task` can only add names.
     names: dict[str, None] = {}
-    for match in _TASK_FIELD.finditer(data):
-        length = match[1][0] - 0xA0 if match[1] else int.from_bytes(match[2] or match[3], "big")
-        policy = policies.get(data[match.end() : match.end() + length].decode(errors="replace"))
+    start = 0
+    while (found := data.find(_TASK_KEY, start)) >= 0:
+        start = found + len(_TASK_KEY)
+        policy = policies.get(_string_at(data, start))
         if policy is not None:
             names.update(dict.fromkeys(policy.sensitive))
     return tuple(names)
+
+
+def _string_at(data: bytes, offset: int) -> str:
+    """Return the MessagePack string of less than 64 KiB that begins at `offset`, or "" if there is none."""
+    marker = data[offset] if offset < len(data) else 0
+    if 0xA0 <= marker <= 0xBF:  # fixstr
+        start, length = offset + 1, marker - 0xA0
+    elif marker in (0xD9, 0xDA):  # str 8 and str 16
+        start = offset + (2 if marker == 0xD9 else 3)
+        length = int.from_bytes(data[offset + 1 : start], "big")
+    else:
+        return ""
+    return data[start : start + length].decode(errors="replace")
 
 
 class ScheduleIndex:
