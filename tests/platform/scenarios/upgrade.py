@@ -23,6 +23,12 @@ FAULTS_OF_OLD_NODES = tuple(
         Known(kind, SAVING, r"export .*NotRunning: this run counts no more", export_failed_on_an_old_node),
     )
 )
+BROADCAST_OF_OLD_NODES = Known(
+    "alarm",
+    "a node of 0.2.0 reports a broadcast as failed if it was sent to a member that was leaving",
+    r"^! (lost|failed) broadcast id=\w+ attempt=0 ",
+    lambda finding, history: finding.process.startswith("old"),
+)
 
 
 def previous_release(cluster):
@@ -34,7 +40,7 @@ def previous_release(cluster):
     previous_release,
     platforms=("host", "pods"),
     server="uvicorn",
-    known=FAULTS_OF_OLD_NODES,
+    known=(*FAULTS_OF_OLD_NODES, BROADCAST_OF_OLD_NODES),
     unavailable=releases.unavailable,
 )
 def upgrade(cluster):
