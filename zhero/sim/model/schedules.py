@@ -135,8 +135,8 @@ class ScheduleModel:
             ):
                 if schedule.running == NO_JOB:
                     schedule.due_ms += spec.frequency_ms - schedule.frequency_ms
-                    if spec.frequency_ms < schedule.frequency_ms:
-                        schedule.due_ms = min(schedule.due_ms, _due_after(now_ms, spec.frequency_ms))
+                if spec.frequency_ms < schedule.frequency_ms:
+                    schedule.due_ms = min(schedule.due_ms, _due_after(now_ms, spec.frequency_ms))
                 schedule.frequency_ms, schedule.fixed_rate = spec.frequency_ms, spec.fixed_rate
                 self._coverage["period changed"] += 1
 
