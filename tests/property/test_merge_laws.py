@@ -132,3 +132,19 @@ def test_every_kind_of_entry_is_covered() -> None:
         *(e.PrimaryRejoined, e.WorkerRejoined),  # These only rename a member.
     }
     assert set(get_args(e.Entry)) == JOB_ENTRIES.keys() | covered_elsewhere
+
+
+def test_job_from_a_damaged_journal_that_has_finished_does_not_return_with_an_intact_journal() -> None:
+    intact = original()
+    lost_in_damage = JobId(2)
+    damaged_chunks = list(export_all(intact.shard))
+    intact.append(e.Put(HEADER, [(lost_in_damage, b"second")], 1_000, DUE_MS))
+    successor = new_log("successor")
+    merge = ShardMerge(successor, intact.id, ())  # A damaged replica claims no entry.
+    for chunk in damaged_chunks:
+        merge.add(chunk, 1_000)
+    merge.finish()
+    successor.append(e.Done([JOB], [SUCCEEDED], 1_000))
+    successor.shard.results.expire(10**8)
+    for sources in permutations((successor, intact)):
+        assert list(merged("all", *sources).shard.live()) == [lost_in_damage]

@@ -136,6 +136,8 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (8116, "some", ("limits", "deploys")),
     (8138, "some", ("limits", "deploys")),
     (330140, "some", ("checkpoints", "pauses")),
+    (26168186, "some", ("cron", "limits", "checkpoints", "absences")),
+    (26168097, "some", ()),
     (310004, "some", ()),
     (310043, "some", ()),
     (310059, "some", ("limits", "flows")),

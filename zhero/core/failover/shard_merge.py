@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ..dispatch.occurrences import drop_silently
-from ..jobs.lineage import covers, log_id_of
+from ..jobs.lineage import MARKS_MAX_COUNT, has_had, job_mark, log_id_of
 from ..replication.log import ShardLog
 from ..schema.entries import Imported
 from ..schema.ids import JobId
@@ -42,11 +42,14 @@ class ShardMerge:
         self._source = source
         self._known, log_id = dict(known), log_id_of(source)
         self._known[log_id] = max(last_index, self._known.pop(log_id, 0))  # The newest log comes last.
+        self._marks: list[int] = []
         # The local jobs that the source has had, and that no chunk has contained so far.
         self._missing: dict[JobId, int] = {}
         lineage = target.shard.lineage
         if not self._known.keys().isdisjoint(lineage.known):
-            self._missing = {job: origin for job, origin in lineage.origins.items() if covers(self._known, origin)}
+            self._missing = {
+                job: origin for job, origin in lineage.origins.items() if has_had(self._known, job, origin)
+            }
 
     def add(self, chunk: Chunk, now_ms: int, *, is_source_current: bool = True) -> int:
         """Merge one chunk into the target shard, and return the number of unfinished jobs that were added.
@@ -61,6 +64,13 @@ class ShardMerge:
             for job in (*chunk.jobs, *[record.job for record in chunk.dead]) if self._missing else ():
                 self._missing.pop(job, None)
             self._exclude_skipped(chunk)
+            self._mark_unclaimed(chunk)
+
+    def _mark_unclaimed(self, chunk: Chunk) -> None:
+        """Remember the merged jobs that the source's log indexes do not cover, because its journal was damaged."""
+        for job, log_id, _ in chunk.origins if 0 in self._known.values() else ():
+            if self._known.get(log_id) == 0 and job in self.target.shard and len(self._marks) < MARKS_MAX_COUNT:
+                self._marks.append(job_mark(job, log_id))
 
     def _exclude_skipped(self, chunk: Chunk) -> None:
         """Lower the log indexes that this merge will record, so that they exclude the jobs that the merge skipped.
@@ -84,7 +94,7 @@ class ShardMerge:
         """
         shard = self.target.shard
         missing, self._missing = self._missing, {}
-        known, self._known = self._known, {}
+        known, self._known, self._marks = {**dict.fromkeys(self._marks, 0), **self._known}, {}, []
         # A different origin means that the id was enqueued again during the merge.
         finished = [job for job, origin in missing.items() if shard.lineage.origins.get(job) == origin]
         drop_silently(self.target, [job for job in finished if shard.state(job) in _REMOVABLE])

@@ -10,6 +10,8 @@ record are kept instead:
 If a shard includes a job's origin but does not contain the job, the job has finished. This design is an observed-remove
 set with a version vector in place of tombstones.
 
+A shard from a damaged journal may lack any job, so it claims no entry of its logs. A merge lists its jobs one by one.
+
 The child jobs of a broadcast have no origin, and move with their parent. Jobs enqueued by zhero 0.2.0 or earlier have
 none either, so only results and tombstones show that such a job has finished.
 """
@@ -24,6 +26,8 @@ from ..schema.members import ShardId
 
 LOGS_MAX_COUNT = 4_096
 """The maximum number of other shards' logs that a shard remembers having merged. The oldest is forgotten first."""
+MARKS_MAX_COUNT = 1_000
+"""The maximum number of jobs from one damaged journal that a shard remembers individually (see `job_mark`)."""
 INDEX_BITS = 48
 INDEX_MASK = (1 << INDEX_BITS) - 1
 
@@ -33,6 +37,19 @@ def log_id_of(shard_id: ShardId) -> int:
     name, (node, boot, rejoin_count), term = shard_id
     digest = blake2b(node + f"{boot} {rejoin_count} {name} {term}".encode(), digest_size=8).digest()
     return int.from_bytes(digest) >> 1 or 1
+
+
+def job_mark(job: JobId, log_id: int) -> int:
+    """Return the id under which `Lineage.known` lists one job of a log of which the shard claims no entry."""
+    # The index is left out, because the replay of a damaged journal can number the entries wrongly.
+    digest = blake2b(job.to_bytes(16) + str(log_id).encode(), digest_size=8).digest()
+    return int.from_bytes(digest) >> 1 or 1
+
+
+def has_had(known: Mapping[int, int], job: JobId, origin: int) -> bool:
+    """Return whether a shard that includes the logs in `known` has had the job with this origin."""
+    log_id = origin >> INDEX_BITS
+    return covers(known, origin) or (known.get(log_id) == 0 and job_mark(job, log_id) in known)
 
 
 def covers(known: Mapping[int, int], origin: int) -> bool:
@@ -68,7 +85,11 @@ class Lineage:
         A returned job that is no longer in the shard has finished.
         """
         known = self.known
-        return [job for job, log_id, index in origins if index <= known.get(log_id, -1)]
+        return [
+            job
+            for job, log_id, index in origins
+            if log_id in known and has_had(known, job, log_id << INDEX_BITS | index)
+        ]
 
     def export(self, jobs: Iterable[JobId]) -> list[tuple[JobId, int, int]]:
         """Return a `(job, log id, index)` tuple for each job, identifying the log entry that enqueued the job.
