@@ -221,6 +221,7 @@ class JobHistories:
         self.finished_in_step: list[JobHistory] = []
         self.cancelled: set[JobId] = set()  # ids named in cancel calls, whether or not such a job exists
         self.revived: set[JobId] = set()  # ids named in revival calls, whether or not such a job exists
+        self._successors: dict[JobId, JobId] = {}  # the id of a unique job -> the job to which that id now refers
         self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
 
@@ -240,6 +241,7 @@ class JobHistories:
                 continue
             if isinstance(call, CancelJob):
                 self.cancelled.add(call.job)
+                self._request_cancel_of_successors(call.job, step.at_us)
             elif isinstance(call, RetryDeadLetter):
                 self.revived.add(call.job)
             if isinstance(call, (CancelJob, RetryDeadLetter)) and call.job in self.jobs:
@@ -252,6 +254,8 @@ class JobHistories:
                 else:
                     history.cancel_requested_us = history.cancel_requested_us or step.at_us
         for _, entry in step.entries:
+            if isinstance(entry, Done):
+                self._successors.update(pair for pair in entry.successors if pair[1])
             if isinstance(entry, ScheduleAdvanced):
                 self._occurrences.setdefault(entry.header.task, {})[entry.job] = entry.number
             elif isinstance(entry, Assigned):
@@ -287,6 +291,14 @@ class JobHistories:
                 # Only local calls are removed: a client may resend a request and get another reply.
                 del self.pending_calls[node, caller]
         return answered
+
+    def _request_cancel_of_successors(self, job: JobId, at_us: int) -> None:
+        """Record that a cancel call also applies to the newer unique jobs that have taken the place of `job`."""
+        seen = {job}
+        while (job := self._successors.get(job, job)) not in seen:
+            seen.add(job)
+            if (history := self.jobs.get(job)) is not None:
+                history.cancel_requested_us = history.cancel_requested_us or at_us
 
     def _on_enqueue(self, node: SimNode, call: Enqueue, at_us: int) -> None:
         spec = self._specs.get(call.task)
