@@ -149,6 +149,7 @@ class Components:
             limits,
             outbox,
             lambda job: placement.is_moving(job) or self.transfers.has_just_moved(job),
+            self._may_be_outdated,
             self.task_tables.refresh,
             self.starts.stop,
         )
@@ -207,6 +208,11 @@ class Components:
         )
 
     # --- membership changes -------------------------------------------------------------------------------------------
+
+    def _may_be_outdated(self) -> bool:
+        """Return whether this node is waiting to learn what its peers have done while it was stalled or alone."""
+        isolation = self.placement.isolation
+        return isolation.must_wait or (not isolation.is_idle and self.membership.is_unconfirmed)
 
     def _handle_joined(self, now_ms: int) -> None:
         """Resume the postponed work, now that this node has joined a cluster or has started a new cluster."""

@@ -254,7 +254,7 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
                 "node is still a member",
             )
         case MembershipConfirmed():
-            return logging.INFO, "· membership confirmed: this node starts jobs again"
+            return logging.INFO, "· membership confirmed: a peer has replied, or no peer is left"
         case MajorityLost(reason):
             return (
                 logging.WARNING,

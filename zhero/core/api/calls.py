@@ -85,6 +85,7 @@ class Calls:
         limits: Limits,
         outbox: Outbox,
         is_moving: Callable[[JobId], bool],
+        may_be_outdated: Callable[[], bool],
         on_paused: Callable[[int], None],
         stop: Callable[[JobId], None],
     ) -> None:
@@ -97,6 +98,7 @@ class Calls:
         self._limits = limits
         self._outbox = outbox
         self._is_moving = is_moving
+        self._may_be_outdated = may_be_outdated
         self._deferred: list[tuple[Caller, Call]] = []
         self._deferred_count = self._deferred_bytes = 0  # The number of deferred jobs, and the size of their arguments.
         self._gather = Gather(member_list, profile, outbox)
@@ -241,6 +243,9 @@ class Calls:
             is_known = log is not None or any(item.shard.results.outcome(job) is not None for item in self._shards)
             # The owner may already have started a job that is being transferred, so only the owner can cancel it.
             if isinstance(call, CancelJob) and log is not None and log.shard.is_transferring(job):
+                return False
+            # A reply would confirm a change to a job that may have finished or been reassigned elsewhere.
+            if log is not None and not isinstance(call, AwaitResult) and self._may_be_outdated():
                 return False
             if (log is not None and log.role is not Role.SERVING) or not (
                 is_known or self._scheduler.next_occurrence(job) is not None

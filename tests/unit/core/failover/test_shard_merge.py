@@ -302,3 +302,21 @@ def test_suspended_leader_whose_peer_has_restarted_waits_for_it_before_it_starts
     prepared(cluster.restart(backup.name, old.name))
     cluster.run(20_000)
     assert len(cluster.runs_of(jobs)) == len(jobs)
+
+
+def test_suspended_leader_does_not_confirm_the_cancellation_of_a_job_that_has_succeeded_elsewhere() -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=SPECS)
+    old, backup = owner_first(cluster)
+    (job,) = old.put("mail", 1, 2_000)
+    cluster.run(100)
+    old.stopped = True
+    cluster.run(30_000)
+    assert len(cluster.runs_of([job])) == 1
+    cluster.kill(backup.name)
+    old.stopped = False
+    cluster.run(2_000)
+    ref = old.ask(CancelJob(job))
+    cluster.run(100)
+    prepared(cluster.restart(backup.name, old.name))
+    cluster.until(lambda: ref in old.replies, 30_000)
+    assert old.replies[ref] == ActionResult(False)
