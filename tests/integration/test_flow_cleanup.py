@@ -274,3 +274,51 @@ async def test_error_of_a_failed_workflow_names_the_workflow() -> None:
         flow.add(work, "a")
         with pytest.raises(zhero.JobFailed, match=r"^workflow 'invoice 17' failed: StepFailed: work"):
             await (await flow.enqueue()).result(TIMEOUT_S)
+
+
+@zhero.task
+async def echo(value: Any) -> Any:
+    return value
+
+
+@pytest.mark.parametrize("is_partial", [False, True])
+async def test_cleanup_step_that_runs_again_receives_the_list_of_a_mapped_step(is_partial: bool) -> None:
+    FAILING.add("b")
+    async with TestNode([*TASKS, echo]) as node:
+        flow = zhero.Flow("collected")
+        words = flow.map(work, flow.add(split, "a b"))
+        flow.add(echo, flow.add(echo, flow.partial(words) if is_partial else words, run_on="ended"))
+        job = await flow.enqueue()
+        with pytest.raises(zhero.JobFailed, match="no b"):
+            await job.result(TIMEOUT_S)
+        FAILING.clear()
+        assert await node.retry(job.id)
+        assert await job.result(TIMEOUT_S) == ["a", "b"]
+
+
+@zhero.task
+async def compensate(failures: list[zhero.StepFailure]) -> None:
+    RUNS.append([item.message for item in failures])
+    if "refund" in FAILING:
+        raise ValueError("no refund")
+
+
+@pytest.mark.parametrize(("run_on", "last_runs"), [("failed", []), ("ended", [[]])])
+async def test_failed_cleanup_step_waits_for_the_outcome_of_a_workflow_retry(run_on: Any, last_runs: list[Any]) -> None:
+    FAILING.update(["a", "b", "refund"])
+    async with TestNode([*TASKS, compensate]) as node:
+        flow = zhero.Flow("compensated")
+        flow.then(flow.add(work, "a"), flow.add(work, "b"))
+        flow.add(compensate, flow.failures, run_on=run_on)
+        job = await flow.enqueue()
+        for word in ("a", "b"):
+            with pytest.raises(zhero.JobFailed, match=f"no {word}"):
+                await job.result(TIMEOUT_S)
+            FAILING.remove(word)
+            if word == "b":
+                FAILING.clear()
+            assert await node.retry(job.id)
+        assert await job.result(TIMEOUT_S) == "b"
+        assert ["a", ["no a"], "a", "b", ["no b"], "b", *last_runs] == RUNS
+        assert not await node.all_jobs()
+        assert not await node.failed_jobs()

@@ -187,6 +187,9 @@ class WorkflowRunner:
             for job in jobs:
                 if job in shard.dead:
                     log.append(Revived(job))
+                    # The outcome of the retry decides whether a cleanup step runs, and with which arguments.
+                    if step_of(shard, job).is_cleanup:
+                        _suspend(log, job)
         _suspend_unstarted(log, jobs)
         graph = WorkflowGraph(shard, flow)
         failed = [

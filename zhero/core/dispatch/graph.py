@@ -53,7 +53,7 @@ class WorkflowGraph:
         ready: The steps that can start now.
         mapped: The mapped steps that have started and not finished.
         unqueued: The numbers of the mapped steps that have elements without a job.
-        consumers: For each step, the unfinished steps that take its result. The root job is included.
+        consumers: For each step, the unfinished or provisional steps that take its result. The root job is included.
         unchecked: If the workflow has ended, the jobs that may have to be cancelled or removed.
     """
 
@@ -87,7 +87,8 @@ class WorkflowGraph:
         self.provisional = set(filter(self._is_provisional, completed))
         for number, job in self.jobs.items():
             step = self._steps[job]
-            if number in completed:
+            # A step with a provisional result runs again after a retry, so it still needs its inputs.
+            if number in completed and number not in self.provisional:
                 continue
             for source in [source for step_input in step.inputs for source in step_input.steps]:
                 self.consumers.setdefault(source, set()).add(number)
