@@ -86,7 +86,7 @@ REGRESSIONS = {
         [TOGGLE_PAUSE, OLD, ("deploy", "a", REPLACE), NEW],
     ),
     "a deploy does not hide sensitive values": Regression(
-        (JobStore, "_sensitive", lambda self, header: header.sensitive),
+        (JobStore, "_sensitive", lambda self, header, data: header.sensitive),
         WRONG_JOBS,
         (PLAIN, PLAIN),
         [TOGGLE_PAUSE, OLD, ("deploy", "a", Definition(is_sensitive=True))],
