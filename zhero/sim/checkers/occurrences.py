@@ -246,7 +246,8 @@ class OccurrenceChecker:
             return ""
         if number <= series.number:
             return f"periodic job {number} started out of order, after job {series.number}"
-        if number not in (series.number + 1, series.merged_number + 1):
+        # A merged schedule brings its current job, which may not have started yet.
+        if number not in (series.number + 1, series.merged_number, series.merged_number + 1):
             return f"periodic jobs were skipped between job {series.number} and job {number}"
         # A run after a revival does not count as an occurrence.
         run_record = [candidate for candidate in last.runs if candidate.run.number][-1]

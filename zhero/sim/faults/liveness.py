@@ -27,6 +27,7 @@ from ..checkers.leftovers import find_leftovers
 from ..checkers.membership import MembershipChecker, find_disagreement
 from ..checkers.pauses import PauseChecker
 from ..processes.address import SimAddress
+from ..processes.callers import RESENDING_MAX_US, SimClient
 from ..processes.node import SimNode
 from ..scenario import Scenario
 from ..trace import InvariantViolation, format_value
@@ -77,6 +78,7 @@ class LivenessTarget(Protocol):
     profile: Profile
     workload: Workload
     addresses: list[SimAddress]
+    clients: list[SimClient]
     disk_history: DiskHistory
     membership_checker: MembershipChecker
     faults: FaultInjector
@@ -120,6 +122,9 @@ class LivenessPhase:
                     node.define([sim_task.spec for sim_task in simulation.workload.sim_tasks])
         if not self._check_convergence():
             return
+        if any(client.has_sent_pause for client in simulation.clients):
+            # A repeated call would otherwise pause jobs again after the operator has resumed them.
+            simulation.run_until(simulation.now_us + RESENDING_MAX_US + _POLL_US)
         if simulation.cluster_checker is not None and simulation.cluster_checker.pause_checker.filters:
             self._check_pauses_and_resume(simulation.cluster_checker.pause_checker)
         if simulation.generates_load and simulation.scenario.idle and simulation.scenario.nodes > 1:

@@ -29,6 +29,7 @@ from ...core.schema.requests import (
     FindJob,
     Hello,
     Leave,
+    PauseJobs,
     Welcome,
 )
 from ..environment.network import SimChannel, SimNetwork
@@ -39,6 +40,8 @@ CallLater = Callable[[int, Callable[[], None]], None]
 
 _REPLY_TIMEOUT_US = (300_000, 3_000_000)
 _RESENDS_MAX_COUNT = 3
+RESENDING_MAX_US = _RESENDS_MAX_COUNT * _REPLY_TIMEOUT_US[1]
+"""How long after a call a client may still repeat it."""
 
 
 class SimCallTarget(Protocol):
@@ -169,6 +172,7 @@ class SimClient:
         self._peer: Incarnation | None = None  # the node at the endpoint, as far as the client knows
         self._is_active = False
         self._has_vanished = False
+        self.has_sent_pause = False
 
     def start(self) -> None:
         """Connect, and make random calls until stopped."""
@@ -271,6 +275,7 @@ class SimClient:
     def _new_request(self, call: Call) -> ClientRequest:
         self._ref += 1
         self._pending[self._ref] = call
+        self.has_sent_pause |= isinstance(call, PauseJobs)
         return ClientRequest(self._ref, call)
 
     def _set_reply_timeout(self, messages: list[Message], resends_count: int) -> None:
