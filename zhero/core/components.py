@@ -132,7 +132,7 @@ class Components:
         )
         self.ownership = placement.ownership
         self.task_tables = TaskTables(
-            member_list, shards, self.ownership, self.admission, self.scheduler, limit_pauses, self.inspection, outbox
+            member_list, shards, self.ownership, self.admission, self.scheduler, self.inspection, outbox
         )
         self.calls = Calls(
             member_list,

@@ -174,6 +174,11 @@ class QueueMachine(RuleBasedStateMachine):
     def pause_or_resume(self, task: str, key: int | None) -> None:
         self.call(self.toggle_pause(task, key))
 
+    @precondition(lambda self: self.model.limit_pauses and not self.model.pauses)
+    @rule(task=tasks)
+    def lift_limit_pauses(self, task: str) -> None:
+        self.call(self.resume_limits(task))
+
     @precondition(lambda self: self.idle_tasks())
     @rule(data=st.data(), position=positions, is_small=st.booleans())
     def redefine(self, data: st.DataObject, position: int, is_small: bool) -> None:
@@ -205,7 +210,9 @@ class QueueMachine(RuleBasedStateMachine):
         return [job for job in jobs if not job.flow] + [flow for flow in flows if all(map(self.can_stop, flow.chain))]
 
     def dead_letters(self) -> list[Job]:
-        return [job for job in self.model.in_state("dead") if job.flow is None]
+        # The manual leaves open whether a dead letter from before its task became unique is found as a duplicate.
+        jobs = [job for job in self.model.in_state("dead") if job.is_coordinated or job.successor is None]
+        return [job for job in jobs if job.flow is None]
 
     def idle_tasks(self) -> list[str]:
         """Return the tasks without a running job. A running job keeps its old code, and may hold no permit."""
@@ -322,6 +329,9 @@ class QueueMachine(RuleBasedStateMachine):
         else:
             self.model.pauses.append((task, key))
             await self.node.pause(task, where)
+
+    async def resume_limits(self, task: str) -> None:
+        assert await self.node.resume(task) == self.model.lift_limit_pauses(task), "wrong answer to resume"
 
     # --- observing ----------------------------------------------------------------------------------------------------
 

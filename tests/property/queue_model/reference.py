@@ -113,7 +113,7 @@ class Queue:
         self.flows: list[Flow] = []
         self.pauses: list[tuple[str, int | None]] = []  # the task, and the key or None for all keys
         self.rate_starts: list[tuple[Pool, int]] = []
-        self.limit_pauses: list[tuple[Pool, str, int]] = []  # the pool, the task that raised `TooMany`, and the end
+        self.limit_pauses: list[tuple[Pool, int]] = []  # the pool that `TooMany` has paused, and the end
         self.changed_at = 0  # the last deploy or restart, after which a rate limit may start slowly
         self.start_count = self.inversion_count = 0
 
@@ -229,8 +229,13 @@ class Queue:
 
     def resume(self, task: str, key: int | None) -> None:
         self.pauses = [pause for pause in self.pauses if pause != (task, key)]
-        if key is None:
-            self.limit_pauses = [pause for pause in self.limit_pauses if pause[1] != task]
+
+    def lift_limit_pauses(self, task: str) -> bool:
+        """Lift the pauses of the task's limits, as `resume` does if no user has paused the task."""
+        pools = {pool for key in (1, 2) for pool in self.pools(Job(task, key, ""))}
+        lifted = [pause for pause in self.limit_pauses if pause[0] in pools and self.now < pause[1]]
+        self.limit_pauses = [pause for pause in self.limit_pauses if pause not in lifted]
+        return bool(lifted)
 
     def deploy(self, task: str, definition: Definition) -> None:
         self.tasks[task], self.changed_at = definition, self.now
@@ -283,7 +288,7 @@ class Queue:
             self._end(job, "cancelled")
         elif how in ("snooze", "too many"):
             if how == "too many":
-                self.limit_pauses += [(pool, job.task, self.now + SNOOZE_MS) for pool in self._pools_to_pause(job)]
+                self.limit_pauses += [(pool, self.now + SNOOZE_MS) for pool in self._pools_to_pause(job)]
             self._run_again(job, SNOOZE_MS)
         else:
             job.tries += 1
@@ -396,7 +401,7 @@ class Queue:
         for pool, limit in self.pools(job).items():
             if 0 < (1 if limit.in_order else limit.running) <= sum(pool in self.pools(other) for other in running):
                 return f"the limit {pool} is used up"
-            if any(paused == pool and self.now < until for paused, _, until in self.limit_pauses):
+            if any(paused == pool and self.now < until for paused, until in self.limit_pauses):
                 return f"the limit {pool} is paused"
             starts = [at for started, at in self.rate_starts if started == pool] + [self.changed_at] * is_strict
             if starts and self.now < max(starts) + limit.interval_ms * (RATE_MARGIN if is_strict else 1):

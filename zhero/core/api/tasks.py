@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ..dispatch.limit_pauses import LimitPauses
 from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
 from ..membership.member_list import MemberList
@@ -49,7 +48,6 @@ class TaskTables:
         ownership: Ownership,
         admission: Admission,
         scheduler: Scheduler,
-        limit_pauses: LimitPauses,
         inspection: Inspection,
         outbox: Outbox,
     ) -> None:
@@ -57,7 +55,6 @@ class TaskTables:
         self._ownership = ownership
         self._admission = admission
         self._scheduler = scheduler
-        self._limit_pauses = limit_pauses
         self._inspection = inspection
         self._outbox = outbox
         self._mixed: set[str] = set()
@@ -108,9 +105,6 @@ class TaskTables:
         active = {(item.task, item.where): item for item in pauses.active}
         for key in [key for key in self._paused if key not in active]:
             self._emit_paused(self._paused.pop(key), now_ms, is_lifted=True)
-            # The call that has lifted the rule also lifts the pauses that `TooMany` has set for the same jobs.
-            if self._shards.delayed is not None and self._ownership.is_local and pauses.is_lifted(*key):
-                self._limit_pauses.resume(self._shards.delayed, *key, now_ms)
         for key, pause in active.items():
             if self._paused.get(key) != pause:
                 self._paused[key] = pause

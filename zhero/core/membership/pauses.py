@@ -65,11 +65,6 @@ class Pauses:
     def _latest(self, key: tuple[str, bytes]) -> Pause | None:
         return self._active.get(key) or self._tombstones.get(key)
 
-    def is_lifted(self, task: str, where: bytes) -> bool:
-        """Return whether a user has lifted the rule for these jobs. A rule that has only expired is not lifted."""
-        latest = self._latest((task, where))
-        return latest is not None and latest.is_lifted
-
     def wall_clock_ms(self, now_ms: int) -> int:
         """Convert engine time to wall-clock time."""
         return now_ms + self.wall_clock_offset_ms

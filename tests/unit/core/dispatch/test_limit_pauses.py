@@ -120,20 +120,6 @@ def pause_in(cluster: Cluster, name: str) -> None:
     cluster.run(100)
 
 
-@pytest.mark.parametrize("is_owner", [True, False])
-@pytest.mark.parametrize("is_resumed", [True, False])
-def test_resuming_a_paused_task_also_lifts_its_limit_pause(is_owner: bool, is_resumed: bool) -> None:
-    cluster = form_cluster("a", "b", specs=(SYNC,), run_duration_ms=500)
-    pause_in(cluster, "b")
-    peer = next(peer for peer in cluster.peers.values() if peer.is_owner is is_owner)
-    peer.ask_and_wait(PauseJobs("sync", for_ms=1_000))
-    jobs = peer.put("sync")
-    if is_resumed:
-        assert peer.ask_and_wait(PauseJobs("sync", is_lifted=True)) == ActionResult(True)
-    cluster.run(3_000)
-    assert len(cluster.runs_of(jobs)) == is_resumed  # A rule that only expires leaves the limit paused.
-
-
 def test_any_member_can_see_and_lift_a_pause_after_a_failover() -> None:
     cluster = form_cluster("a", "b", "c", specs=(SYNC,), run_duration_ms=500)
     pause_in(cluster, "b")
