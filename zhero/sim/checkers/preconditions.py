@@ -82,7 +82,8 @@ class PreconditionChecker:
         Raises:
             InvariantViolation: Only the primary has the job, although backups have long been available.
         """
-        if len(primaries) == 1 and self._lacks_replica(history, primaries[0], at_us):
+        # A stalled worker starts a job long after its assignment. Faults since then may have removed the replicas.
+        if len(primaries) == 1 and self._lacks_replica(history, primaries[0], history.assigned_us or at_us):
             raise InvariantViolation(f"P1: a job of {primaries[0].address} started before it was replicated", run.job)
 
     def on_accepted(self, node: SimNode, answer: Accepted, at_us: int) -> None:
