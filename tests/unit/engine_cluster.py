@@ -17,7 +17,7 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
-from zhero.codec.matching import earlier_unique_keys, read_param, unique_key
+from zhero.codec.matching import earlier_unique_keys, matches, read_param, unique_key
 from zhero.codec.schedules import SCHEDULES
 from zhero.codec.splicing import VALUES
 from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
@@ -108,6 +108,7 @@ class Peer:
             journal=disk is not None,
             calendar=cluster.calendar,
             read_param=read_param,
+            matches=matches,
             key_of=unique_key,
             earlier_keys_of=earlier_unique_keys,
             values=VALUES,

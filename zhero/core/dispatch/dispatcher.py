@@ -226,8 +226,11 @@ class Dispatcher:
         """
         has_admitted = False
         for log in self._shards.logs:
-            if log.shard.has_queued and log.role is Role.SERVING:
-                has_admitted |= log.shard.admit_limited(self._read_param, now_ms)
+            if log.role is Role.SERVING:
+                shard = log.shard
+                shard.served_since_ms = shard.served_since_ms or now_ms
+                if shard.has_queued:
+                    has_admitted |= shard.admit_limited(self._read_param, now_ms)
         return has_admitted
 
     def _grant_permits(self, now_ms: int) -> None:

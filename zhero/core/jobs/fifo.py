@@ -24,6 +24,7 @@ _Rank = tuple[int, int, int, int, JobId]
 
 class _Turn(Enum):
     BLOCKED = auto()  # an earlier job has not finished
+    RESERVED = auto()  # the job is being replaced: it blocks the later jobs, but cannot become next
     NEXT = auto()  # the limiter has the job, and checks its other limits
     STARTED = auto()  # the job is running or waits for a retry
 
@@ -56,6 +57,7 @@ class FifoOrder:
     Attributes:
         changed: The lines that may have a new first job.
         blocked_counts: The number of jobs that wait for an earlier job, by work key and limit name.
+        reserved: The jobs that keep their positions while they are being replaced. The set is updated in place.
     """
 
     def __init__(self, is_ready: Callable[[JobId], bool]) -> None:
@@ -64,6 +66,7 @@ class FifoOrder:
         self._positions: dict[JobId, _Position] = {}
         self.changed: dict[PoolKey, None] = {}
         self.blocked_counts: Counter[tuple[WorkKey, str]] = Counter()
+        self.reserved: set[JobId] = set()
 
     def __iter__(self) -> Iterator[JobId]:
         """Iterate over the jobs that wait for an earlier job."""
@@ -108,6 +111,7 @@ class FifoOrder:
         if position is None:
             return
         self._count_blocked(position, -1)
+        self.reserved.discard(job)
         for key in position.keys:
             line = self._lines[key]
             line.job_count -= 1
@@ -125,9 +129,17 @@ class FifoOrder:
         if position is not None and position.turn is not _Turn.STARTED:
             self.remove(job)
 
+    def reserve(self, job: JobId) -> None:
+        """Let a job that has not started keep its position until it is removed, without becoming next."""
+        position = self._positions.get(job)
+        if position is not None and position.turn is not _Turn.STARTED:
+            self._set_turn(position, _Turn.RESERVED)
+            self.reserved.add(job)
+            self.changed.update(dict.fromkeys(position.keys))  # The job may no longer be ready.
+
     def jobs_of(self, tasks: Container[str]) -> list[JobId]:
-        """Return the jobs of `tasks` that are in a line, in the order of their arrival."""
-        return [job for job, position in self._positions.items() if position.work[0] in tasks]
+        """Return the jobs of `tasks` that are in a line and are not being replaced, in the order of their arrival."""
+        return [job for job, item in self._positions.items() if item.work[0] in tasks and job not in self.reserved]
 
     def take_next(self) -> list[JobId]:
         """Return the jobs that have become next since the last call."""
@@ -150,7 +162,7 @@ class FifoOrder:
             return False
         if position.turn is _Turn.NEXT and not self._is_first_in_all(job):
             self._set_turn(position, _Turn.BLOCKED)
-        return position.turn is not _Turn.BLOCKED
+        return position.turn in (_Turn.NEXT, _Turn.STARTED)
 
     def _is_first_in_all(self, job: JobId) -> bool:
         return all(self._first(key) == job for key in self._positions[job].keys)

@@ -72,6 +72,7 @@ class Limiter:
         self._jobs = jobs
         self._push = push
         self._fifo = FifoOrder(jobs.is_ready)
+        self.reserved = self._fifo.reserved
         self._lanes: dict[tuple[WorkClass, tuple[PoolKey, ...]], Lane] = {}
         self._pools: dict[PoolKey, PermitPool] = {}
         self._admitted: dict[JobId, Lane] = {}
@@ -144,19 +145,28 @@ class Limiter:
                 self._changed[pool] = None
             self._release_lane(lane)
 
-    def withdraw(self, job: JobId) -> None:
+    def withdraw(self, job: JobId, *, keeps_position: bool = False) -> None:
         """Remove a waiting job from the limiter's queues, because the job's arguments or options are about to change.
 
-        They determine in which queue the job waits. A job that is waiting for a retry keeps its turn.
+        They determine in which queue the job waits. A job that is waiting for a retry keeps its turn. With
+        `keeps_position`, any other job reserves its position in strict FIFO order until `drop_reservations` is called.
         """
         self._revoke_admission(job)
-        self._fifo.remove_unstarted(job)
+        if keeps_position:
+            self._fifo.reserve(job)
+        else:
+            self._fifo.remove_unstarted(job)
         lane = self._lane_of(job) if self.size else None
         if lane is not None:
             if job in lane.jobs:
                 del lane.jobs[job]
                 self.size -= 1
             self._drop_lane_if_unused(lane)
+
+    def drop_reservations(self, jobs: Iterable[JobId]) -> None:
+        """Give up the positions that these jobs have reserved, because the jobs are about to be queued again."""
+        for job in self.reserved.intersection(jobs):
+            self._fifo.remove(job)
 
     def _revoke_admission(self, job: JobId) -> None:
         lane = self._admitted.pop(job, None)
@@ -241,7 +251,7 @@ class Limiter:
         read_param: ReadParam,
         started_jobs: Callable[[], Iterable[JobId]],
         *,
-        is_inherited: bool,
+        taken_over_at_ms: int,
         expects_older_jobs: bool,
     ) -> None:
         """Move to the ready queue every waiting job that its concurrency and rate limits now allow to start.
@@ -250,15 +260,15 @@ class Limiter:
             read_param: Reads the value of a limit's `by` argument from a job's encoded arguments.
             started_jobs: Returns the jobs that might be assigned to workers or waiting for a retry. Only the first
                 `process_pending` call uses this function.
-            is_inherited: Whether another primary or process served this shard before. If so, the limiter does not
-                know when the last jobs started.
+            taken_over_at_ms: When this node took the shard over from another primary or process, or 0 if it did not.
+                The limiter does not know when jobs started before that time.
             expects_older_jobs: Whether to hold back the jobs with `in_order` limits, because older jobs are about to
                 arrive.
         """
         self._read_param = read_param
         if not self._is_initialized:
             self._is_initialized = True
-            self._taken_over_at_ms = self._now_ms if is_inherited else 0
+            self._taken_over_at_ms = taken_over_at_ms
             self._adopted = list(started_jobs())
         adopted, self._adopted = self._adopted, []
         for job in adopted:

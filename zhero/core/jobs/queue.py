@@ -79,6 +79,7 @@ class JobQueue(JobStore):
         self.misplaced: OrderedDict[JobId, None] = OrderedDict()  # oldest first; may include stale ids
         self._keeps_jobs = name == "delayed"  # whether the jobs of `coordinated_tasks` are dispatched here
         self.expects_older_jobs = False  # whether jobs that must run in FIFO order are on their way to this shard
+        self.served_since_ms = 0  # when this node first dispatched from the shard
         self._granted: list[JobId] = []  # permit requests that have acquired their permits
         self._can_dispatch = can_dispatch
         self._last_import_index = -1  # index of the last entry that imported jobs from another shard
@@ -174,7 +175,10 @@ class JobQueue(JobStore):
         self.limiter_states.prune(now_ms)
         size_before = len(self._ready_queues)
         limiter.process_pending(
-            read_param, self.recorded_jobs, is_inherited=self.epoch > 1, expects_older_jobs=self.expects_older_jobs
+            read_param,
+            self.recorded_jobs,
+            taken_over_at_ms=(self.served_since_ms or now_ms) if self.epoch > 1 else 0,
+            expects_older_jobs=self.expects_older_jobs,
         )
         has_admitted = len(self._ready_queues) > size_before
         self._prune_if_needed()
@@ -379,12 +383,15 @@ class JobQueue(JobStore):
         record = self._records.get(job)
         return (self.header_of(job), None) if record is None else (record.header, record.target)
 
-    def _withdraw(self, record: JobRecord) -> None:
-        """Remove a waiting job from the queues. Call this before the job's arguments or header change."""
+    def _withdraw(self, record: JobRecord, *, keeps_position: bool = False) -> None:
+        """Remove a waiting job from the queues. Call this before the job's arguments or header change.
+
+        With `keeps_position`, the job blocks the later jobs of its FIFO limits until it is queued again.
+        """
         header = record.header
         self._ready_queues.discard(header.work_key, priority_of(header, self.policies), record.job)
         if self._limiter is not None:
-            self._limiter.withdraw(record.job)
+            self._limiter.withdraw(record.job, keeps_position=keeps_position)
 
     def _set_aside_paused(self, header: Header, jobs: list[JobId], is_paused: IsPaused) -> list[JobId]:
         """Move the paused jobs among `jobs` to a separate list, and return the jobs that are not paused."""
@@ -401,6 +408,8 @@ class JobQueue(JobStore):
         self, header: Header, jobs: list[JobId], target: Incarnation | None, front: bool, *, is_old: bool = False
     ) -> None:
         """Queue ready jobs. `is_old` means that they have already waited in another shard or another queue."""
+        if self._limiter is not None and self._limiter.reserved:
+            self._limiter.drop_reservations(jobs)
         if header.task in self.coordinated_tasks and self._is_misplaced(header):
             self.misplaced.update(dict.fromkeys(jobs))
             return

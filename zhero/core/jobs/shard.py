@@ -451,7 +451,8 @@ class Shard(JobQueue):
         job, due_at_ms = entry.job, entry.due_at_ms
         self._require_transition(job, entry)
         record = self._ensure_record(job)
-        self._withdraw(record)
+        # The job is queued again only when this entry is committed. No later job may overtake it meanwhile.
+        self._withdraw(record, keeps_position=not due_at_ms)
         self.bytes -= record.size
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
         if entry.header is not None:

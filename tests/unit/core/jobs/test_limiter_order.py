@@ -154,3 +154,30 @@ def test_replaced_job_is_queued_once(in_order: bool) -> None:
     node.ask(Enqueue("index", [(node.new_id(), encode({"page": 1}, "params"))]))
     assert node.status().limited == {"shared": 3}
     assert run_jobs(node, 4) == (jobs if in_order else [jobs[0], *jobs[2:], jobs[1]])
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+def test_job_keeps_its_position_while_its_replacement_is_replicated(is_paused: bool) -> None:
+    limit = LimitSpec("shared", 1, starts=1, per_ms=500, in_order=True)
+    index = TaskSpec("index", limits=(limit,), unique=UniqueRule(("page",), "replace"))
+    cluster = cluster_with(index, names="ab", works_ms=10)
+    owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
+    backup = next(peer for peer in cluster.peers.values() if not peer.is_owner)
+    jobs = [owner.put("index", params=encode({"page": page}, "params"))[0] for page in range(3)]
+    owner.ask_and_wait(PauseJobs("index", encode({"draft": True}, "params")))
+    cluster.run(300)
+    backup.blocked_since_ms = cluster.now_ms
+    owner.put("index", params=encode({"page": 1, "draft": is_paused}, "params"))
+    cluster.run(500)
+    backup.blocked_since_ms = None
+    cluster.run(3_000)
+    assert [item.run.job for item in cluster.runs_of(jobs)] == ([jobs[0], jobs[2]] if is_paused else jobs)
+
+
+def test_rate_limit_is_open_one_interval_after_a_change_of_leader() -> None:
+    cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("api", starts=2, per_ms=1_000),)), works_ms=10)
+    cluster.kill(next(peer.name for peer in cluster.peers.values() if peer.is_owner))
+    cluster.run(10_000)
+    jobs = next(peer for peer in cluster.peers.values() if peer.running).put("call")
+    cluster.run(100)
+    assert len(cluster.runs_of(jobs)) == 1
