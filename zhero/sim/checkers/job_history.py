@@ -224,6 +224,7 @@ class JobHistories:
         self._successors: dict[JobId, JobId] = {}  # the id of a unique job -> the job to which that id now refers
         self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
+        self._assigned_us: dict[JobId, int] = {}  # for the jobs whose history begins with their first run
 
     def after_step(self, node: SimNode, step: TraceStep) -> list[tuple[Caller, Call, int, Answer]]:
         """Record the calls, log entries, events and replies that a node handled in one simulation step.
@@ -262,6 +263,8 @@ class JobHistories:
                 for job in entry.jobs:
                     if job in self.jobs:
                         self.jobs[job].assigned_us = step.at_us
+                    else:
+                        self._assigned_us[job] = step.at_us
             elif isinstance(entry, Revived) and entry.job in self.jobs:
                 history = self.jobs[entry.job]
                 # After many restarts from journals, two primaries may both have the dead letter, and both revive it.
@@ -395,6 +398,7 @@ class JobHistories:
                 return None
             parent = broadcast
         history = self.jobs[run.job] = JobHistory(run.job, header.task, header.scope, parent, number)
+        history.assigned_us = self._assigned_us.pop(run.job, 0)
         if parent and number and parent not in self.jobs:
             self.jobs[parent] = JobHistory(parent, header.task, header.scope, number=number)
         return history
