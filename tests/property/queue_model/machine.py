@@ -273,6 +273,9 @@ class QueueMachine(RuleBasedStateMachine):
         task = self.tasks[job.task].on(self.node).options(run_in=delay_ms / 1000, priority=job.chosen_priority)
         rule = self.model.tasks[job.task].unique
         expected = self.model.enqueue(job, delay_ms)
+        # After a retry or a deploy, a key can have several unfinished jobs. The manual leaves open which is returned.
+        kept = self.model.duplicates(job, *LIVE) if expected is not job and rule.then == "keep" else []
+        is_soon &= len(kept) < 2
         if expected is not job and rule.then == "raise":
             assert await raises(zhero.AlreadyQueued, task.enqueue(job.key, job.text)), (
                 f"a duplicate was accepted: {job}"
@@ -283,7 +286,8 @@ class QueueMachine(RuleBasedStateMachine):
         else:
             handle = await task.enqueue(job.key, job.text)
             assert handle.existed == (expected is not job), f"wrong decision about a duplicate: {job}"
-            assert not handle.existed or handle.id == expected.ids[0], f"not a duplicate of {expected}"
+            ids = [other.ids[0] for other in (expected, *kept)] if handle.existed else [handle.id]
+            assert handle.id in ids, f"not a duplicate of {expected}"
             expected.ids += [] if handle.existed else [handle.id]
         if expected is job:
             job.ids.insert(0, job.ids.pop())  # A job's own id comes before the ids of the jobs that it supersedes.

@@ -151,7 +151,9 @@ class Queue:
             recent = [
                 other
                 for other in self.duplicates(job, "succeeded")
-                if rule.per_ms and other.window_rule == rule and self.now < other.enqueued_at + rule.per_ms
+                if other.window_rule is not None
+                and other.window_rule.by_key == rule.by_key
+                and self.now < other.enqueued_at + other.window_rule.per_ms
             ]
             if live or recent:
                 return (live or recent)[0]
