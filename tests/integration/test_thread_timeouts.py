@@ -59,3 +59,25 @@ async def test_next_job_waits_for_a_timed_out_thread(
         gate.set()
         with pytest.raises(zhero.JobTimedOut):
             await first.result()
+
+
+async def test_timed_out_thread_does_not_run_again_after_a_graceful_stop(caplog: pytest.LogCaptureFixture) -> None:
+    gate, starts = threading.Event(), []
+
+    @zhero.task(timeout=0.05, max_running=1)
+    def hang() -> None:
+        starts.append(zhero.current().attempt)
+        assert gate.wait(TIMEOUT_S)
+
+    async with asyncio.timeout(TIMEOUT_S), zhero.Node([hang]) as first:
+        job = await first.enqueue(hang)
+        while "its thread keeps running" not in caplog.text:
+            await asyncio.sleep(0.01)
+        async with zhero.Node([hang]) as second:
+            while len((await second.status()).members) < 2:
+                await asyncio.sleep(0.01)
+            await first.aclose(drain_timeout=0.5)
+            gate.set()
+            with pytest.raises(zhero.JobTimedOut):
+                await second.result(job.id)
+    assert starts == [1]

@@ -332,6 +332,11 @@ class Executor:
         if active.handler.polls_stop:  # if it does not stop, its thread is abandoned when coroutines are force-closed
             active.deadline = time.monotonic() + CLOSE_CANCELS_MAX * CANCEL_RETRY_S
             self._arm_timer(active.deadline)
+        elif active.handler.mode == "thread" and active.stop is Status.TIMED_OUT:
+            self._cancel_worker(
+                active
+            )  # The run has already failed, and the node cannot wait for its thread any longer.
+            return True
         elif active.handler.mode == "thread":
             self._log.warning(
                 "! %s is still running in a thread, which cannot be interrupted. The job could start again on another"
