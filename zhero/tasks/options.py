@@ -116,10 +116,14 @@ def duration_ms(value: object) -> int:
         ValueError: The value is not a duration, is negative, or is longer than ten years.
     """
     if isinstance(value, timedelta):
-        return _check_range(-(-value // timedelta(milliseconds=1)))
+        return _check_range(_ceil_timedelta_ms(value))
     if not _is_number(value):
         raise ValueError("expected a number of seconds or a timedelta")
     return _check_range(_ceil_ms(value * 1000) if abs(value) <= DURATION_MAX_MS else None)
+
+
+def _ceil_timedelta_ms(value: timedelta) -> int:
+    return -(-(value // timedelta(microseconds=1)) // 1000)
 
 
 def frequency_ms(value: object) -> int:
@@ -129,7 +133,7 @@ def frequency_ms(value: object) -> int:
         ValueError: The value is not a duration, is out of range, or appears to be in seconds.
     """
     if isinstance(value, timedelta):
-        period_ms = _check_range(-(-value // timedelta(milliseconds=1)))
+        period_ms = _check_range(_ceil_timedelta_ms(value))
     elif _is_number(value):
         period_ms = _check_range(_ceil_ms(value) if abs(value) <= DURATION_MAX_MS else None)
     else:

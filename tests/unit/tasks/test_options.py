@@ -45,7 +45,21 @@ def test_duration_accepts_seconds_or_timedelta_and_rounds_up(given: Any, expecte
 
 @pytest.mark.parametrize(
     "given",
-    [-1, -0.001, math.nan, math.inf, -math.inf, True, "1", None, Fraction(1), timedelta(seconds=-1), 10**400, 1e300],
+    [
+        -1,
+        -0.001,
+        math.nan,
+        math.inf,
+        -math.inf,
+        True,
+        "1",
+        None,
+        Fraction(1),
+        timedelta(seconds=-1),
+        timedelta.max,
+        10**400,
+        1e300,
+    ],
 )
 def test_invalid_duration_is_rejected(given: Any) -> None:
     with pytest.raises(ValueError, match=r"seconds|between 0 and ten years"):
