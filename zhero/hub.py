@@ -418,7 +418,7 @@ class Hub(ScheduleApi):
 
         Raises:
             TaskNotFound: No node has the task.
-            ParamsInvalid: An argument in `where` is unknown, sensitive or cannot be encoded.
+            ParamsInvalid: An argument in `where` is unknown or cannot be encoded.
         """
         return await self.pause_typed(name, where or {}, lifted=True) is not None
 
@@ -448,7 +448,7 @@ class Hub(ScheduleApi):
         task = name if isinstance(name, str) else name.name
         local_task = self.find_task(task) if isinstance(name, str) else name
         if local_task is not None:
-            where = internals(local_task).some_params(where)
+            where = internals(local_task).some_params(where, is_resume=lifted)
         call = PauseJobs(task, encode({**where}, "params"), for_ms, lifted, texts or None)
         answer = await self._request(call, ActionResult)
         return answer.unreachable if answer.done else None

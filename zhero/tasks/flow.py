@@ -277,7 +277,8 @@ class Flow:
         """A placeholder for the list of the jobs that have failed. Pass it to a cleanup step.
 
         The list is empty if all steps have succeeded, and has at most 1,000 entries, oldest first. If the workflow was
-        cancelled, the first entry is the workflow's own job, with the status "cancelled".
+        cancelled, the first entry is the workflow's own job, with the status "cancelled". Its `job_id` is the
+        hexadecimal id, even if the workflow has a custom id.
         """
         return cast("list[StepFailure]", CleanupInput("failures"))
 

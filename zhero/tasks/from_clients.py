@@ -60,7 +60,8 @@ def _validate_pause(call: PauseJobs, task: Task | None) -> PauseJobs:
     where = _decode_params(call.where)
     if task is None:
         return call
-    arguments = internals(task).some_params(internals(task).read_typed(where, call.typed or {}))
+    values = internals(task).read_typed(where, call.typed or {})
+    arguments = internals(task).some_params(values, is_resume=call.is_lifted)
     return replace(call, where=encode({**arguments}, "params"), typed=None)
 
 

@@ -164,7 +164,7 @@ class TaskInternals:
             raise ParamsInvalid(f"task {task.name}: flow.map needs a function with a positional parameter")
         return name
 
-    def some_params(self, params: Mapping[str, Any]) -> Mapping[str, Any]:
+    def some_params(self, params: Mapping[str, Any], *, is_resume: bool) -> Mapping[str, Any]:
         """Validate the argument values by which `pause(where=...)` selects jobs, and return them in serializable form.
 
         Raises:
@@ -174,7 +174,8 @@ class TaskInternals:
         unknown = task._signature.describe_unknown([*params])
         if unknown is not None:
             raise ParamsInvalid(f"task {task.name}: {unknown}")
-        task.refuse_sensitive(params, "a pause")
+        if not is_resume:  # A deploy may have marked an argument as sensitive after the jobs were paused.
+            task.refuse_sensitive(params, "a pause")
         adapter = task._signature.adapter
         return params if adapter.is_plain else adapter.dump_params(task.name, dict(params))
 

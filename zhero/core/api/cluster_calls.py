@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ..dispatch.limit_pauses import LimitPauses
+from ..dispatch.limit_pauses import LimitPauses, redact_filter
 from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
 from ..limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PAUSES_MAX_COUNT, Limits
@@ -16,6 +16,7 @@ from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from ..schema.effects import Caller, Outbox
 from ..schema.members import Incarnation
+from ..schema.payloads import NO_PARAMS
 from ..schema.requests import (
     ActionResult,
     Answer,
@@ -133,7 +134,14 @@ class ClusterCalls:
         pauses = self._member_list.pauses
         is_known = call.task in self._member_list.specs or any(active.task == call.task for active in pauses.active)
         update = pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
-        if not is_known:
+        # Users cannot see the filter of a redacted rule, so resuming the whole task lifts such rules too.
+        redacted = [
+            pauses.make_update(rule.task, rule.where, 0, now_ms, lifted=True)
+            for rule in (pauses.active if call.is_lifted and call.where == NO_PARAMS else ())
+            if rule.task == call.task and redact_filter(rule, self._shards.policies) != rule
+        ]
+        is_valid_name = len(call.task) <= NAME_MAX_LENGTH
+        if not (is_known or (is_valid_name and self._member_list.awaits_task_tables)):
             self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH]))
         elif not is_valid_pause(update) or not 0 <= call.for_ms <= DURATION_MAX_MS:
             self._replies.send(
@@ -151,15 +159,17 @@ class ClusterCalls:
                     f"the cluster already has the maximum of {PAUSES_MAX_COUNT} pause rules; resume some tasks first",
                 ),
             )
-        elif call.is_lifted and all(
-            (active.task, active.where) != (update.task, update.where) for active in pauses.active
+        elif (
+            call.is_lifted
+            and not redacted
+            and all((active.task, active.where) != (update.task, update.where) for active in pauses.active)
         ):
             if self._may_have_paused_limits(call.task):
                 self._routing.route(caller, call, now_ms, to_owner=True)
             else:
                 self._replies.send(caller, ActionResult(False))
         else:
-            pauses.merge([update], now_ms)
+            pauses.merge([update, *redacted], now_ms)
             self._on_paused(now_ms)
             for member in self._member_list.others:
                 self._membership.send_task_table(member.incarnation)

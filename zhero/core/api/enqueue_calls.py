@@ -66,7 +66,9 @@ class EnqueueCalls:
         if refused is None and call.steps and self._admission.is_new(call):
             refused = check_releases(call, [member.info for member in self._member_list])
         spec = self._member_list.specs.get(call.task)
-        if refused is not None:
+        if refused is not None and refused.reason is Refusal.UNKNOWN_TASK and self._may_not_know_all_tasks():
+            self._routing.route(caller, call, now_ms, to_owner=True)
+        elif refused is not None:
             self._replies.send(caller, refused)
         elif (
             call.delay_ms
@@ -91,6 +93,10 @@ class EnqueueCalls:
             self._routing.route(caller, call, now_ms, to_owner=True)
         else:
             self._put(self._shards.own, caller, call, now_ms)
+
+    def _may_not_know_all_tasks(self) -> bool:
+        """Return whether this node has just joined, so that the owner knows better which tasks the cluster has."""
+        return not self._ownership.is_local and self._member_list.awaits_task_tables
 
     def _can_relay(self, call: Enqueue) -> bool:
         """Return whether this node can forward an enqueue call to the elected leader while this node shuts down.

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
 from ..membership.member_list import MemberList
@@ -210,7 +211,10 @@ class Inspection:
             missing=sorted(self.missing()),
             uptime_ms=now_ms - self._since_ms,
             mixed=sorted(self._member_list.mismatch_counts),
-            pauses=[*self._member_list.pauses.active, *paused_limits],
+            pauses=[
+                *[redact_filter(pause, self._shards.policies) for pause in self._member_list.pauses.active],
+                *paused_limits,
+            ],
             waits_ms=max((shard.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
             limited={name: count for log in self._shards for name, count in log.shard.waiting_by_limit().items()},
         )

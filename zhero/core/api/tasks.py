@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.scheduler import Scheduler
 from ..failover.owner import Ownership
 from ..membership.member_list import MemberList
@@ -114,7 +115,8 @@ class TaskTables:
     def _emit_paused(self, pause: Pause, now_ms: int, *, is_lifted: bool = False) -> None:
         now = self._member_list.pauses.wall_clock_ms(now_ms)
         ends_in_ms = max(1, pause.until_ms - now) if pause.until_ms else 0
-        self._outbox.emit(TaskPaused(pause.task, pause.where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
+        where = redact_filter(pause, self._shards.policies).where
+        self._outbox.emit(TaskPaused(pause.task, where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
 
     def tick(self, now_ms: int) -> None:
         """Remove the expired pause rules.

@@ -6,6 +6,7 @@ The pauses are stored in the delayed shard, as part of each limit's `LimitHistor
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import islice
 
 from ..jobs.permits import VALUE_MAX_BYTES, ReadParam, pool_key
@@ -16,7 +17,7 @@ from ..schema.effects import Outbox
 from ..schema.entries import Imported
 from ..schema.events import TaskPaused
 from ..schema.payloads import NO_PARAMS
-from ..schema.policies import TaskPolicy, limits_of
+from ..schema.policies import Policies, TaskPolicy, limits_of
 from ..schema.records import Chunk, JobRecord
 from ..schema.values import Pause
 from ..schema.versions import Version
@@ -34,6 +35,14 @@ def limits_to_pause(task: str, limits: tuple[LimitSpec, ...]) -> list[LimitSpec]
     # A limit per key is preferred, so that the response for one customer does not stop the other customers.
     ranked = sorted(rates or own, key=lambda limit: (not limit.by, limit.name != f"{task}()"))
     return rates if rates and not ranked[0].by else ranked[:1]
+
+
+def redact_filter(pause: Pause, policies: Policies) -> Pause:
+    """Hide the arguments of a user's pause if a deploy has marked one of them as sensitive since."""
+    # The core cannot decode the filter. A value that contains such a name is hidden too, which does no harm.
+    sensitive = policies[pause.task].sensitive if pause.task in policies else ()
+    name = next((name for name in sensitive if name.encode() in pause.where), None)
+    return pause if name is None else replace(pause, where=_as_filter(name, _HIDDEN))
 
 
 class LimitPauses:

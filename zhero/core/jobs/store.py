@@ -16,6 +16,7 @@ The store counts the jobs by state and by worker, and tracks their total size. `
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -35,7 +36,7 @@ from ..schema.records import (
     UniqueWindow,
 )
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import Header, JobInfo, JobState, Outcome, Progress, SortKey, Status
+from ..schema.values import Failure, Header, JobInfo, JobState, Outcome, Progress, SortKey, Status
 from .headers import HeaderTable
 from .limiter import Limiter
 from .limiter_states import LimiterStates
@@ -51,6 +52,9 @@ TIMESTAMP_MASK = (1 << 48) - 1
 _NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
 """The smallest and the largest timestamp, each encoded as six bytes, as in the stored form of a queued job."""
 _RAN_STATUSES = frozenset(Status) - {Status.CANCELLED, Status.LOST}
+
+_FAILED_STEP = re.compile(r"(?P<task>.+?) \((?P<job>[0-9a-f]{32})\) failed: ")
+"""The start of the error message of a failed workflow; see `describe_failure`."""
 
 
 def has_text(info: JobInfo, text: str) -> bool:
@@ -265,6 +269,20 @@ class JobStore:
                     found.append(job)
         return found
 
+    def _hide_step_error(self, outcome: Outcome | None) -> Outcome | None:
+        """Remove a step's error from the outcome of its workflow, if the step's task has gained a sensitive argument.
+
+        The error may contain the value, and only the step has the arguments that are needed to redact it.
+        """
+        failure = None if outcome is None else outcome.failure
+        match = None if failure is None else _FAILED_STEP.match(failure.message)
+        if outcome is None or failure is None or match is None:
+            return outcome
+        step, policy = self.dead.get(JobId(int(match["job"], 16))), self.policies.get(match["task"])
+        if policy is None or set(policy.sensitive) <= set(() if step is None else step.header.sensitive):
+            return outcome
+        return replace(outcome, failure=Failure(failure.kind, f"{match[0]}see the dead letter of that step"))
+
     def _sensitive(self, header: Header, data: bytes) -> tuple[str, ...]:
         """Return the names of the arguments that were sensitive when the job was enqueued, or are sensitive now.
 
@@ -396,7 +414,7 @@ class JobStore:
             if header.step.number:
                 parent = header.step.flow
             else:
-                progress = self.steps.progress(job)
+                progress, outcome = self.steps.progress(job), self._hide_step_error(outcome)
         return JobInfo(
             job=job,
             task=header.task,

@@ -260,6 +260,11 @@ class MemberList:
         self.update_tasks_hash()
         return self.merge_specs()
 
+    @property
+    def awaits_task_tables(self) -> bool:
+        """Whether the tasks of some member are not known yet."""
+        return any(not member.tasks_hash for member in self.others)
+
     def update_tasks_hash(self) -> None:
         """Recompute the hash of this node's tasks and pause rules, which its heartbeats announce to other members."""
         self.local.tasks_hash = hash_task_table(self.local.specs, self.pauses.active)
