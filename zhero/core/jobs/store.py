@@ -16,14 +16,13 @@ The store counts the jobs by state and by worker, and tracks their total size. `
 
 from __future__ import annotations
 
-import re
 from collections import OrderedDict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from ...errors import Bug
 from ..limits import Limits
-from ..schema.ids import JobId
+from ..schema.ids import NO_JOB, JobId, parse_job_id
 from ..schema.members import Incarnation, ShardName
 from ..schema.policies import Policies, priority_of
 from ..schema.records import (
@@ -52,9 +51,6 @@ TIMESTAMP_MASK = (1 << 48) - 1
 _NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
 """The smallest and the largest timestamp, each encoded as six bytes, as in the stored form of a queued job."""
 _RAN_STATUSES = frozenset(Status) - {Status.CANCELLED, Status.LOST}
-
-_FAILED_STEP = re.compile(r"(?P<task>.+?) \((?P<job>[0-9a-f]{32})\) failed: ")
-"""The start of the error message of a failed workflow; see `describe_failure`."""
 
 
 def has_text(info: JobInfo, text: str) -> bool:
@@ -275,13 +271,14 @@ class JobStore:
         The error may contain the value, and only the step has the arguments that are needed to redact it.
         """
         failure = None if outcome is None else outcome.failure
-        match = None if failure is None else _FAILED_STEP.match(failure.message)
-        if outcome is None or failure is None or match is None:
+        if outcome is None or failure is None:
             return outcome
-        step, policy = self.dead.get(JobId(int(match["job"], 16))), self.policies.get(match["task"])
+        subject, separator, _ = failure.message.partition(") failed: ")  # `describe_failure` writes this message.
+        task, _, step_id = subject.rpartition(" (")
+        step, policy = self.dead.get(parse_job_id(step_id) or NO_JOB), self.policies.get(task)
         if policy is None or set(policy.sensitive) <= set(() if step is None else step.header.sensitive):
             return outcome
-        return replace(outcome, failure=Failure(failure.kind, f"{match[0]}see the dead letter of that step"))
+        return replace(outcome, failure=Failure(failure.kind, f"{subject}{separator}see the dead letter of that step"))
 
     def _sensitive(self, header: Header, data: bytes) -> tuple[str, ...]:
         """Return the names of the arguments that were sensitive when the job was enqueued, or are sensitive now.
