@@ -269,6 +269,8 @@ class Queue:
         for job in self.in_state("delayed"):
             if job.ready_at <= now:
                 job.state = "ready"
+                if any(until == job.ready_at for _, until in self.limit_pauses):
+                    job.released_at = now  # The job becomes due in the moment in which its limit opens for all jobs.
 
     def in_state(self, *states: str) -> list[Job]:
         return [job for job in self.jobs if job.state in states]
