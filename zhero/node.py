@@ -100,6 +100,8 @@ class Node(Hub):
         bind: The address to listen on. Defaults to a free port on the loopback interface.
         join: The endpoints of other nodes, which may contain DNS names. Defaults to this user's nodes on this host.
         advertise: The address at which other nodes reach this node, if it differs from `bind`.
+        zone: The failure domain of this node, such as its machine or data centre. Replicas are kept in another zone if
+            there is one, and otherwise on another host.
         profile: The timing of failure detection: "fast", "lan" (the default) or "wan". Must be the same on all nodes.
         cluster: The name of the cluster. Only nodes with the same name work together. Derived from the project by
             default.
@@ -127,6 +129,8 @@ class Node(Hub):
             default is like "auto", except that a journal problem never makes the node refuse a job or fail to start.
         durability: The failures that an accepted job survives. "process" (the default) covers the death of every
             process. "power" also covers a power loss, at the cost of a disk sync. "memory" writes nothing to disk.
+        durable_disk: Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the
+            leader and as backups. Defaults to True if the node has a journal and `join` is not set.
         runtime_dir: The directory in which processes on this host discover one another. Defaults to a private directory
             of this user.
         secret: The shared secret that every member and client must have; see `zhero keygen`. To rotate it, pass several
@@ -156,6 +160,7 @@ class Node(Hub):
         bind: str | None = None,
         join: str | Iterable[str] | None = None,
         advertise: str | None = None,
+        zone: str | None = None,
         profile: str | None = None,
         cluster: str | None = None,
         workers: int | None = None,
@@ -173,6 +178,7 @@ class Node(Hub):
         id_ttl: float | None = None,
         data_dir: str | Path | None = None,
         durability: str | None = None,
+        durable_disk: bool | None = None,
         runtime_dir: str | Path | None = None,
         secret: str | Iterable[str] | None = None,
         secret_file: str | Path | None = None,
@@ -189,6 +195,7 @@ class Node(Hub):
             bind=bind,
             join=join if join is None or isinstance(join, str) else list(join),
             advertise=advertise,
+            zone=zone,
             profile=profile,
             cluster=cluster,
             workers=workers,
@@ -206,6 +213,7 @@ class Node(Hub):
             id_ttl=id_ttl,
             data_dir=data_dir,
             durability=durability,
+            durable_disk=durable_disk,
             runtime_dir=runtime_dir,
             secret=secret if secret is None or isinstance(secret, str) else list(secret),
             secret_file=secret_file,
@@ -396,6 +404,8 @@ class Node(Hub):
             if data_directory is None
             else partial(open_journal_in, data_directory.folder, cluster, config.durability),
             is_journal_optional=config.is_journal_optional,
+            zone=config.zone or "",
+            durable_disk=config.durable_disk,
             clock=self._clock(),
         )
         driver = Driver(setup, self._handlers, self._log)

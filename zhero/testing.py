@@ -108,6 +108,7 @@ class TestNode(Node):
             advertise="tcp://127.0.0.1:0",
             join=(),
             durability="memory",
+            durable_disk=False,
             partition="available",
             quorum=0,
             max_running=0,

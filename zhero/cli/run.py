@@ -141,9 +141,8 @@ def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
     if args.node is None:
         paths = settings.resolve(tasks=args.tasks).tasks or (Path("tasks"),)
         reloader = Reloader(paths) if args.reload else None
-        is_unset = (
-            options["data_dir"] is None and settings.resolve(durability="memory").origins["data_dir"] == "default"
-        )
+        origins = settings.resolve(durability="memory", durable_disk=False).origins
+        is_unset = options["data_dir"] is None and origins["data_dir"] == "default"
         if is_unset and not is_test():  # A test cluster has a journal only on request.
             options["data_dir"] = AUTO
         options["tasks"] = paths if reloader is None else reloader.load()

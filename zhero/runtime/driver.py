@@ -110,6 +110,8 @@ class DriverSetup:
         open_journal: A function that takes the current time and opens the journal. None if the node has no journal.
         is_journal_optional: Whether the node keeps running without a journal if the journal fails. This is the case if
             the user did not explicitly ask for a journal.
+        zone: The node's failure domain, or an empty string.
+        durable_disk: Whether the journal outlives the node. It is ignored if the journal cannot be opened.
         clock: The clock to use, or None for a clock that starts at the current wall time.
     """
 
@@ -125,6 +127,8 @@ class DriverSetup:
     has_job_listeners: Callable[[], bool]
     open_journal: Callable[[int], Journal] | None = None
     is_journal_optional: bool = False
+    zone: str = ""
+    durable_disk: bool = False
     clock: Clock | None = None
 
 
@@ -213,7 +217,7 @@ class Driver:
         self._network = Network(config, incarnation, self, self._log, self._rng)
         member, seeds = await self._network.open(stack)
         self._engine = Engine(
-            member,
+            replace(member, zone=setup.zone, durable_disk=setup.durable_disk and self._journal is not None),
             setup.limits,
             self.clock.now_ms(),
             self._rng,

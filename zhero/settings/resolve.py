@@ -45,7 +45,7 @@ JOURNAL_WAIT_MS = 1_000
 
 This limit applies only to the default journal, and not to a journal that the user has configured.
 """
-DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "durability")
+DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "durability", "durable_disk")
 """The settings that a test run ignores if they come from the project file.
 
 These settings would connect the tests to the cluster or the journal of the real application.
@@ -69,6 +69,8 @@ class Settings:
             list is empty, the node joins the nodes that the same user runs on this host.
         advertise: The address at which peers reach this node, if it differs from `bind`, such as behind a proxy or in a
             container. Heartbeats use this port plus one. Port 0 stands for the ports that the node listens on.
+        zone: The failure domain of this node, such as its machine or data centre. Replicas are kept in another zone if
+            there is one.
         profile: The timing of failure detection: "fast", "lan" or "wan". It must be equal on all members.
         solo_after: The time in seconds after which a node that reaches no peer works alone. Enqueue calls wait until
             then.
@@ -89,6 +91,8 @@ class Settings:
         data_dir: The journal folder, or None for no journal. The default is a folder in the project.
         durability: The kind of failure that an accepted job survives. With "process", the job survives a crash of the
             process. With "power", it also survives a power loss. With "memory", only its replicas protect it.
+        durable_disk: Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the
+            leader and as backups. The default is true for a node that has a journal and no `join` setting.
         runtime_dir: The directory through which nodes on one host discover each other. The default is private to the
             user.
         secret: The shared secret that peers and clients must have. If several are given, the node listens with the
@@ -116,6 +120,7 @@ class Settings:
     accept_timeout: float
     join: tuple[str, ...]
     advertise: str | None
+    zone: str | None
     profile: str
     solo_after: float
     stuck_after: float
@@ -129,6 +134,7 @@ class Settings:
     id_ttl: float
     data_dir: Path | None
     durability: str
+    durable_disk: bool
     runtime_dir: Path | None
     secret: Secret | None
     secret_file: Path | None
@@ -246,10 +252,11 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
     if is_reloader():
         _isolate_reloader(values, origins)
     _choose_security(values, origins, sources)
-    wants_journal = origins["durability"] != "default" and values["durability"] != "memory"
+    _require_journal_for_durable_disk(values, origins)
+    wants_journal = values["durable_disk"] or (origins["durability"] != "default" and values["durability"] != "memory")
     # The journal is on by default, except in a test run or when the project cannot be identified reliably.
     is_optional = origins["data_dir"] == origins["durability"] == "default" and not (
-        is_test() or config.project.warning
+        wants_journal or is_test() or config.project.warning
     )
     if is_optional or (wants_journal and origins["data_dir"] == "default"):
         values["data_dir"] = Path(JOURNAL_ROOT)
@@ -261,6 +268,9 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
             f"durability = {values['durability']!r} ({origins['durability']}): this value requires a journal, but "
             f"data_dir ({origins['data_dir']}) disables the journal: remove `data_dir`, or set it to a folder"
         )
+    if origins["durable_disk"] == "default":
+        # A node with `join` may run in a container, whose disk vanishes with it.
+        values["durable_disk"] = _has_journal(values) and not values["join"]
     if values["quorum"] and values["partition"] != "majority":
         raise ConfigError(
             f'quorum = {values["quorum"]} ({origins["quorum"]}): this setting requires partition = "majority"'
@@ -278,6 +288,20 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
     return settings
 
 
+def _has_journal(values: Mapping[str, Any]) -> bool:
+    return values["data_dir"] is not None and values["durability"] != "memory"
+
+
+def _require_journal_for_durable_disk(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
+    """Raise `ConfigError` if `durable_disk` is declared while another setting disables the journal."""
+    for name, disabling_value in (("data_dir", None), ("durability", "memory")):
+        if values["durable_disk"] and origins[name] != "default" and values[name] == disabling_value:
+            raise ConfigError(
+                f"durable_disk = true ({origins['durable_disk']}): this setting requires a journal, but {name} "
+                f"({origins[name]}) disables the journal: remove one of the two settings"
+            )
+
+
 def _default_name() -> str:
     return f"{socket.gethostname()}-{os.getpid()}"[-NAME_MAX_LENGTH:]
 
@@ -291,7 +315,7 @@ def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
     # configured port and journal, and run jobs.
     name = f"{values['cluster'][:TITLE_MAX_LENGTH]}-reloader-{os.getpid()}"
     values.update(cluster=name, join=(), bind="tcp://127.0.0.1:0", advertise=None, data_dir=None, durability="memory")
-    values["workers"] = 0
+    values.update(workers=0, durable_disk=False)
     origins.update(
         dict.fromkeys(
             (*DEPLOYMENT_SETTINGS, "workers"),
@@ -338,6 +362,7 @@ def _defaults(config: _ProjectConfig) -> dict[str, Any]:
         "accept_timeout": limits.accept_timeout_ms / 1000,
         "join": (),
         "advertise": None,
+        "zone": None,
         "profile": "lan",
         "solo_after": limits.solo_after_ms / 1000,
         "stuck_after": STUCK_AFTER_MS / 1000,
@@ -351,6 +376,7 @@ def _defaults(config: _ProjectConfig) -> dict[str, Any]:
         "id_ttl": limits.id_ttl_ms / 1000,
         "data_dir": None,
         "durability": "process",
+        "durable_disk": False,
         "runtime_dir": None,
         "secret": None,
         "secret_file": None,

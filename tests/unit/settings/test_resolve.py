@@ -67,6 +67,34 @@ def test_default_values_apply_without_configuration(project: Path) -> None:
     assert {origin for _, _, origin in settings.explain()} == {"default"}
 
 
+@pytest.mark.parametrize(
+    ("arguments", "is_durable"),
+    [
+        ({}, True),
+        ({"data_dir": "none"}, False),
+        ({"durability": "memory"}, False),
+        ({"durable_disk": False}, False),
+        ({"join": "tcp://127.0.0.1:7040"}, False),
+        ({"join": "tcp://127.0.0.1:7040", "data_dir": "data"}, False),
+        ({"join": "tcp://127.0.0.1:7040", "durable_disk": True}, True),
+    ],
+)
+def test_disk_is_durable_with_a_journal_unless_the_node_joins(arguments: dict[str, object], is_durable: bool) -> None:
+    assert resolve(**arguments).durable_disk is is_durable
+
+
+def test_declaring_a_durable_disk_makes_the_journal_mandatory() -> None:
+    settings = resolve(durable_disk=True)
+    assert settings.data_dir is not None
+    assert not settings.is_journal_optional
+
+
+@pytest.mark.parametrize(("name", "value"), [("data_dir", "none"), ("durability", "memory")])
+def test_durable_disk_without_a_journal_is_refused(name: str, value: str) -> None:
+    with pytest.raises(ConfigError, match=f"durable_disk = true .* requires a journal, but {name}"):
+        resolve(durable_disk=True, **{name: value})
+
+
 def test_explain_method_lists_every_setting() -> None:
     settings = resolve()
     assert {name for name, _, _ in settings.explain()} == {*Settings.__dataclass_fields__} - {
@@ -187,6 +215,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         "ACCEPT_TIMEOUT": "1.5",
         "JOIN": "tcp://10.0.0.7:7040, tcp://web-2:7040",
         "ADVERTISE": "tcp://web-1:9000",
+        "ZONE": "rack-7",
         "PROFILE": "wan",
         "SOLO_AFTER": "0",
         "STUCK_AFTER": "90",
@@ -200,6 +229,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         "ID_TTL": "60",
         "DATA_DIR": "data",
         "DURABILITY": "power",
+        "DURABLE_DISK": "true",
         "RUNTIME_DIR": "run",
         "SECRET": "the first passphrase, the second passphrase",
         "SECRET_FILE": "",
@@ -220,6 +250,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         ("accept_timeout", 1.5),
         ("join", ("tcp://10.0.0.7:7040", "tcp://web-2:7040")),
         ("advertise", "tcp://web-1:9000"),
+        ("zone", "rack-7"),
         ("profile", "wan"),
         ("solo_after", 0.0),
         ("stuck_after", 90.0),
@@ -233,6 +264,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         ("id_ttl", 60.0),
         ("data_dir", project / "data"),
         ("durability", "power"),
+        ("durable_disk", True),
         ("runtime_dir", project / "run"),
         ("secret", Secret(("the first passphrase", "the second passphrase"))),
         ("secret_file", None),
@@ -260,6 +292,8 @@ def test_paths_in_a_settings_file_are_relative_to_that_file(project: Path, monke
         profile = "fast"
         solo_after = 12.5
         stuck_after = 30
+        zone = "rack-7"
+        durable_disk = true
         partition = "majority"
         quorum = 3
         drain_timeout = 2

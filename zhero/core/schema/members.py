@@ -46,6 +46,8 @@ class MemberInfo:
         is_advertised: Whether the user configured these addresses with the `advertise` setting.
         secret_id: The id of the cluster secret that the member requires for incoming connections; empty if the member
             requires no secret.
+        zone: The member's failure domain, such as a machine or a data centre; empty if the member has declared none.
+        durable_disk: Whether the member has a journal that outlives it.
     """
 
     incarnation: Incarnation
@@ -58,6 +60,9 @@ class MemberInfo:
     # not prove that the member's process has exited.
     is_advertised: bool = False
     secret_id: str = ""
+    # zhero 0.2.0 sends neither of these fields, and drops them when it relays gossip about another member.
+    zone: str = ""
+    durable_disk: bool = False
 
 
 class MemberState(Enum):

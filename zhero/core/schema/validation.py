@@ -102,7 +102,7 @@ def _is_timestamp(at_ms: int) -> bool:
 
 def is_valid_member(member: MemberInfo) -> bool:
     """Return whether the member's text fields are short and printable, and its numbers are in range."""
-    texts = member.name, member.endpoint, member.version, member.heartbeat_endpoint, member.secret_id
+    texts = member.name, member.endpoint, member.version, member.heartbeat_endpoint, member.secret_id, member.zone
     if not all(len(text) <= MEMBER_TEXT_MAX_LENGTH and text.isprintable() for text in texts):
         return False
     return are_valid_numbers(member.incarnation.boot, member.incarnation.rejoin_count, member.pid)
