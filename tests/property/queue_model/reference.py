@@ -80,6 +80,7 @@ class Job(_Brief):
     was_sensitive: bool = False
     window_rule: Unique | None = None
     was_replaced: bool = False
+    was_exclusive: bool = False  # was enqueued with a limit or a unique key, which older code may still enforce
     is_coordinated: bool = True  # waits on the elected leader, and not on the node that accepted it
     is_cancelled: bool = False
     successor: Job | None = None
@@ -145,7 +146,8 @@ class Queue:
         """Add a job, and return it. If it is a duplicate, return the existing job instead."""
         rule = self.tasks[job.task].unique
         job.was_sensitive, job.enqueued_at = self.tasks[job.task].is_sensitive, self.now
-        job.is_coordinated = bool(delay_ms or rule or self.pools(job))
+        job.was_exclusive = bool(rule or self.pools(job))
+        job.is_coordinated = bool(delay_ms) or job.was_exclusive
         if rule is not None and rule.then in ("keep", "raise"):
             live = [other for other in self.duplicates(job, *LIVE) if not other.is_cancelled]
             recent = [
@@ -184,7 +186,7 @@ class Queue:
             due_at = max(due_at, job.ready_at)
         job.text, job.user, job.chosen_priority = new.text, new.user, new.chosen_priority
         job.tries, job.was_sensitive, job.window_rule = 0, new.was_sensitive, None
-        job.was_replaced = True
+        job.was_replaced = job.was_exclusive = True
         self._wait(job, due_at)
         return job
 
@@ -358,7 +360,8 @@ class Queue:
 
     def _blocks_other_runs(self, job: Job) -> bool:
         task = self.tasks[job.task]
-        return bool(task.limits or task.unique or job.flow or (job.tries < task.retries and not task.has_retry_on))
+        is_exclusive = task.limits or task.unique or job.flow or job.was_exclusive
+        return bool(is_exclusive or (job.tries < task.retries and not task.has_retry_on))
 
     def _check_order(self, job: Job, rivals: list[Job]) -> None:
         """Check that no job that could also have started should have gone first."""
