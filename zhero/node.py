@@ -98,6 +98,8 @@ class Node(Hub):
             these.
         name: A display name. Defaults to the host name and process id.
         bind: The address to listen on. Defaults to a free port on the loopback interface.
+        port_count: The size of the port range that begins at the port in `bind`. Nodes on one host that have the same
+            `bind` take two ports each from this range. Defaults to 32.
         join: The endpoints of other nodes, which may contain DNS names. Defaults to this user's nodes on this host.
         advertise: The address at which other nodes reach this node, if it differs from `bind`.
         zone: The failure domain of this node, such as its machine or data centre. Replicas are kept in another zone if
@@ -158,6 +160,7 @@ class Node(Hub):
         *,
         name: str | None = None,
         bind: str | None = None,
+        port_count: int | None = None,
         join: str | Iterable[str] | None = None,
         advertise: str | None = None,
         zone: str | None = None,
@@ -193,6 +196,7 @@ class Node(Hub):
         self.settings = settings.resolve(
             name=name,
             bind=bind,
+            port_count=port_count,
             join=join if join is None or isinstance(join, str) else list(join),
             advertise=advertise,
             zone=zone,
@@ -390,7 +394,9 @@ class Node(Hub):
         if data_directory is not None:
             stack.callback(data_directory.close)
         setup = DriverSetup(
-            network_config=NetworkConfig(config.name, cluster, config.bind, config.advertise, __version__),
+            network_config=NetworkConfig(
+                config.name, cluster, config.bind, config.advertise, __version__, config.port_count
+            ),
             workers=config.workers,
             limits=config.limits,
             profile=PROFILES[config.profile],

@@ -216,7 +216,11 @@ ENTRY_MAX_BYTES = 64 * 1024
 ENTRIES_MAX_COUNT = 10_000
 """The maximum number of files to read when a node looks for other nodes on the same host. The rest are skipped."""
 
+PORT_COUNT = 32
+"""The default size of the port range of the nodes that share a `bind`. Each node needs two ports."""
+
 BOUNDS: dict[str, tuple[float, float]] = {
+    "port_count": (2, 2_000),
     "workers": (0, 10_000),
     "backups": (0, BACKUPS_MAX),
     "quorum": (0, MEMBERS_MAX_COUNT),

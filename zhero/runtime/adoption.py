@@ -27,7 +27,7 @@ from functools import partial
 from pathlib import Path
 
 from ..cluster.addresses import is_loopback
-from ..cluster.directory import format_endpoint, parse_endpoint
+from ..cluster.directory import parse_endpoint
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken
 from ..core.schema.ids import NodeId
@@ -94,14 +94,14 @@ def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bo
         endpoint: The address of the regular node.
         majority: Whether the cluster uses `partition="majority"`.
     """
-    # A temporary node listens on a random port, so all members must be able to reach any port of this host.
+    # A temporary node listens on a spare port, so all members must be able to reach more than the port in `bind`.
     host, port = parse_endpoint(config.bind) or ("", 0)
     _, advertised_port = parse_endpoint(config.advertise or "") or ("", 0)
     _, own_port = parse_endpoint(endpoint) or ("", 0)
     # If another local node has the configured port, this node already depends on other ports being reachable.
-    may_use_any_port = is_loopback(host) or port != own_port
+    may_use_spare_port = is_loopback(host) or port != own_port
     # In majority mode, a temporary node would count as a member, and so would change the size of the majority.
-    return may_use_any_port and not advertised_port and not majority
+    return may_use_spare_port and not advertised_port and not majority
 
 
 class JournalAdopter:
@@ -290,11 +290,10 @@ class JournalAdopter:
 
     def _create_recovery_node(self, data_dir: DataDir) -> _RecoveryNode:
         config = self._setup.network_config
-        host, _ = parse_endpoint(config.bind) or ("", 0)
         name = f"{config.name[: NAME_MAX_LENGTH - 12]}-journal-{data_dir.folder.name}"
         setup = replace(
             self._setup,
-            network_config=replace(config, name=name, bind=format_endpoint(host, 0)),
+            network_config=replace(config, name=name, is_temporary=True),
             workers=0,
             limits=replace(self._setup.limits, journal_wait_ms=0),  # a handoff counts only once it is in the journal
             is_journal_optional=False,

@@ -215,6 +215,7 @@ VALIDATORS: dict[str, Callable[[str, object, Path], object]] = {
     "name": _label,
     "tasks": _paths,
     "bind": _bind,
+    "port_count": _integer,
     "cluster": _cluster,
     "workers": _integer,
     "backups": _integer,

@@ -29,7 +29,7 @@ from ..cluster.project import PROJECT_FILES, TITLE_MAX_LENGTH, Project, find_pro
 from ..cluster.secrets import Secret, read_secret_file
 from ..cluster.text_files import decode_text
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import NAME_MAX_LENGTH, STUCK_AFTER_MS, SUCCESSOR_WAIT_MS, Limits
+from ..core.limits import NAME_MAX_LENGTH, PORT_COUNT, STUCK_AFTER_MS, SUCCESSOR_WAIT_MS, Limits
 from ..diagnostics.spelling import closest_match
 from ..errors import ConfigError
 from ..views.redaction import redact_keys
@@ -60,6 +60,8 @@ class Settings:
         name: The display name of the node.
         tasks: The folders or files to load tasks from.
         bind: The address that the node listens on. Port 0 picks a free port.
+        port_count: The size of the port range that begins at the port in `bind`. Nodes on one host that have the same
+            `bind` take two ports each from this range.
         cluster: The name of the cluster. Nodes with the same cluster name work together.
         workers: The number of jobs that this node runs concurrently. With 0, it leaves all jobs to other nodes.
         backups: The number of other members that must have a replica of a job before it is accepted, if the cluster has
@@ -114,6 +116,7 @@ class Settings:
     name: str
     tasks: tuple[Path, ...] | None
     bind: str
+    port_count: int
     cluster: str
     workers: int
     backups: int
@@ -356,6 +359,7 @@ def _defaults(config: _ProjectConfig) -> dict[str, Any]:
         "name": _default_name(),
         "tasks": None,
         "bind": "tcp://127.0.0.1:0",
+        "port_count": PORT_COUNT,
         "cluster": f"{name}-test-{id_of_test_run()}" if is_test() else name,
         "workers": 8,
         "backups": limits.backups,

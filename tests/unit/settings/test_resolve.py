@@ -218,6 +218,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         "ZONE": "rack-7",
         "PROFILE": "wan",
         "SOLO_AFTER": "0",
+        "PORT_COUNT": "8",
         "STUCK_AFTER": "90",
         "PARTITION": "majority",
         "QUORUM": "2",
@@ -244,6 +245,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         ("name", "web 1"),
         ("tasks", (project / "jobs", Path("/srv/more"))),
         ("bind", "tcp://0.0.0.0:7040"),
+        ("port_count", 8),
         ("cluster", "shop"),
         ("workers", 0),
         ("backups", 2),
@@ -291,6 +293,7 @@ def test_paths_in_a_settings_file_are_relative_to_that_file(project: Path, monke
         advertise = "tcp://203.0.113.5:9000"
         profile = "fast"
         solo_after = 12.5
+        port_count = 8
         stuck_after = 30
         zone = "rack-7"
         durable_disk = true

@@ -14,7 +14,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Collection, Coroutine
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from random import Random
 from typing import Protocol
@@ -22,8 +22,10 @@ from typing import Protocol
 from ...cluster.addresses import is_ip, is_loopback, probe_listener, public_endpoints, resolve
 from ...cluster.cluster import SET_CLUSTER_HINT, Cluster
 from ...cluster.directory import ANY_HOST, PORT_MAX, NodeEntry, format_endpoint, parse_endpoint
+from ...cluster.platforms import isolating_platform
 from ...cluster.seeds import INITIAL_REFRESH_DELAYS_S, REFRESH_INTERVAL_S, Seeds
 from ...core.lazy_dataclass import dataclass
+from ...core.limits import PORT_COUNT
 from ...core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
 from ...core.schema.ids import NodeId
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
@@ -33,7 +35,7 @@ from ..blocking import in_thread
 from .descriptors import ensure_descriptors
 from .gate import Gate
 from .heartbeats import HeartbeatPublisher
-from .shared_port import is_held_by_local_node
+from .shared_port import is_held_by_local_node, spare_endpoints
 from .transport import Transport
 
 RESOLVE_RETRY_S = 2.0
@@ -62,13 +64,19 @@ class NetworkHandler(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class NetworkConfig:
-    """The settings that determine a node's name, cluster and addresses."""
+    """The settings that determine a node's name, cluster and addresses.
+
+    Attributes:
+        is_temporary: Whether the node only recovers a journal. Such a node leaves the port in `bind` to other nodes.
+    """
 
     name: str
     cluster: Cluster
     bind: str
     advertise: str | None
     version: str
+    port_count: int = PORT_COUNT
+    is_temporary: bool = False
 
 
 class Network:
@@ -120,9 +128,20 @@ class Network:
         """
         self._loop = asyncio.get_running_loop()
         ensure_descriptors()
+        self._warn_about_platform()
         async with self._config.cluster.lock_active_name() as self.cluster:
             self._log_cluster_choice()
             return await self._bind_and_register(stack)
+
+    def _warn_about_platform(self) -> None:
+        platform = isolating_platform(os.environ)
+        if platform is not None and not self._config.is_temporary:
+            self._log.warning(
+                "! instances cannot reach each other on %s, so each instance is a separate cluster: schedules and "
+                "limits apply per instance, and an instance's jobs are lost when it is removed. %s",
+                platform.name,
+                platform.advice,
+            )
 
     def _log_cluster_choice(self) -> None:
         """Log how the cluster name was chosen, if the user did not set it."""
@@ -184,33 +203,56 @@ class Network:
     async def _bind(self) -> tuple[str, str]:
         """Bind the configured endpoint.
 
-        If another node of this cluster on this host already uses the configured port, bind a free port instead.
+        If another node of this cluster on this host already uses the configured port, bind a spare port instead.
 
         Returns:
             The endpoint that was requested, and the bound endpoint with its actual port.
 
         Raises:
-            BindFailed: The configured port is in use, and this node cannot switch to a free port.
+            BindFailed: The configured port is in use, and this node cannot switch to a spare port.
         """
         requested = self._config.bind
+        _, port = parse_endpoint(requested) or ("", 0)
+        if port and self._config.is_temporary:
+            return self._bind_spare_port()
+        if not port and self._config.port_count != PORT_COUNT:
+            self._log.warning(
+                "! `port_count` has no effect, because bind=%s picks any free port: set a port", requested
+            )
         try:
             return requested, self._transport.open(requested, self._incarnation)
         except BindFailed:
             _, advertised_port = parse_endpoint(self._config.advertise or "") or ("", 0)
-            # A free port would not work if `advertise` names a port. A port that another program holds is an error.
+            # A spare port would not work if `advertise` names a port. A port that another program holds is an error.
             if advertised_port or not await is_held_by_local_node(requested, self._directory.entries):
                 raise
-        host, port = parse_endpoint(requested) or ("", 0)
         self._shared_endpoint = requested
-        free_endpoint = format_endpoint(host, 0)
-        inbox = self._transport.open(free_endpoint, self._incarnation)
+        spare, inbox = self._bind_spare_port()
         self._log.info(
-            "· port is held by another local node: this node listens on a free port instead. configured_port=%d "
+            "· port is held by another local node: this node listens on another port instead. configured_port=%d "
             "endpoint=%s",
             port,
             inbox,
         )
-        return free_endpoint, inbox
+        return spare, inbox
+
+    def _bind_spare_port(self) -> tuple[str, str]:
+        """Bind a free port of the configured range, or any free port if the range is full. See `_bind`."""
+        config = self._config
+        for endpoint in spare_endpoints(config.bind, config.port_count):
+            with suppress(BindFailed):  # another node was faster
+                return endpoint, self._transport.open(endpoint, self._incarnation)
+        host, port = parse_endpoint(config.bind) or ("", 0)
+        any_port = format_endpoint(host, 0)
+        inbox = self._transport.open(any_port, self._incarnation)
+        self._log.warning(
+            "! port range is full ports=%d-%d endpoint=%s: this node listens outside the range, where a firewall may "
+            "block it. Raise `port_count`; each node on this host needs two ports",
+            port,
+            min(port + config.port_count - 1, PORT_MAX),
+            inbox,
+        )
+        return any_port, inbox
 
     def _claim_shared_port(self) -> None:
         """Take over the configured port if the local node that was using the port has stopped.

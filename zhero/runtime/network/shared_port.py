@@ -1,8 +1,9 @@
 """Share one configured port among the nodes of a host.
 
 All processes of an application, such as the workers of a web server, read the same `bind` setting. Only the first node
-can bind that port, so the other nodes use free ports. This works because the configured port is needed only for joining
-from another host. After joining, a node learns the ports of all members.
+can bind that port, so the other nodes use *spare ports* from the range of `port_count` ports that begins there. This
+works because the configured port is needed only for joining from another host. After joining, a node learns the ports
+of all members.
 
 When the node that holds the configured port stops, another local node binds that port too.
 
@@ -13,10 +14,12 @@ program holds it, and startup fails.
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
-from ...cluster.directory import NodeEntry, parse_endpoint
+from ...cluster.addresses import is_ip
+from ...cluster.directory import PORT_MAX, NodeEntry, format_endpoint, parse_endpoint
 
 REGISTRATION_WAIT_S = 1.0
 """Time to wait, if the configured port is in use, for proof that another node on this host holds the port.
@@ -34,6 +37,27 @@ async def is_held_by_local_node(endpoint: str, entries: Callable[[], Iterable[No
             return False
         await asyncio.sleep(POLL_INTERVAL_S)
     return True
+
+
+def spare_endpoints(configured: str, port_count: int) -> Iterator[str]:
+    """Yield the endpoints of the port range whose port is free, and whose next port is free for heartbeats."""
+    host, first_port = parse_endpoint(configured) or ("", 0)
+    last_port = min(first_port + port_count - 1, PORT_MAX)
+    # Begin at the end of the range, because another application on this host often has the next ports in its `bind`.
+    for port in reversed(range(first_port + 2, last_port, 2)):
+        if not (_is_in_use(host, port) or _is_in_use(host, port + 1)):
+            yield format_endpoint(host, port)
+
+
+def _is_in_use(host: str, port: int) -> bool:
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as sock:
+        # Like libzmq, ignore connections that are closing. This also lets another node bind the port during the test.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            sock.bind((host if is_ip(host) else "", port))
+        except OSError:
+            return True
+    return False
 
 
 def _port(endpoint: str) -> int | None:
