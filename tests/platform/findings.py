@@ -38,7 +38,11 @@ class Expectations:
     Attributes:
         gap_s: The longest acceptable time without a run of a schedule that runs every second.
         warnings: Patterns of the log warnings that are justified in this scenario.
+        prompt: A pattern of the tasks whose enqueues must not wait for the failure detection.
+        loss: Whether the scenario destroys every copy of some jobs, which zhero must then report.
     """
 
     gap_s: float = 20.0
     warnings: tuple[str, ...] = ()
+    prompt: str = ""
+    loss: bool = False

@@ -55,6 +55,7 @@ CANCELLED = (
 )
 CRON = event("cron", 0, task="cron", period_s=60, wall=6030.0)
 SAVED = run(outcome=None, resumed_from=0) + event("saved", 3, task="job", key="1", checkpoint=7) + fault(4)
+SLOW_ENQUEUE = event("accepted", 8, task="job", key="1", expect="anything", sent=1, due=1)
 
 FAULTY = {
     "job never runs": ("lost", accepted()),
@@ -85,6 +86,7 @@ FAULTY = {
         CRON + run("6060", 30, task="cron") + run("6060", 31, task="cron") + run("6120", 90, task="cron"),
     ),
     "request fails": ("error", event("error", 3, request="send", error="NotAccepted()")),
+    "enqueue waits for a dead backup": ("held-up", SLOW_ENQUEUE + fault(1, "b")),
     "server does not exit": ("overdue", event("overdue", 3, instance="web1")),
     "server does not start": ("aborted", event("aborted", 3, reason="web1 exited")),
     "stopped node is declared dead": ("alarm", stop(1, "b") + fault(1, "c") + DECLARED_DEAD),
@@ -111,6 +113,8 @@ SOUND = {
     "concurrent jobs have no order": (
         accepted("1", 1, in_order=True) + accepted("2", 1.005, in_order=True) + run("2", 2) + run("1", 3)
     ),
+    "enqueue is frozen with its process": SLOW_ENQUEUE + fault(1, duration_s=7),
+    "enqueue waits for a new owner": [{**entry, "task": "delayed"} for entry in SLOW_ENQUEUE] + fault(1, "b"),
     "schedule keeps running": ticks(*range(1, 102)),
     "killed node is declared dead": fault(1, "b") + DECLARED_DEAD,
     "killed node is declared dead by 0.2.0": fault(1, "b") + DECLARED_DEAD_IN_0_2,
@@ -123,7 +127,7 @@ def verdict_of(tmp_path):
         frame = event("begin", 0) + accepted(task="other") + run(task="other") + event("load_ended", 100) + state()
         (tmp_path / "events.jsonl").write_text("".join(json.dumps(entry) + "\n" for entry in frame + events))
         (tmp_path / "web1.out").write_text(output)
-        return judge("test", replace(SCENARIOS["steady"], known=known), "host", tmp_path)
+        return judge("test", replace(SCENARIOS["steady"], known=known, prompt="job"), "host", tmp_path)
 
     return verdict_of
 

@@ -70,7 +70,10 @@ def perform(scenario, cluster):
 def main(name, platform_name, server, folder, *variables):
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     scenario, folder = SCENARIOS[name], Path(folder)
-    platform = Pods(folder, scenario.dns_delay_s, scenario.round_trip_ms) if platform_name == "pods" else Host(folder)
+    if platform_name == "pods":
+        platform = Pods(folder, scenario.dns_delay_s, scenario.round_trip_ms, scenario.ipv6)
+    else:
+        platform = Host(folder)
     env = scenario.env | dict(assignment.split("=", 1) for assignment in variables)
     cluster = Cluster(folder, platform, server, scenario.drain_s, env)
     try:

@@ -53,7 +53,7 @@ def judge(title, scenario, platform, logs):
     output = {file.stem: file.read_text(errors="replace") for file in logs.glob("*.out")}
     history = History(EventReader(logs / "events.jsonl").read(), output)
     began = history.time_of("begin", history.time_of("aborted", 0.0))
-    findings = check(history, Expectations(scenario.gap_s, scenario.warnings))
+    findings = check(history, Expectations(scenario.gap_s, scenario.warnings, scenario.prompt, scenario.loss))
     if not (history["aborted"] or (history["state"] and history.accepted)):
         findings.append(Finding("aborted", "the run accepted no jobs or did not reach its end", began))
     known = scenario.known + (ON_PODS if platform == "pods" else ())

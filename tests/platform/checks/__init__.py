@@ -14,6 +14,7 @@ CHECKS = (
     schedules.periodic_runs,
     schedules.cron_runs,
     requests.errors,
+    requests.held_up_enqueues,
     alarms.false_alarms,
     alarms.tracebacks,
 )

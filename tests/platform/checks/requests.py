@@ -1,6 +1,11 @@
 """Requests get no errors, and servers start and stop when they are asked to."""
 
+import re
+
 from ..findings import Finding
+
+HELD_UP_S = 4.0
+"""Far more than an enqueue needs to turn to another backup, and less than failure detection takes (6.5 s)."""
 
 
 def errors(history, expectations):
@@ -16,3 +21,13 @@ def errors(history, expectations):
         yield Finding("aborted", event.reason, event.at)
     for event in history["overdue"]:
         yield Finding("overdue", f"{event.instance} did not exit within its grace period", event.at)
+
+
+def held_up_enqueues(history, expectations):
+    """An enqueue on a healthy node does not wait until a silent backup has been declared dead."""
+    for event in history["accepted"]:
+        waited_s = event.at - event.sent
+        is_exempt = not re.fullmatch(expectations.prompt, event.task) or history.was_faulted(event.process)
+        if waited_s > HELD_UP_S and not is_exempt:
+            text = f"{event.task} {event.key} was accepted after {waited_s:.1f} s"
+            yield Finding("held-up", text, event.sent, event.process)

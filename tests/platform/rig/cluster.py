@@ -55,7 +55,7 @@ class Cluster:
 
     def live(self, role=None):
         """Return the instances that have not been stopped or killed, oldest first."""
-        roles = [role] if role else ["web", "worker"]
+        roles = [role] if role else ["web", "worker", "store"]
         return [instance for instance in self.instances if instance.role in roles and not instance.retired]
 
     def processes(self, *instances):
@@ -69,7 +69,8 @@ class Cluster:
             if instance.exit_code is not None:
                 raise Aborted(f"{instance.name} exited with code {instance.exit_code} while it was starting")
             with contextlib.suppress(OSError):
-                instance.routable = len(self.processes(instance)) >= instance.workers and bool(instance.get("/traffic"))
+                is_up = len(self.processes(instance)) >= instance.workers
+                instance.routable = is_up and bool(instance.get(instance.placement.probe))
         return instance.routable
 
     def pick(self, avoid=None):
@@ -90,13 +91,16 @@ class Cluster:
 
     # Starting
 
-    def launch(self, role="web", *, server=None, workers=2, volume=None, code=ROOT, arguments=(), label="", **env):
+    def launch(
+        self, role="web", *, server=None, workers=2, volume=None, machine=None, code=ROOT, arguments=(), label="", **env
+    ):
         """Start an instance without waiting for it. `code` is the folder that contains the `zhero` package."""
-        options = {"server": server, "workers": workers, "volume": volume, **env}
-        program = PROGRAMS[server or ("zhero-run" if role == "worker" else self.server)]
+        options = {"server": server, "workers": workers, "volume": volume, "machine": machine, **env}
+        program = PROGRAMS[server or ("zhero-run" if role in ("worker", "store") else self.server)]
         number = next(self._numbers)
         name = f"{label or role}{number}"
-        placement = self.platform.place(number, name, role, volume)
+        placement = self.platform.place(number, name, role, volume, machine)
+        (placement.folder / "zhero.toml").touch()  # `python -m` outside a project would get no default journal
         instance = Instance(name, role, program, workers if program.has_workers else 1, placement, options)
         command = program.arguments.format(host=placement.host, port=placement.port, workers=workers).split()
         logs = self._file.parent
@@ -110,6 +114,7 @@ class Cluster:
             "SHOP_FINISH": str(self.folder / "finish"),
             "SHOP_INSTANCE": name,
             "SHOP_LOG": str(logs / f"{name}.log"),
+            **placement.env,
             "ZHERO_DRAIN_TIMEOUT": str(self._drain_s),
         }
         instance.start([sys.executable, *command, *arguments], environment | self._env | env, logs / f"{name}.out")

@@ -31,12 +31,11 @@ class Host:
         self._releases += 1
         self.current = self._project / "releases" / str(self._releases)
         install_shop(self.current)
-        (self.current / "zhero.toml").touch()
         link = self._project / "current.new"
         link.symlink_to(self.current)
         link.replace(self._project / "current")
 
-    def place(self, number, name, role, volume):
+    def place(self, number, name, role, volume, machine):
         env = {"ZHERO_RUNTIME_DIR": str(self._runtime), "SHOP_CODE": str(self._project / "current")}
         return Placement(self._address, 21000 + number, self.current, env)
 

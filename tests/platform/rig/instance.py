@@ -15,20 +15,27 @@ REQUEST_S = 60.0
 
 @dataclass
 class Placement:
-    """Where an instance runs. `wrapper` is the command that enters its namespaces."""
+    """Where an instance runs.
+
+    Attributes:
+        wrapper: the command that enters its namespaces.
+        probe: the request that must succeed before it gets traffic.
+    """
 
     host: str
     port: int
     folder: Path
     env: dict = field(default_factory=dict)
     wrapper: list = field(default_factory=list)
+    probe: str = "/traffic"
 
 
 class Instance:
     """A server process and its descendants.
 
     Attributes:
-        role: `web` instances get the requests of users; a `worker` only runs jobs; a `visitor` exits by itself.
+        role: `web` instances get the requests of users; a `worker` only runs jobs; a `store` only keeps them; a
+            `visitor` exits by itself.
         options: the arguments of `Cluster.launch` that created it.
         routable: whether the load balancer may send it requests.
         retired: whether it was stopped or killed.
@@ -51,7 +58,7 @@ class Instance:
             self._process = subprocess.Popen(
                 [*self.placement.wrapper, *command],
                 cwd=self.placement.folder,
-                env=env | self.placement.env,
+                env=env,
                 stdin=subprocess.DEVNULL,
                 stdout=file,
                 stderr=file,

@@ -2,8 +2,9 @@
 
 import time
 
+from ..rig.pods import ipv6_unavailable
 from ..rig.waiting import wait_for
-from .scenario import NEW_LIMITS, roll, scenario, web
+from .scenario import NEW_LIMITS, manifest, roll, scenario, web
 
 
 def split(cluster):
@@ -20,9 +21,19 @@ def steady(cluster):
 
 @scenario("rolling", web(3))
 @scenario("rolling-latency", web(3), platforms=("pods",), round_trip_ms=30)
+@scenario("rolling-ipv6", web(3), platforms=("pods",), server="uvicorn", ipv6=True, unavailable=ipv6_unavailable)
 def rolling(cluster):
     """Three instances are replaced, with one extra and one unavailable at a time."""
     roll(cluster, surge=1, unavailable=1)
+
+
+@scenario("rolling-stores", manifest(2), platforms=("pods",), round_trip_ms=30)
+def rolling_stores(cluster):
+    """The whole example manifest gets a new image: the web pods are replaced, and then each store in turn."""
+    roll(cluster, surge=1, unavailable=0)
+    for store in reversed(cluster.live("store")):
+        cluster.stop([store])
+        cluster.start(1, "store", **store.options | NEW_LIMITS)
 
 
 @scenario("rolling-surge", web(3), server="gunicorn-sync")

@@ -6,10 +6,14 @@ from functools import partial
 
 from ..findings import Known
 from .known import queue_is_split, state_is_lost
-from .scenario import roll, scenario, stateful, web
+from .scenario import manifest, roll, scenario, stateful, web
 
 on_pods = partial(scenario, platforms=("pods",))
 DISK_MIB = 24
+
+ANY_TASK = r"\w+"
+LOCAL_TASKS = "plain|threaded|isolated|parent|versioned|unversioned"
+"""The tasks whose jobs stay on the node that enqueues them. All others need the owner, so they wait for a failover."""
 
 IN_DELAYED_QUEUE = "delayed|distant|flaky|broken|unique|identified|limited|keyed|rated|ordered|paused|step|total"
 SLOW_DETECTION = tuple(
@@ -35,7 +39,7 @@ POISONED = (
 ALL_PODS_DIE = POISONED + state_is_lost(CRASH_LOOP, when=lambda finding, history: history.was_faulted(finding.process))
 
 
-@scenario("frozen", web(3), known=queue_is_split("the owner's only backup can be in the same pod"))
+@scenario("frozen", web(3), prompt=LOCAL_TASKS, known=queue_is_split("the owner's only backup can be in the same pod"))
 def frozen(cluster):
     """The owner's instance is suspended for long enough to be declared dead, and then continues."""
     instance, duration_s = cluster.owner(), 12
@@ -80,23 +84,33 @@ def others(cluster, instance):
     return [other for other in cluster.live() if other is not instance]
 
 
-@on_pods("lose-one", web(1, 2), gap_s=30, known=SAME_POD + SLOW_DETECTION)
+@on_pods("lose-one", web(1, 2, machine="only"), gap_s=30, prompt=LOCAL_TASKS, known=SAME_POD + SLOW_DETECTION)
 def lose_one(cluster):
-    """The machine of the owner disappears. The owner's pod started first, so it has the two oldest nodes."""
+    """The owner's pod disappears. It started first, so it has the two oldest nodes, and all pods share one zone."""
     lose_and_replace(cluster, [cluster.owner()])
 
 
-@on_pods("lose-half", web(2), gap_s=30, known=SLOW_DETECTION)
+@on_pods("lose-half", web(2), gap_s=30, prompt=ANY_TASK, known=SLOW_DETECTION)
 def lose_half(cluster):
     """One of two machines disappears."""
     lose_and_replace(cluster, others(cluster, cluster.owner()))
 
 
-@on_pods("lose-two", web(4), gap_s=30, known=NO_ZONES + SLOW_DETECTION)
+def two_machines(cluster):
+    """Start two pods on one machine, and then two on another, so that the first backups are in the wrong zone."""
+    for machine in ("first", "second"):
+        cluster.start(2, machine=machine)
+
+
+@on_pods("lose-two", two_machines, gap_s=30, prompt=LOCAL_TASKS, known=NO_ZONES + SLOW_DETECTION)
+@on_pods("lose-two-stores", manifest(2), gap_s=30, prompt=LOCAL_TASKS, known=NO_ZONES + SLOW_DETECTION)
 def lose_two(cluster):
-    """Two of four pods disappear at the same moment, one of them the owner's."""
-    owner = cluster.owner()
-    lose_and_replace(cluster, [owner, others(cluster, owner)[0]])
+    """The owner's machine disappears with its two pods. Their replacements start on another machine."""
+    machine = cluster.owner().options["machine"]
+    lost = [instance for instance in cluster.live() if instance.options["machine"] == machine]
+    cluster.lose(lost)
+    time.sleep(10)
+    cluster.wait_ready([cluster.launch(pod.role, **pod.options | {"machine": "spare"}) for pod in lost])
 
 
 def workers_with_volumes(cluster):
@@ -122,7 +136,8 @@ def old_journal(cluster):
     time.sleep(8)
 
 
-@on_pods("oom", web(3), gap_s=60, known=ALL_PODS_DIE, warnings=(r" task=hog id=",))
+@on_pods("oom", manifest(3), gap_s=60, known=POISONED, warnings=(r" task=hog id=",))
+@on_pods("oom-no-volumes", web(3), gap_s=60, known=ALL_PODS_DIE, warnings=(r" task=hog id=",))
 @on_pods("oom-volumes", stateful, gap_s=60, known=POISONED, warnings=(r" task=hog id=",))
 def out_of_memory(cluster):
     """One job gets every pod killed that runs it. A killed pod is replaced after three seconds."""
@@ -139,6 +154,6 @@ def out_of_memory(cluster):
         if restarts and restarts[0][0] < time.monotonic():
             _, killed = restarts.pop(0)
             cluster.platform.disconnect(killed.placement)
-            cluster.launch(**killed.options)
+            cluster.launch(killed.role, **killed.options)
         time.sleep(0.2)
     cluster.wait_ready(cluster.live())

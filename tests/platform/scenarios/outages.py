@@ -1,10 +1,10 @@
-"""For a while no pod runs at all."""
+"""For a while no pod runs jobs, or no pod runs at all."""
 
 import time
 from functools import partial
 
 from .known import state_is_lost, work_is_duplicated
-from .scenario import scenario, stateful, web
+from .scenario import launch_stores, manifest, scenario, stateful, web
 
 outage = partial(scenario, platforms=("pods",), gap_s=90)
 
@@ -13,17 +13,18 @@ NO_WAIT = state_is_lost("the last pod trusts a journal that vanishes with it, an
 ALONE = "restarted pods each work alone from their journals while the service name is out of date"
 
 
-@outage("recreate", web(3), known=NO_VOLUME)
+@outage("recreate", manifest(3))
+@outage("recreate-no-volumes", web(3), known=NO_VOLUME)
 def recreate(cluster):
-    """All pods stop, then new ones start. None has a volume."""
-    cluster.stop(cluster.live())
+    """All web pods stop, then new ones start."""
+    cluster.stop(cluster.live("web"))
     cluster.start(3)
 
 
-@outage("zero", web(2), known=NO_VOLUME)
+@outage("zero", manifest(2))
 def zero(cluster):
-    """The deployment is scaled to zero and back."""
-    cluster.stop(cluster.live())
+    """The web pods are scaled to zero and back. The two stores stay."""
+    cluster.stop(cluster.live("web"))
     time.sleep(5)
     cluster.start(2)
 
@@ -51,3 +52,11 @@ def stateful_crash(cluster):
     cluster.lose(cluster.live())
     stateful(cluster)
     time.sleep(10)
+
+
+@outage("stateful-crash-stores", manifest(2), dns_delay_s=15)
+def stores_crash(cluster):
+    """All machines disappear. Only the stores return with their data, and the service name is 15 s out of date."""
+    cluster.lose(cluster.live())
+    cluster.wait_ready([cluster.launch(), cluster.launch(), *launch_stores(cluster)])
+    time.sleep(5)

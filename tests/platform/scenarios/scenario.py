@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ..findings import Known
+from ..rig.manifests import STORE_COUNT
 from ..rig.waiting import wait_for
 
 SCENARIOS = {}
@@ -24,7 +25,7 @@ class Scenario:
         without: requests that the load leaves out.
         env: variables for all instances.
         unavailable: returns a reason to skip the scenario, or an empty string.
-        gap_s, warnings: see `Expectations`.
+        gap_s, warnings, prompt, loss: see `Expectations`.
     """
 
     name: str
@@ -38,8 +39,11 @@ class Scenario:
     drain_s: float = 4.0
     dns_delay_s: float = 3.0
     round_trip_ms: float = 0.0
+    ipv6: bool = False
     gap_s: float = 20.0
     warnings: tuple[str, ...] = ()
+    prompt: str = ""
+    loss: bool = False
     known: tuple[Known, ...] = ()
     unavailable: Callable = str
 
@@ -67,6 +71,21 @@ def web(*counts, **options):
 def stateful(cluster):
     """Start three pods that keep their names and volumes, like those of a StatefulSet."""
     cluster.wait_ready([cluster.launch(volume=f"shop-{index}") for index in range(3)])
+
+
+def launch_stores(cluster):
+    """Launch the two pods with volumes of the example manifest, each on a machine of its own."""
+    return [cluster.launch("store", volume=f"store-{i}", machine=f"machine-{i}") for i in range(STORE_COUNT)]
+
+
+def manifest(web_count):
+    """Return a setup that starts the layout of the example manifest at once. Web pods share the stores' machines."""
+
+    def setup(cluster):
+        web_pods = [cluster.launch(machine=f"machine-{index}") for index in range(web_count)]
+        cluster.wait_ready(web_pods + launch_stores(cluster))
+
+    return setup
 
 
 def roll(cluster, *, surge, unavailable, roles=("web",)):

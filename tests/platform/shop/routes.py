@@ -2,6 +2,8 @@
 
 import json
 
+import zhero.web
+
 from .recording import record
 
 HANDLERS = {}
@@ -26,11 +28,28 @@ def follow_up(handler, argument, after_s=0.0):
     return {"then": [handler.__name__, argument, after_s]}
 
 
+async def probe(node, path):
+    """Return the status with which zhero answers a health probe."""
+    messages = []
+
+    async def receive():
+        return {"type": "http.request"}
+
+    async def send(message):
+        messages.append(message)
+
+    scope = {"type": "http", "method": "GET", "path": path, "query_string": b"", "headers": []}
+    await zhero.web.app(node, allow=lambda request: False)(scope, receive, send)
+    return messages[0]["status"]
+
+
 async def respond(node, path):
     """Handle one request and return status and body. An exception is recorded as an error returned to a user."""
     name, _, argument = path.strip("/").partition("/")
     if name == "traffic":
         return 200, json.dumps(TRAFFIC).encode()
+    if name == "ready":
+        return await probe(node, path), b"true"
     try:
         return 200, json.dumps(await HANDLERS[name](node, argument)).encode()
     except Exception as error:
