@@ -112,7 +112,8 @@ class Node(Hub):
             fewer other nodes uses those that it has. Defaults to 1.
         accept_timeout: How long an enqueue call waits for replication before it raises `NotAccepted`. Defaults to 10.
         drain_timeout: How long running jobs may take to finish during a graceful shutdown. Defaults to 25.
-        solo_after: How long the node tries to reach other nodes before it works alone. Defaults to 5.
+        solo_after: How long the node tries to reach other nodes before it works alone. Defaults to 30 with `join`, and
+            otherwise to 5.
         stuck_after: How long this node's event loop may be blocked before other nodes declare it dead. Defaults to 60.
         partition: The behaviour during a network partition. With "available" (the default), all sides keep working.
             With "majority", only the side with the majority of members keeps working; on the other sides no job starts,

@@ -163,6 +163,23 @@ def is_loopback(host: str) -> bool:
     return host == "localhost" or (is_ip(host) and ipaddress.ip_address(host).is_loopback)
 
 
+def reaches_listener(endpoint: str, bound: str) -> bool:
+    """Return whether a connection to `endpoint` reaches the socket of this host that is bound to `bound`."""
+    host, port = parse_endpoint(endpoint) or ("", 0)
+    bound_host, bound_port = parse_endpoint(bound) or ("", 0)
+    if not is_ip(host) or port != bound_port:
+        return False
+    if bound_host not in ANY_HOST:
+        return is_ip(bound_host) and ipaddress.ip_address(host) == ipaddress.ip_address(bound_host)
+    return (bound_host == "::" or ":" not in host) and _is_local(host)
+
+
+def _is_local(host: str) -> bool:
+    """Return whether the IP address `host` belongs to this host."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    return is_loopback(host) or _address_towards(host, family) == str(ipaddress.ip_address(host))
+
+
 async def resolve(endpoint: str) -> list[str]:
     """Resolve an endpoint's host, and return one endpoint per IP address.
 
@@ -216,7 +233,7 @@ def can_bind_locally(endpoint: str) -> bool:
     """
     host, port = parse_endpoint(connectable_endpoint(endpoint)) or ("", 0)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    if not is_ip(host) or not (is_loopback(host) or _address_towards(host, family) == host):
+    if not is_ip(host) or not _is_local(host):
         return False
     # This test does not prevent another process from starting to listen at the endpoint at the same time.
     try:

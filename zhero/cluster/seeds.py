@@ -1,10 +1,11 @@
 """Find the *seeds*: the endpoints to which a node sends join requests.
 
 If the `join` setting is given, the seeds come from that setting. Its host names are resolved again at every refresh,
-because their addresses can change, as with a headless Kubernetes service.
+because their addresses can change, as with a headless Kubernetes service. The other workers of the same server are
+seeds too, so that they find each other even if no name resolves.
 
-Otherwise the seeds are the nodes that are registered in the runtime directory. A registered node that is not in the
-member list is probed. If the connection is refused, the node was killed, and its registration file is removed.
+Without `join`, the seeds are all nodes that are registered in the runtime directory. A registered node that is not in
+the member list is probed. If the connection is refused, the node was killed, and its registration file is removed.
 
 The seeds are refreshed often just after startup, when many nodes may start together. Later they are refreshed every
 `REFRESH_INTERVAL_S` seconds.
@@ -17,13 +18,17 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from random import Random
 
+from ..core.membership.founding import UNRESOLVED
 from ..core.schema.ids import NodeId
 from .addresses import LOCAL_PROBE_TIMEOUT_S, check_vacant, resolve
-from .directory import NodeEntry, connectable_endpoint
+from .directory import NodeEntry, connectable_endpoint, parse_endpoint
 from .discovery import LocalDiscovery
 
 INITIAL_REFRESH_DELAYS_S = (0.5, 1.0, 2.0)
 REFRESH_INTERVAL_S = 5.0
+LONE_REFRESH_INTERVAL_S = 1.0
+"""The interval between refreshes while a node with `join` knows no other member, during its first `LONE_REFRESH_S`."""
+LONE_REFRESH_S = 30.0
 UNRESOLVED_WARN_S = 30.0
 """How long a node waits after startup before it warns that a host name in `join` cannot be resolved.
 
@@ -45,6 +50,7 @@ class Seeds:
         join: The configured endpoints, which may have host names. If empty, the runtime directory is used.
         node: This node's id.
         boot: This node's boot time.
+        bind: The endpoint on which this node listens.
     """
 
     def __init__(
@@ -55,7 +61,11 @@ class Seeds:
         boot: int,
         logger: logging.Logger,
         rng: Random,
+        bind: str = "tcp://127.0.0.1:0",
     ) -> None:
+        self._bound_host = _host(bind)
+        self._initial_delays_s = iter(INITIAL_REFRESH_DELAYS_S)
+        self._started_at = time.monotonic()
         self._join = join
         self._discovery = discovery
         self._node = node
@@ -70,14 +80,24 @@ class Seeds:
         self._has_refreshed = False
         self.has_older_local_node = False  # whether the last refresh found a local node that started earlier
 
+    def next_delay_s(self, *, is_alone: bool) -> float:
+        """Return the time until the next refresh."""
+        delay_s = next(self._initial_delays_s, REFRESH_INTERVAL_S)
+        if self._join and is_alone and time.monotonic() < self._started_at + LONE_REFRESH_S:
+            delay_s = min(delay_s, LONE_REFRESH_INTERVAL_S)
+        return delay_s * self._rng.uniform(0.8, 1.2)
+
     async def refresh(self, known: Collection[tuple[NodeId, int]]) -> list[str]:
         """Return the current endpoints to send join requests to, with host names resolved.
+
+        An entry of `join` that has never resolved is returned with the prefix `UNRESOLVED`.
 
         Args:
             known: The node id and boot time of each live member. These nodes are known to be running, so they are not
                 probed.
         """
-        endpoints = await self._resolve_join() if self._join else await self._find_local_nodes(known)
+        endpoints = await self._resolve_join()
+        endpoints = await self._find_local_nodes(known) + endpoints
         self._has_refreshed = True
         return list(dict.fromkeys(endpoints))[:SEEDS_MAX_COUNT]
 
@@ -85,7 +105,7 @@ class Seeds:
         endpoints: list[str] = []
         for seed in self._join:
             try:
-                self._last_resolved[seed] = await resolve(seed)
+                self._last_resolved[seed] = self._prefer_own_family(await resolve(seed))
                 self._warned.discard(seed)
             except OSError as error:
                 if seed not in self._last_resolved and time.monotonic() < self._warn_at:
@@ -94,11 +114,39 @@ class Seeds:
                 elif seed not in self._warned:
                     self._warned.add(seed)
                     self._log.warning("! seed %s does not resolve (%s); still retrying", seed, error)
-            endpoints += self._last_resolved.get(seed, [])
+            endpoints += self._last_resolved.get(seed) or [UNRESOLVED + seed]
         return endpoints
 
+    def _prefer_own_family(self, endpoints: list[str]) -> list[str]:
+        """Return the endpoints with the IP version that this node listens on, or all of them if there are none."""
+        # A name often has both versions for one host. The address on which no node listens would never answer.
+        is_ipv6 = ":" in self._bound_host
+        if self._bound_host == "::":  # this address accepts both versions
+            return endpoints
+        return [endpoint for endpoint in endpoints if (":" in _host(endpoint)) == is_ipv6] or endpoints
+
+    def _local_entries(self) -> list[NodeEntry]:
+        """Return the registrations of the other local nodes that can be seeds."""
+        entries = self._discovery.entries()
+        own = next((entry for entry in entries if entry.node == self._node), None)
+        others = [entry for entry in entries if entry is not own]
+        # A killed node's port is soon reused, and a probe would then mistake the new node for the killed one.
+        holders = {entry.endpoint: entry for entry in (*others, own) if entry is not None}
+        for entry in others:
+            if holders[entry.endpoint] is not entry:
+                self._discovery.remove_stale(entry)
+        others = [entry for entry in others if holders[entry.endpoint] is entry]
+        if not self._join:
+            return others
+        # Another address or secret belongs to another deployment, which may never answer.
+        return [
+            entry
+            for entry in others
+            if own is not None and (_host(entry.endpoint), entry.key) == (_host(own.endpoint), own.key)
+        ]
+
     async def _find_local_nodes(self, known: Collection[tuple[NodeId, int]]) -> list[str]:
-        others = {(entry.node, entry.boot): entry for entry in self._discovery.entries() if entry.node != self._node}
+        others = {(entry.node, entry.boot): entry for entry in self._local_entries()}
         now = time.monotonic()
         self._probed_at = {
             key: probed_at
@@ -140,3 +188,8 @@ class Seeds:
         # time. The random nodes help if the oldest nodes are stuck or run another version.
         rest = candidates[OLDEST_COUNT:]
         return candidates[:OLDEST_COUNT] + self._rng.sample(rest, min(RANDOM_COUNT, len(rest)))
+
+
+def _host(endpoint: str) -> str:
+    host, _ = parse_endpoint(endpoint) or ("", 0)
+    return host

@@ -183,7 +183,7 @@ class Components:
         self.recovery = Recovery(
             member_list,
             shards,
-            majority,
+            self.membership,
             self.replicas,
             self.assignments,
             placement,

@@ -11,6 +11,8 @@ from .lazy_dataclass import dataclass
 MIB = 1024 * 1024
 SOLO_AFTER_MS = 5_000
 """How long a node waits by default for its known peers to respond before it starts to work alone."""
+JOIN_TIMEOUT_MS = 30_000
+"""How long a node with `join` waits by default for its seeds. A DNS cache commonly keeps an answer this long."""
 SUCCESSOR_WAIT_MS = 20_000
 """The default time for which the last member delays its shutdown, so that a new member can join and take its jobs."""
 
@@ -34,6 +36,9 @@ class Limits:
         backups: How many other members store a replica of each shard, if the cluster has enough members.
         accept_timeout_ms: How long an enqueue call waits for replication.
         solo_after_ms: How long a node waits for unresponsive peers before it works alone.
+        join_timeout_ms: How long a starting node waits for silent seeds before it founds a cluster. None if the node
+            has no `join` setting.
+        join_call_wait_ms: How long a call may wait for `join_timeout_ms` to pass, or None for no limit.
         at_once_count: The maximum number of jobs and results in a shard that is transferred in one step. A larger shard
             is transferred in chunks.
         chunk_bytes: The approximate size of one chunk of a shard transfer. The default holds a few hundred jobs.
@@ -59,6 +64,8 @@ class Limits:
     backups: int = 1
     accept_timeout_ms: int = 10_000
     solo_after_ms: int = SOLO_AFTER_MS
+    join_timeout_ms: int | None = None
+    join_call_wait_ms: int | None = None
     at_once_count: int = 500
     chunk_bytes: int = 16 * 1024
     journal_wait_ms: int = 0

@@ -7,7 +7,8 @@ Another member might have taken over the node's shards while the node was down. 
 serve or change the restored shards yet. Recovery continues in three steps:
 
 1. The node waits for its former peers, for at most `solo_after`. The wait ends early if a member is about to take over
-   one of the shards.
+   one of the shards. A node with `join` that is still alone waits at least as long as it would wait for silent seeds,
+   because a DNS answer may not list the peers yet.
 2. The node asks the members whether they have taken over its shards (see `failover/rejoin.py`).
 3. If a shard has a new primary, the node sends its restored state to that primary. Otherwise the node serves the shard
    again.
@@ -34,8 +35,8 @@ from .jobs.shard import Shard
 from .jobs.snapshot import export_all
 from .journal.writer import JournalWriter
 from .limits import Limits
-from .membership.majority import Majority
 from .membership.member_list import MemberList
+from .membership.membership import Membership
 from .replication.backup import Replica, Replicas
 from .replication.log import LocalShards, ShardLog
 from .replication.roles import BackupRole, Role
@@ -57,7 +58,7 @@ class Recovery:
         self,
         member_list: MemberList,
         shards: LocalShards,
-        majority: Majority,
+        membership: Membership,
         replicas: Replicas,
         assignments: Assignments,
         placement: Placement,
@@ -68,7 +69,8 @@ class Recovery:
     ) -> None:
         self._member_list = member_list
         self._shards = shards
-        self._majority = majority
+        self._majority = membership.majority
+        self._founding = membership.founding
         self._replicas = replicas
         self._assignments = assignments
         self._takeover = placement.takeover
@@ -81,7 +83,8 @@ class Recovery:
         self._limits = limits
         self._outbox = outbox
         self._former_peers: Sequence[NodeId] = ()  # The other members when this node stopped.
-        self._until_ms: int | None = None  # The end of the wait for them; None until this node has joined.
+        self._joined_at_ms: int | None = None
+        self._met_member_at_ms: int | None = None
         self._waiting_replicas: list[ShardId] = []
 
     def restore(self, contents: JournalContents) -> None:
@@ -144,10 +147,12 @@ class Recovery:
         if not self._member_list.local.join_number:
             return
         self._routing.expect_returning_member(now_ms)
-        if self._until_ms is None:
-            self._until_ms = now_ms + self._limits.solo_after_ms
+        if self._joined_at_ms is None:
+            self._joined_at_ms = now_ms
         nodes = {member.incarnation.node for member in self._member_list.others}
-        has_timed_out = now_ms >= self._until_ms
+        if nodes and self._met_member_at_ms is None:
+            self._met_member_at_ms = now_ms
+        has_timed_out = now_ms >= self._wait_end_ms(self._joined_at_ms)
         if has_timed_out or self._rejoin.is_takeover_imminent or all(node in nodes for node in self._former_peers):
             self._isolation.absent.update(node for node in self._former_peers if node not in nodes)
             # In a minority, wait: the majority may have taken the shards over.
@@ -160,6 +165,14 @@ class Recovery:
                 self._waiting_replicas.remove(shard_id)
         if self._ownership.owner is not None:
             self._ownership.awaits_previous_owner = False
+
+    def _wait_end_ms(self, joined_at_ms: int) -> int:
+        """Return when the wait for the former peers ends."""
+        wait_ms = self._limits.solo_after_ms
+        search_end_ms = self._founding.timeout_at_ms
+        if self._met_member_at_ms is not None:
+            search_end_ms = min(search_end_ms, self._met_member_at_ms + wait_ms)
+        return max(joined_at_ms + wait_ms, search_end_ms)
 
     def _resolve_replica(self, shard_id: ShardId, *, has_timed_out: bool, now_ms: int) -> bool:
         """Decide what to do with a replica that was restored from the journal.
@@ -201,7 +214,9 @@ class Recovery:
 
     def deadline_ms(self) -> int | None:
         """Return when the wait for the former peers ends, or None if the node is not waiting."""
-        return self._until_ms if self._is_waiting and self._majority.has_lease else None
+        if self._joined_at_ms is None or not (self._is_waiting and self._majority.has_lease):
+            return None
+        return self._wait_end_ms(self._joined_at_ms)
 
 
 def _imported_sources(segment: StoredSegment) -> list[ShardId]:

@@ -276,7 +276,9 @@ class JournalAdopter:
         # Start them together: former peers have replicas of each other's shards and wait for each other.
         await asyncio.gather(*[recovery_node.open() for recovery_node in self._recovery_nodes])
         if not self._stopping.is_set():
-            self._deadline = time.monotonic() + self._setup.limits.solo_after_ms / 1000 + RECONCILE_TIMEOUT_S
+            limits = self._setup.limits
+            wait_ms = (limits.join_timeout_ms or 0) + limits.solo_after_ms
+            self._deadline = time.monotonic() + wait_ms / 1000 + RECONCILE_TIMEOUT_S
         while time.monotonic() < self._deadline and not all(
             recovery_node.is_settled for recovery_node in self._recovery_nodes
         ):

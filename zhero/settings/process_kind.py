@@ -28,6 +28,11 @@ def is_test() -> bool:
     return "PYTEST_VERSION" in os.environ or RUN_VARIABLE in os.environ or _is_unittest()
 
 
+def is_gunicorn() -> bool:
+    """Return whether this process belongs to a gunicorn server."""
+    return "gunicorn.arbiter" in sys.modules and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn/")
+
+
 def id_of_test_run() -> str:
     """Return the id that a test runner shares with its subprocesses. Parallel test workers have different ids."""
     if "PYTEST_XDIST_WORKER" in os.environ:

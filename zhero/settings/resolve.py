@@ -29,12 +29,20 @@ from ..cluster.project import PROJECT_FILES, TITLE_MAX_LENGTH, Project, find_pro
 from ..cluster.secrets import Secret, read_secret_file
 from ..cluster.text_files import decode_text
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import NAME_MAX_LENGTH, PORT_COUNT, STUCK_AFTER_MS, SUCCESSOR_WAIT_MS, Limits
+from ..core.limits import (
+    JOIN_TIMEOUT_MS,
+    NAME_MAX_LENGTH,
+    PORT_COUNT,
+    SOLO_AFTER_MS,
+    STUCK_AFTER_MS,
+    SUCCESSOR_WAIT_MS,
+    Limits,
+)
 from ..diagnostics.spelling import closest_match
 from ..errors import ConfigError
 from ..views.redaction import redact_keys
 from .fields import ENV_PARSERS, JOURNAL_ROOT, VALIDATORS, InvalidSetting, is_service_link
-from .process_kind import id_of_test_run, is_reloader, is_test
+from .process_kind import id_of_test_run, is_gunicorn, is_reloader, is_test
 
 PREFIX = "ZHERO_"
 SECURITY_SETTINGS = ("secret", "secret_file", "insecure", "key_file")
@@ -44,6 +52,11 @@ JOURNAL_WAIT_MS = 1_000
 """The longest time that an enqueue call waits for the journal to be written to disk.
 
 This limit applies only to the default journal, and not to a journal that the user has configured.
+"""
+GUNICORN_CALL_WAIT_MS = 20_000
+"""The longest time that a call in a gunicorn worker waits for silent seeds, unless `solo_after` is set.
+
+gunicorn kills a worker that is blocked for 30 seconds. A program that enqueues at startup would never start.
 """
 DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "durability", "durable_disk")
 """The settings that a test run ignores if they come from the project file.
@@ -75,7 +88,7 @@ class Settings:
             there is one.
         profile: The timing of failure detection: "fast", "lan" or "wan". It must be equal on all members.
         solo_after: The time in seconds after which a node that reaches no peer works alone. Enqueue calls wait until
-            then.
+            then. The default is 30 with `join`, and otherwise 5.
         stuck_after: The time in seconds for which the event loop may be blocked before peers declare this node dead.
         partition: The behaviour during a network partition. With "available", both sides keep working and a job may run
             on both. With "majority", only the larger side starts and accepts jobs. It must be equal on all members.
@@ -190,6 +203,7 @@ class Settings:
     @property
     def limits(self) -> Limits:
         """The limits that the engine must enforce."""
+        solo_after_ms, is_default = math.ceil(self.solo_after * 1000), self.origins["solo_after"] == "default"
         return Limits(
             jobs_max=self.max_jobs,
             jobs_max_bytes=self.max_bytes,
@@ -197,7 +211,11 @@ class Settings:
             id_ttl_ms=math.ceil(self.id_ttl * 1000),
             backups=self.backups,
             accept_timeout_ms=math.ceil(self.accept_timeout * 1000),
-            solo_after_ms=math.ceil(self.solo_after * 1000),
+            # The longer default is for finding the cluster. A node that has found it need not wait as long for former
+            # peers, which a container platform never brings back.
+            solo_after_ms=SOLO_AFTER_MS if is_default else solo_after_ms,
+            join_timeout_ms=solo_after_ms if self.join else None,
+            join_call_wait_ms=GUNICORN_CALL_WAIT_MS if is_default and self.join and is_gunicorn() else None,
             journal_wait_ms=JOURNAL_WAIT_MS if self.is_journal_optional else 0,
             successor_wait_ms=0 if is_test() else SUCCESSOR_WAIT_MS,
             majority=self.partition == "majority",
@@ -254,6 +272,8 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
             raise ConfigError(f"{name}{value_text} ({origins[name]}): must be {error}") from None
     if is_reloader():
         _isolate_reloader(values, origins)
+    if values["join"] and origins["solo_after"] == "default":
+        values["solo_after"] = JOIN_TIMEOUT_MS / 1000
     _choose_security(values, origins, sources)
     _require_journal_for_durable_disk(values, origins)
     wants_journal = values["durable_disk"] or (origins["durability"] != "default" and values["durability"] != "memory")

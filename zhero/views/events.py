@@ -316,6 +316,7 @@ def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
             | engine_events.ResultsEvicted()
             | engine_events.ReportIgnored()
             | engine_events.PeerMisbehaved()
+            | engine_events.SeedsSilent()
         ):
             return None
         case _:

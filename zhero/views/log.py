@@ -45,6 +45,7 @@ from ..core.schema.events import (
     Rejoined,
     ReportIgnored,
     ResultsEvicted,
+    SeedsSilent,
     SuspicionCleared,
     TakeoverCompleted,
     TaskMissing,
@@ -73,6 +74,7 @@ ClusterEvent = (
     | JobsHeld
     | IdentityTaken
     | Joined
+    | SeedsSilent
     | MajorityRegained
     | MajorityLost
     | OwnerChanged
@@ -89,6 +91,8 @@ ClusterEvent = (
     | TakeoverCompleted
 )
 
+SEEDS_SHOWN_COUNT = 5
+"""The maximum number of seed addresses in a log line."""
 UNTRUSTED_MAX_LENGTH = 200
 """The maximum number of characters of untrusted text in a log line."""
 
@@ -217,6 +221,19 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
     match event:
         case Joined(join_number, peers):
             return logging.INFO, f"· joined cluster join_number={join_number} peers={peers}"
+        case SeedsSilent(seeds, 0):
+            return (
+                logging.WARNING,
+                f"! starting a new cluster although seeds have not answered {_seed_fields(seeds)}: if a cluster runs "
+                "there, the two will merge when they meet. Check that this node and the seeds can connect to each "
+                "other, and that the names in `join` include nodes that are not ready",
+            )
+        case SeedsSilent(seeds, remaining_ms):
+            return (
+                logging.INFO,
+                f"· waiting for seeds {_seed_fields(seeds)} solo_in={remaining_ms}ms: calls wait until this node has "
+                "joined or `solo_after` has passed",
+            )
         case PeerJoined(member, join_number):
             return (
                 logging.INFO,
@@ -321,6 +338,10 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
             return logging.INFO, "· replication restored: no job is under-replicated"
         case Degraded(jobs):
             return logging.WARNING, f"! jobs under-replicated jobs={jobs}: they have fewer backups than configured"
+
+
+def _seed_fields(seeds: tuple[str, ...]) -> str:
+    return f"count={len(seeds)} seeds={','.join(seeds[:SEEDS_SHOWN_COUNT])}"
 
 
 def _member_fields(member: MemberInfo) -> str:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -16,6 +17,7 @@ from zhero.cluster import seeds as module
 from zhero.cluster.directory import NodeEntry
 from zhero.cluster.discovery import LocalDiscovery
 from zhero.cluster.seeds import Seeds
+from zhero.core.membership.founding import UNRESOLVED
 from zhero.core.schema.ids import NodeId
 
 LOGGER = logging.getLogger("zhero.test")
@@ -136,12 +138,35 @@ def test_local_node_with_wildcard_bind_is_reached_on_loopback(own_runtime_dir: P
         assert asyncio.run(seeds(directory).refresh(())) == [f"tcp://127.0.0.1:{port}"]
 
 
-def test_join_setting_replaces_local_discovery(own_runtime_dir: Path) -> None:
+def test_node_with_join_uses_only_local_nodes_with_its_address_and_secret(own_runtime_dir: Path) -> None:
+    (one, sibling), (two, other_secret), (three, other_address) = listener(), listener(), listener("127.0.0.2")
+    with one, two, three:
+        others = entry(1, sibling), replace(entry(2, other_secret), key="other"), entry(3, other_address)
+        directory = write(own_runtime_dir, entry(0, "tcp://127.0.0.1:1"), *others)
+        named = seeds(directory, ["tcp://10.0.0.7:7040", "tcp://10.0.0.7:7040", "tcp://[fd00::1]:7040"])
+        assert asyncio.run(named.refresh(())) == [sibling, "tcp://10.0.0.7:7040", "tcp://[fd00::1]:7040"]
+
+
+def test_entry_of_a_killed_node_is_removed_when_its_port_is_reused(own_runtime_dir: Path) -> None:
     alive, endpoint = listener()
     with alive:
-        directory = write(own_runtime_dir, entry(1, endpoint))
-        named = seeds(directory, ["tcp://10.0.0.7:7040", "tcp://10.0.0.7:7040", "tcp://[fd00::1]:7040"])
-        assert asyncio.run(named.refresh(())) == ["tcp://10.0.0.7:7040", "tcp://[fd00::1]:7040"]
+        directory = write(own_runtime_dir, entry(1, endpoint), entry(0, endpoint))
+        own_seeds = seeds(directory, boot=6)
+        assert asyncio.run(own_seeds.refresh(())) == []
+        assert not own_seeds.has_older_local_node
+        assert [item.node for item in directory.entries()] == [ME]
+
+
+@pytest.mark.parametrize(
+    ("bind", "hosts"), [("0.0.0.0", ["10.0.0.1"]), ("[fd00::2]", ["[fd00::1]"]), ("[::]", ["10.0.0.1", "[fd00::1]"])]
+)
+def test_name_with_both_ip_versions_yields_those_that_the_node_listens_on(
+    bind: str, hosts: list[str], own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer = [(0, 0, 0, "", (host, 7040)) for host in ("10.0.0.1", "fd00::1")]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answer)
+    named = Seeds(["tcp://jobs:7040"], write(own_runtime_dir), ME, 5, LOGGER, Random(1), f"tcp://{bind}:7040")
+    assert asyncio.run(named.refresh(())) == [f"tcp://{host}:7040" for host in hosts]
 
 
 def test_seed_keeps_its_last_known_addresses_while_dns_lookups_fail(
@@ -157,8 +182,8 @@ def test_seed_keeps_its_last_known_addresses_while_dns_lookups_fail(
 
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
         named = seeds(LocalDiscovery("shop", own_runtime_dir), ["tcp://jobs:7040"])
-        assert await named.refresh(()) == []
-        assert await named.refresh(()) == []
+        assert await named.refresh(()) == [UNRESOLVED + "tcp://jobs:7040"]
+        assert await named.refresh(()) == [UNRESOLVED + "tcp://jobs:7040"]
         known[:] = ["10.0.0.1"]
         assert await named.refresh(()) == ["tcp://10.0.0.1:7040"]
         known[:] = ["10.0.0.1", "10.0.0.2"]
@@ -171,13 +196,13 @@ def test_seed_keeps_its_last_known_addresses_while_dns_lookups_fail(
     assert [item.levelname for item in caplog.records].count("WARNING") == 1
 
 
-def test_name_that_never_resolves_is_logged_once(monkeypatch, caplog) -> None:
+def test_name_that_never_resolves_is_logged_once(own_runtime_dir, monkeypatch, caplog) -> None:
     def unknown(*_, **__):
         raise socket.gaierror("unknown name")
 
     async def look_twice() -> None:
-        seeds = Seeds(["tcp://typo.invalid:7040"], None, NodeId(bytes(16)), 1, logging.getLogger("zhero"), Random(1))
-        assert await seeds.refresh(()) == await seeds.refresh(()) == []
+        named = seeds(write(own_runtime_dir), ["tcp://typo.invalid:7040"])
+        assert await named.refresh(()) == await named.refresh(()) == [UNRESOLVED + "tcp://typo.invalid:7040"]
 
     monkeypatch.setattr(socket, "getaddrinfo", unknown)
     monkeypatch.setattr("zhero.cluster.seeds.UNRESOLVED_WARN_S", 0.0)

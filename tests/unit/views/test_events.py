@@ -70,6 +70,8 @@ VALUES: dict[str, Any] = {
     "ends_in_ms": 0,
     "function": "shop:add",
     "replacement": "shop:plus",
+    "seeds": ("tcp://10.0.0.7:7040",),
+    "remaining_ms": 25_000,
     "count": 3,
     "size_bytes": 5_000,
 }
@@ -79,6 +81,7 @@ LOG_ONLY = {
     engine_events.ResultsEvicted,
     engine_events.ReportIgnored,
     engine_events.PeerMisbehaved,
+    engine_events.SeedsSilent,
 }
 
 

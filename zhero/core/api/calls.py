@@ -162,6 +162,7 @@ class Calls:
         if type(call) not in _FAST_PATH_CALLS:
             pending_work.cluster = True
         if pending_work.cluster and self._must_defer(call):
+            self._membership.founding.handle_waiting_call(now_ms)
             self._defer(caller, call)
         else:
             self._entry_handlers[type(call)](caller, call, now_ms)

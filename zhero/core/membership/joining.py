@@ -4,9 +4,8 @@ A *seed* is the address of a node that may be a member. A new node sends join re
 seeds, until a member admits the node. The member replies with its member list. The reply also gives the new node a
 *join number*, which is one more than the highest join number in that list.
 
-If several nodes start together and find no cluster, the node that started first creates the cluster. That node first
-waits for a reply from every seed, for at most `SEED_WAIT_MS`. A node that gets no reply starts a cluster alone after
-`solo_after_ms`. A node without seeds starts a cluster immediately.
+If several nodes start together and find no cluster, the node that started first creates the cluster; see
+`founding.py`. A node without seeds starts a cluster immediately.
 
 Three mechanisms make the member lists converge:
 
@@ -22,15 +21,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from random import Random
 
-from ..limits import NUMBER_MAX, Profile
+from ..limits import MEMBERS_MAX_COUNT, NUMBER_MAX, Limits, Profile
 from ..schema.effects import Outbox, SendToEndpoint
-from ..schema.events import Joined, PeerMisbehaved
+from ..schema.events import Joined, PeerMisbehaved, SeedsSilent
 from ..schema.gossip import IdentityInUse, MemberUpdates, SyncMembers
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from ..schema.messages import Frame, Message
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_member_update
 from .detector import FailureDetector
+from .founding import UNRESOLVED, Founding
 from .member_list import DepartedMember, Member, MemberList
 from .swim import Swim
 
@@ -39,26 +39,8 @@ FIRST_RETRY_MS = 200
 # Keep this small: every seed that admits the node sends an update to all members.
 INITIAL_SEED_COUNT = 2
 """The number of seed addresses that a node contacts in its first attempt to join. It doubles with each retry."""
-BOOTSTRAP_DELAY_MS = 400
-"""The minimum time for which a starting node searches for an existing cluster.
-
-After this time, the node may create a new cluster together with other starting nodes.
-"""
-SEED_WAIT_MS = 1_200
-"""The maximum time for which a starting node waits for all seed addresses to reply before it creates a new cluster."""
-# The wait is long, because replies are slow when many nodes start together.
-DEFER_TO_OLDER_MS = 2_500
-"""How long a starting node waits for an older starting node to create the cluster.
-
-After this time, the younger node may create the cluster itself. Each join request from the older node restarts the
-wait.
-"""
-SOLO_GRACE_MS = 250
-"""Extra time that a starting node waits for replies to its join requests before it starts a cluster alone.
-
-The extra time applies only if the node's event loop was blocked for at least this long. Replies might then have arrived
-without being read.
-"""
+SILENCE_NOTICE_MS = 5_000
+"""Time after which a node with `join` that has not joined yet reports the seeds for which it waits."""
 DEAD_RETRY_MAX_COUNT = 8
 """Maximum number of dead members that a node tries to contact in one round of reconnection attempts."""
 SYNCS_PER_HEARTBEAT = 4
@@ -73,7 +55,6 @@ class Joining:
 
     Args:
         on_joined: Called with the current time when this node has become a member.
-        solo_after_ms: Time without a reply after which this node starts a cluster alone.
     """
 
     def __init__(
@@ -85,7 +66,7 @@ class Joining:
         outbox: Outbox,
         rng: Random,
         on_joined: Callable[[int], None],
-        solo_after_ms: int,
+        limits: Limits,
     ) -> None:
         self._member_list = member_list
         self._swim = swim
@@ -94,13 +75,12 @@ class Joining:
         self._outbox = outbox
         self._rng = rng
         self._on_joined = on_joined
-        self._solo_after_ms = solo_after_ms
+        self.founding = Founding(limits)
         self._seeds: dict[str, None] = {}
         self._contacted_seeds: dict[str, None] = {}  # seeds that were sent a join request
-        self._starting_seeds: set[str] = set()  # seeds that have replied and are not members either
-        self._solo_at_ms: int | None = None
-        self._bootstrap_at_ms = 0
-        self._seeds_reply_by_ms = 0
+        self._starting_nodes: dict[str, None] = {}  # the endpoints of other nodes that are searching for a cluster
+        self._is_searching = False
+        self._notice_at_ms: int | None = None
         self._retry_at_ms: int | None = None
         self._retry_delay_ms = FIRST_RETRY_MS
         self._seeds_per_attempt = INITIAL_SEED_COUNT
@@ -121,34 +101,44 @@ class Joining:
             has_older_local_node: Whether one of the seeds is a running node that started before this node. That older
                 node founds the cluster, or has already done so.
         """
-        self._seeds = dict.fromkeys(seed for seed in seeds if seed != self._member_list.local.info.endpoint)
-        if self._seeds:
-            self._solo_at_ms = now_ms + self._solo_after_ms
-            self._bootstrap_at_ms = now_ms + (DEFER_TO_OLDER_MS if has_older_local_node else BOOTSTRAP_DELAY_MS)
-            self._seeds_reply_by_ms = now_ms + SEED_WAIT_MS
+        self.founding.start(has_older_local_node, now_ms)
+        self._set_seeds(seeds)
+        if self._seeds or self.founding.silent_seeds:
+            self._is_searching = True
+            self._notice_at_ms = now_ms + SILENCE_NOTICE_MS if self.founding.needs_every_seed else None
             self._retry_at_ms = now_ms
         else:
             self._become_member(1, now_ms)
 
     def update_seeds(self, seeds: Sequence[str], now_ms: int) -> None:
         """Replace the seed addresses, and contact the newly added addresses at once."""
-        new_seeds = dict.fromkeys(seed for seed in seeds if seed != self._member_list.local.info.endpoint)
-        if any(seed not in self._seeds for seed in new_seeds):
+        old_seeds = self._seeds
+        self._set_seeds(seeds)
+        if any(seed not in old_seeds for seed in self._seeds):
             self._retry_at_ms = now_ms
-        self._seeds = new_seeds
+
+    def _set_seeds(self, seeds: Sequence[str]) -> None:
+        own_endpoint = self._member_list.local.info.endpoint
+        others = dict.fromkeys(seed for seed in seeds if seed.removeprefix(UNRESOLVED) != own_endpoint)
+        self.founding.set_seeds(others)
+        self._seeds = dict.fromkeys(seed for seed in others if not seed.startswith(UNRESOLVED))
 
     def _become_member(self, join_number: int, now_ms: int) -> None:
         local = self._member_list.local
         # Several members may each have given this node a join number. Raising the count makes this one override the
         # rest.
         self._member_list.set_counters(local, min(local.refute_count + 1, NUMBER_MAX), join_number)
-        self._solo_at_ms = None
+        self._is_searching, self._notice_at_ms = False, None
         self._contacted_seeds.clear()
         self._retry_at_ms = self._next_retry_ms(now_ms)
         if not self._member_list.is_large:
             self._swim.broadcast(local.as_update)
         if self._member_list.others or self._seeds:
             self._outbox.emit(Joined(join_number, len(self._member_list.others)))
+        # These nodes would otherwise learn of the cluster only from their next request, perhaps after their timeout.
+        for endpoint in self._starting_nodes:
+            self._send_to_endpoint(endpoint, self._make_sync(wants_reply=True))
+        self._starting_nodes.clear()
         self._on_joined(now_ms)
 
     def _next_retry_ms(self, now_ms: int) -> int:
@@ -186,7 +176,10 @@ class Joining:
             self._retry_at_ms = now_ms + self._retry_delay_ms
             self._retry_delay_ms = min(4 * self._profile.heartbeat_ms, 2 * self._retry_delay_ms)
         for endpoint in targets:
-            self._send_to_endpoint(endpoint, self._make_sync(wants_reply=True))
+            request = self._make_sync(wants_reply=True)
+            if self._is_searching and self.founding.needs_every_seed:
+                request.asked_seed = endpoint
+            self._send_to_endpoint(endpoint, request)
 
     def withdraw(self) -> None:
         """Cancel this node's unanswered join requests by sending a leave message to their seed addresses.
@@ -226,8 +219,9 @@ class Joining:
             return
         sender_update = message.updates[0]
         member = self._member_list.get(sender)
+        needs_join_number = member is None and not sender_update.join_number
         if member is None:
-            member = self._admit_sender(sender_update, now_ms)
+            member = self._admit_sender(message, now_ms)
         if member is None:
             return
         member.last_seen_at_ms = max(member.last_seen_at_ms, now_ms)
@@ -239,7 +233,7 @@ class Joining:
             ):
                 self._become_member(update.join_number, now_ms)
         self._swim.apply_updates(sender, message.updates, now_ms)
-        if message.wants_reply and sender in self._member_list:
+        if (message.wants_reply or needs_join_number) and sender in self._member_list:
             self._outbox.send(sender, self._make_sync(wants_reply=False))
 
     def introduce_to(self, info: MemberInfo) -> None:
@@ -271,11 +265,12 @@ class Joining:
             # This process must stop. The other process applies the same rules to this list, and rejects this process.
             self._send_to_endpoint(sender_update.member.endpoint, self._make_sync(wants_reply=False))
 
-    def _admit_sender(self, sender_update: MemberUpdate, now_ms: int) -> Member | None:
+    def _admit_sender(self, message: SyncMembers, now_ms: int) -> Member | None:
         """Try to admit a node that has sent a join request.
 
         Return the new `Member`, or None if it cannot be admitted now.
         """
+        sender_update = message.updates[0]
         incarnation = sender_update.member.incarnation
         existing = self._member_list.get_by_node(incarnation.node)
         if existing is not None and existing.incarnation.boot != incarnation.boot:
@@ -288,22 +283,30 @@ class Joining:
         if sender_update.join_number:
             return self._admit(sender_update, now_ms) if self.is_member else self._swim.admit(sender_update, now_ms)
         if not self.is_member:
-            if sender_update.member.endpoint in self._seeds:
-                self._starting_seeds.add(sender_update.member.endpoint)
-            if not self._is_founder(incarnation):
-                # The older node should bootstrap.
-                self._bootstrap_at_ms = max(self._bootstrap_at_ms, now_ms + DEFER_TO_OLDER_MS)
-                # It may not know this node yet.
-                self._send_to_endpoint(sender_update.member.endpoint, self._make_sync(wants_reply=True))
-            # A seed that has not replied may be a busy member of a running cluster, which must not get a rival.
-            awaits_seed = now_ms < self._seeds_reply_by_ms and not self._starting_seeds.issuperset(self._seeds)
-            if now_ms < self._bootstrap_at_ms or awaits_seed:
+            self._handle_starting_node(sender_update.member, message, now_ms)
+            if not self.founding.may_found_with_peer(now_ms):
                 return None  # the other node repeats its request
             self._become_member(1, now_ms)
         join_number = min(self._member_list.max_join_number + 1, NUMBER_MAX)  # two members may get the same number
         return self._admit(
             MemberUpdate(sender_update.member, MemberState.ALIVE, sender_update.refute_count, join_number), now_ms
         )
+
+    def _handle_starting_node(self, other: MemberInfo, message: SyncMembers, now_ms: int) -> None:
+        """Handle a message from a node that is searching for a cluster, as this node is."""
+        # A seed address can differ from the endpoint of the node that listens there, so an answer names the address.
+        # Version 0.2.0 does not name it.
+        self.founding.record_starting_seed(message.answered_seed or other.endpoint)
+        if self.founding.needs_every_seed and len(self._starting_nodes) < MEMBERS_MAX_COUNT:
+            self._starting_nodes[other.endpoint] = None
+        is_older = not self._is_founder(other.incarnation)
+        if is_older:
+            self.founding.defer_to_older_node(now_ms)
+        # An older node may not know this node yet.
+        if message.asked_seed or (is_older and not message.answered_seed):
+            answer = self._make_sync(wants_reply=True)
+            answer.answered_seed = message.asked_seed
+            self._send_to_endpoint(other.endpoint, answer)
 
     def _is_founder(self, other: Incarnation) -> bool:
         """Return whether this node started before `other`, and should therefore be the one to found the cluster."""
@@ -364,13 +367,18 @@ class Joining:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def tick(self, now_ms: int) -> None:
-        if self._solo_at_ms is not None and now_ms >= self._solo_at_ms:
-            if now_ms >= self._solo_at_ms + SOLO_GRACE_MS:  # the loop was blocked, so replies may be waiting to be read
-                self._solo_at_ms = now_ms + SOLO_GRACE_MS
-            else:
-                self._become_member(1, now_ms)
+        if self._is_searching and self.founding.poll(now_ms, knows_member=bool(self._member_list.others)):
+            self._report_silent_seeds(0)
+            self._become_member(1, now_ms)
+        if self._notice_at_ms is not None and now_ms >= self._notice_at_ms:
+            self._notice_at_ms = None
+            self._report_silent_seeds(max(1, self.founding.timeout_at_ms - now_ms))
         if self._retry_at_ms is not None and now_ms >= self._retry_at_ms:
             self._retry(now_ms)
+
+    def _report_silent_seeds(self, remaining_ms: int) -> None:
+        if self.founding.needs_every_seed and self.founding.silent_seeds:
+            self._outbox.emit(SeedsSilent(tuple(self.founding.silent_seeds), remaining_ms))
 
     def process_pending(self) -> None:
         """Clean up the timestamps that are stored for nodes that have been removed from the member list."""
@@ -391,6 +399,7 @@ class Joining:
         """Return the time at which to contact the seed addresses again or to start a cluster alone, or None."""
         if self._swim.has_left:
             return None
-        if self._seeds or self._member_list.departed or self._swim.lasting_suspects or not self.is_member:
-            return earliest(self._solo_at_ms, self._retry_at_ms)
-        return self._solo_at_ms
+        if self._is_searching:
+            found_at_ms = self.founding.due_at_ms(knows_member=bool(self._member_list.others))
+            return earliest(found_at_ms, self._notice_at_ms, self._retry_at_ms)
+        return self._retry_at_ms if self._seeds or self._member_list.departed or self._swim.lasting_suspects else None

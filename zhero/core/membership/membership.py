@@ -98,9 +98,8 @@ class Membership:
         self._swim = Swim(member_list, self.link, self.majority, profile, outbox, self._reset_after_rejoin)
         self._detector = FailureDetector(member_list, self._swim, profile, outbox, rng, now_ms)
         self._responsiveness = Responsiveness(member_list, self.link, profile, outbox)
-        self._joining = Joining(
-            member_list, self._swim, self._detector, profile, outbox, rng, on_joined, limits.solo_after_ms
-        )
+        self._joining = Joining(member_list, self._swim, self._detector, profile, outbox, rng, on_joined, limits)
+        self.founding = self._joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
         self._leave_messages: list[tuple[Incarnation, MemberUpdates]] = []
         self._handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {

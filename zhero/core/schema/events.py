@@ -281,6 +281,17 @@ class PeerLagging:
 
 
 @dataclass(slots=True)
+class SeedsSilent:
+    """This node has found no cluster, and these seeds have not answered.
+
+    The node founds a cluster in `remaining_ms`. If that is 0, it does so now.
+    """
+
+    seeds: tuple[str, ...]
+    remaining_ms: int
+
+
+@dataclass(slots=True)
 class Joined:
     """An event: this node has joined the cluster. `others` is the number of other nodes in its member list."""
 
@@ -440,6 +451,7 @@ EngineEvent = (
     | PeerLagging
     | PeerOutdated
     | PeerUnresponsive
+    | SeedsSilent
     | Joined
     | ProcessPaused
     | MembershipConfirmed

@@ -126,10 +126,16 @@ class SyncMembers:
     """The sender's whole member list, in which the sender comes first.
 
     If `wants_reply` is set, the receiver replies with its own member list.
+
+    Attributes:
+        asked_seed: The seed address to which a starting node has sent this join request, or "".
+        answered_seed: The `asked_seed` of the request that this message answers, if the sender is starting too.
     """
 
     updates: list[MemberUpdate]
     wants_reply: bool
+    asked_seed: str = ""
+    answered_seed: str = ""
 
 
 @dataclass(slots=True)

@@ -19,11 +19,11 @@ from dataclasses import replace
 from random import Random
 from typing import Protocol
 
-from ...cluster.addresses import is_ip, is_loopback, probe_listener, public_endpoints, resolve
+from ...cluster.addresses import is_ip, is_loopback, probe_listener, public_endpoints, reaches_listener, resolve
 from ...cluster.cluster import SET_CLUSTER_HINT, Cluster
 from ...cluster.directory import ANY_HOST, PORT_MAX, NodeEntry, format_endpoint, parse_endpoint
 from ...cluster.platforms import isolating_platform
-from ...cluster.seeds import INITIAL_REFRESH_DELAYS_S, REFRESH_INTERVAL_S, Seeds
+from ...cluster.seeds import Seeds
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import PORT_COUNT
 from ...core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
@@ -184,9 +184,8 @@ class Network:
         )
         stack.callback(self.leave)
         self._announce(entry)
-        self._seeds = Seeds(
-            self.cluster.join, self._directory, incarnation.node, incarnation.boot, self._log, self._rng
-        )
+        join = [seed for seed in self.cluster.join if seed != config.advertise]
+        self._seeds = Seeds(join, self._directory, incarnation.node, incarnation.boot, self._log, self._rng, inbox)
         # Register first and search afterwards, so that of two nodes that start together, at least one finds the other.
         seeds = await self._seeds.refresh(())
         address = public_endpoints(inbox, self.publisher.endpoint, config.advertise, seeds)
@@ -198,7 +197,12 @@ class Network:
             )
         details = address.endpoint, pid, config.version, address.heartbeat_endpoint, address.advertised, keyring.mark
         member = MemberInfo(incarnation, config.name, *details)
-        return member, seeds
+        return member, self._without_own(seeds)
+
+    def _without_own(self, seeds: list[str]) -> list[str]:
+        """Remove the addresses of this node from the seeds, because the node would wait for their answers."""
+        own = self._entry.endpoint, self._entry.door
+        return [seed for seed in seeds if not any(reaches_listener(seed, endpoint) for endpoint in own)]
 
     async def _bind(self) -> tuple[str, str]:
         """Bind the configured endpoint.
@@ -374,9 +378,9 @@ class Network:
     # --- seeds ----------------------------------------------------------------------------------------------------
 
     async def _discover_seeds(self) -> None:
-        delays, last_error = iter(INITIAL_REFRESH_DELAYS_S), ""
+        last_error, is_alone = "", True
         while True:
-            await asyncio.sleep(next(delays, REFRESH_INTERVAL_S) * self._rng.uniform(0.8, 1.2))
+            await asyncio.sleep(self._seeds.next_delay_s(is_alone=is_alone))
             try:
                 self._claim_shared_port()
                 self._directory.restore()
@@ -385,7 +389,9 @@ class Network:
                 if str(error) != last_error:
                     self._log.warning("! new local nodes cannot discover this node error=%s", error)
                 last_error = str(error)
-            self._handler.seeds(await self._seeds.refresh(self._handler.known()))
+            known = self._handler.known()
+            is_alone = len(known) <= 1
+            self._handler.seeds(self._without_own(await self._seeds.refresh(known)))
 
     def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(coroutine, name="zhero-network")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.limits import PROFILES, SOLO_AFTER_MS
-from zhero.core.membership.joining import BOOTSTRAP_DELAY_MS
+from zhero.core.membership.founding import BOOTSTRAP_DELAY_MS
 from zhero.core.membership.member_list import HEARTBEATS_PER_INTERVAL_COUNT, LARGE_CLUSTER_COUNT, heartbeat_scale
 from zhero.core.schema.events import Joined, PeerDied
 from zhero.core.schema.gossip import GetTaskTable, SyncMembers, TaskTable

@@ -1,0 +1,168 @@
+"""Nodes with `join` over real sockets: names that are unknown or stale, workers of one server, and IPv6."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import Callable
+from contextlib import AsyncExitStack, ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zhero
+from zhero.web.messages import Request
+from zhero.web.site import Dashboard
+
+TIMEOUT_S = 20
+NEVER_S = 3600
+PORT_COUNT = 8
+
+
+@zhero.task
+async def double(number: int) -> int:
+    return 2 * number
+
+
+class Pods:
+    """Creates nodes that join the name "jobs", whose addresses a test can change."""
+
+    def __init__(self, folder: Path, port: int) -> None:
+        self.folder, self.port = folder, port
+        self.addresses: list[str] = []
+        self.lookup_count = 0
+
+    def node(self, host: str, *, pod: str | None = None, **settings: Any) -> zhero.Node:
+        defaults = {"bind": f"tcp://{host}:{self.port}", "join": f"tcp://jobs:{self.port}", "solo_after": NEVER_S}
+        return zhero.Node(
+            [double],
+            cluster="joining-test",
+            secret="one passphrase for all",
+            port_count=PORT_COUNT,
+            runtime_dir=self.folder / (pod or host),
+            **defaults | settings,
+        )
+
+    def getaddrinfo(self, host: str, port: int, *_: object, **__: object) -> list[Any]:
+        self.lookup_count += 1
+        if not self.addresses:
+            raise socket.gaierror(socket.EAI_NONAME, "no such name")
+        return [(0, 0, 0, "", (address, port)) for address in self.addresses]
+
+
+def free_range() -> int:
+    for port in range(23_000, 24_000, PORT_COUNT):
+        with suppress(OSError), ExitStack() as stack:
+            for offset in range(PORT_COUNT):
+                stack.enter_context(socket.create_server(("127.0.0.2", port + offset)))
+            return port
+    raise AssertionError("no range is free")
+
+
+@pytest.fixture
+def pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pods:
+    pods = Pods(tmp_path, free_range())
+    monkeypatch.setattr(socket, "getaddrinfo", pods.getaddrinfo)
+    return pods
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while not condition():
+            await asyncio.sleep(0.02)
+
+
+async def one_cluster(*nodes: zhero.Node) -> None:
+    """Wait until the nodes know each other, and check that only one of them has founded a cluster."""
+    await until(lambda: all(sum(bool(item.joined) for item in node.members()) == len(nodes) for node in nodes))
+    assert [item.joined for item in nodes[0].members()].count(1) == 1
+
+
+async def readiness(node: zhero.Node) -> int:
+    return (await Dashboard(node).handle(Request("GET", "/ready"))).status
+
+
+@pytest.mark.parametrize("addresses", [[], ["127.0.0.9"]], ids=["unknown", "stale"])
+def test_workers_are_not_ready_until_the_name_lists_the_running_cluster(pods: Pods, addresses: list[str]) -> None:
+    async def main() -> None:
+        pods.addresses = addresses
+        async with pods.node("127.0.0.2", join=()) as old, pods.node("127.0.0.3") as a, pods.node("127.0.0.3") as b:
+            call = asyncio.ensure_future(a.enqueue(double, {"number": 2}))
+            await until(lambda: pods.lookup_count >= 8)
+            assert [await readiness(a), await readiness(b), call.done()] == [503, 503, False]
+            pods.addresses = ["127.0.0.9", "127.0.0.2"]
+            await one_cluster(old, a, b)
+            assert await readiness(a) == 200
+            assert await (await call).result(TIMEOUT_S) == 4
+
+    asyncio.run(main())
+
+
+def test_workers_of_one_pod_found_one_cluster_if_the_name_never_resolves(pods: Pods) -> None:
+    async def main() -> None:
+        async with AsyncExitStack() as stack:
+            await one_cluster(*[await stack.enter_async_context(pods.node("127.0.0.2", solo_after=1)) for _ in "abc"])
+
+    asyncio.run(main())
+
+
+def test_new_pods_with_several_workers_start_without_waiting_for_the_timeout(pods: Pods) -> None:
+    async def main() -> None:
+        pods.addresses = ["127.0.0.2", "127.0.0.3"]
+        async with AsyncExitStack() as stack:
+            await one_cluster(*[await stack.enter_async_context(pods.node(host)) for host in 2 * pods.addresses])
+
+    asyncio.run(main())
+
+
+def test_answer_counts_if_the_seed_advertises_another_address(pods: Pods) -> None:
+    async def main() -> None:
+        pods.addresses = ["127.0.0.3"]
+        seed = pods.node("127.0.0.3", advertise="tcp://jobs:0", join=f"tcp://127.0.0.9:{pods.port}")
+        async with pods.node("127.0.0.2") as first, seed:
+            await one_cluster(first, seed)
+
+    asyncio.run(main())
+
+
+def has_ipv6() -> bool:
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return True
+    return False
+
+
+@pytest.mark.skipif(not has_ipv6(), reason="this host has no IPv6 loopback address")
+@pytest.mark.parametrize(
+    ("host", "advertise"), [("[::1]", None), ("[::1]", "tcp://[::1]:0"), ("[::1]", "tcp://jobs:0")]
+)
+def test_workers_and_clients_use_ipv6(pods: Pods, host: str, advertise: str | None) -> None:
+    async def main() -> None:
+        pods.addresses = ["::1"]
+        async with (
+            pods.node(host, pod="one", advertise=advertise, workers=0) as one,
+            pods.node(host, pod="one", advertise=advertise) as sibling,
+            pods.node(host, pod="two", advertise=advertise, bind=f"tcp://{host}:{pods.port + 2}") as other,
+            zhero.Client("joining-test", join=f"tcp://[::1]:{pods.port}", secret="one passphrase for all") as client,
+        ):
+            await one_cluster(one, sibling, other)
+            assert await (await client.enqueue(double, {"number": 4})).result(TIMEOUT_S) == 8
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("settings", "solo_after", "join_timeout_ms", "peer_wait_ms"),
+    [
+        ({}, 5, None, 5_000),
+        ({"join": "tcp://jobs:7040"}, 30, 30_000, 5_000),
+        ({"join": "tcp://jobs:7040", "solo_after": 60}, 60, 60_000, 60_000),
+    ],
+)
+def test_solo_after_defaults_to_30_seconds_with_join(
+    settings: dict[str, Any], solo_after: int, join_timeout_ms: int | None, peer_wait_ms: int
+) -> None:
+    resolved = zhero.Node([], **settings).settings
+    assert resolved.solo_after == solo_after
+    assert (resolved.limits.join_timeout_ms, resolved.limits.solo_after_ms) == (join_timeout_ms, peer_wait_ms)
+    assert resolved.limits.join_call_wait_ms is None
