@@ -125,6 +125,8 @@ class Node(Hub):
         max_jobs: The number of jobs that this node holds before it refuses enqueues with `QueueFull`.
         max_bytes: The total size of the jobs that this node holds before it refuses enqueues with `QueueFull`.
         max_payload: The maximum size, in bytes, of one job's encoded arguments.
+        crash_delay: How long a job waits before it runs again, after two nodes have died while running it. Defaults to
+            30. Set it to more than the time that a killed node needs to return.
         id_ttl: How long a caller-chosen job id is remembered after its job has finished. Defaults to 24 hours. Must be
             the same on all nodes.
         data_dir: The directory for this node's journal, which lets jobs survive a restart. "auto" uses the first free
@@ -179,6 +181,7 @@ class Node(Hub):
         max_jobs: int | None = None,
         max_bytes: int | None = None,
         max_payload: int | None = None,
+        crash_delay: float | None = None,
         id_ttl: float | None = None,
         data_dir: str | Path | None = None,
         durability: str | None = None,
@@ -215,6 +218,7 @@ class Node(Hub):
             max_jobs=max_jobs,
             max_bytes=max_bytes,
             max_payload=max_payload,
+            crash_delay=crash_delay,
             id_ttl=id_ttl,
             data_dir=data_dir,
             durability=durability,

@@ -177,7 +177,8 @@ async def serve(name: str, folder: str, settings: dict[str, Any], tasks: list[st
     writer = LogWriter(Path(folder), name)
     lines = asyncio.StreamReader(LINE_MAX_BYTES)
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
-    settings = {"data_dir": "none", "runtime_dir": Path(folder, "runtime"), **settings}
+    # The trials kill nodes faster than a job could, and measure the recovery of the jobs that they interrupt.
+    settings = {"data_dir": "none", "crash_delay": 0.1, "runtime_dir": Path(folder, "runtime"), **settings}
     node = zhero.Node([TASKS[item] for item in tasks], name=name, **settings)
     commands: set[asyncio.Task[None]] = set()
     async with node:

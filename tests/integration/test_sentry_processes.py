@@ -55,7 +55,7 @@ async def children():
     print(os.getpid())
 
 async def work(data_dir="none"):
-    async with zhero.Node([kills_node], middleware=[Sentry()], data_dir=data_dir) as node:
+    async with zhero.Node([kills_node], middleware=[Sentry()], data_dir=data_dir, crash_delay=0.1) as node:
         if data_dir != "none" and not os.path.exists("enqueued"):
             open("enqueued", "w").close()
             await kills_node.enqueue()
@@ -67,7 +67,7 @@ async def replace_until_poisoned(*arguments):
         pass
 
 async def workers_die():
-    async with zhero.Node([kills_node], middleware=[Sentry()], data_dir="none", workers=0):
+    async with zhero.Node([kills_node], middleware=[Sentry()], data_dir="none", workers=0, crash_delay=0.1):
         await kills_node.enqueue()
         await replace_until_poisoned()
 

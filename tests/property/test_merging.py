@@ -247,7 +247,7 @@ def test_outdated_scheduled_run_is_not_repeated_if_it_may_have_started(case: str
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = occurrence_id("tick", 2)
     if case == "worker is gone":
-        requeue_jobs_of(log, A, 3_000, final_state=MemberState.DEAD, is_progress_unknown=True)
+        requeue_jobs_of(log, A, 3_000, final_state=MemberState.DEAD)
     else:
         member_list = MemberList(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
         Dispositions(member_list, cast("Waiters", None), None, Outbox()).handle_missing(log, A, [job], 3_000)

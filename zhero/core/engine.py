@@ -48,6 +48,7 @@ from .message_router import MessageRouter
 from .replication.backup import Replicas
 from .replication.log import LocalShards
 from .replication.roles import Role
+from .replication.summaries import summarize
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.events import ReportIgnored
@@ -193,6 +194,7 @@ class Engine:
         """
         self._inspection.minutes.advance(now_ms)
         slots = self._member_list.local.slots if self._assignments.accepts_jobs else 0
+        self._member_list.local.shards = summarize(self._shards, self._member_list)
         return self._membership.make_heartbeat(now_ms, slots, self._replicas.full_percent())
 
     @property

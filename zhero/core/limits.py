@@ -39,6 +39,7 @@ class Limits:
         join_timeout_ms: How long a starting node waits for silent seeds before it founds a cluster. None if the node
             has no `join` setting.
         join_call_wait_ms: How long a call may wait for `join_timeout_ms` to pass, or None for no limit.
+        crash_delay_ms: How long a job waits before it runs again, after two members have died while running it.
         at_once_count: The maximum number of jobs and results in a shard that is transferred in one step. A larger shard
             is transferred in chunks.
         chunk_bytes: The approximate size of one chunk of a shard transfer. The default holds a few hundred jobs.
@@ -66,6 +67,7 @@ class Limits:
     solo_after_ms: int = SOLO_AFTER_MS
     join_timeout_ms: int | None = None
     join_call_wait_ms: int | None = None
+    crash_delay_ms: int = 30_000
     at_once_count: int = 500
     chunk_bytes: int = 16 * 1024
     journal_wait_ms: int = 0
@@ -233,6 +235,7 @@ BOUNDS: dict[str, tuple[float, float]] = {
     "quorum": (0, MEMBERS_MAX_COUNT),
     "accept_timeout": (0.1, 3600),
     "solo_after": (0, 3600),
+    "crash_delay": (0.1, 3600),
     "drain_timeout": (0, 24 * 3600),
     "max_running": (0, RUNNING_MAX_COUNT),
     "max_jobs": (1, 100_000_000),

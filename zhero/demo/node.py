@@ -62,8 +62,16 @@ async def _enqueue(node: zhero.Node, root: str, paths: list[str]) -> None:
 async def serve(name: str, cluster: str, runtime_dir: str, workers: int) -> None:
     """Run a node and enqueue the batches read from stdin, until stdin is closed."""
     lines = await _open_stdin()
+    # No job causes the demo's kills, so a job that both kills interrupt need not wait long.
     node = zhero.Node(
-        TASKS, name=name, cluster=cluster, runtime_dir=runtime_dir, workers=workers, data_dir="none", durable_disk=False
+        TASKS,
+        name=name,
+        cluster=cluster,
+        runtime_dir=runtime_dir,
+        workers=workers,
+        data_dir="none",
+        durable_disk=False,
+        crash_delay=0.1,
     )
     async with node:
         _send("ready", next(member.endpoint for member in node.members() if member.is_me))

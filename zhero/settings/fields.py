@@ -233,6 +233,7 @@ VALIDATORS: dict[str, Callable[[str, object, Path], object]] = {
     "max_jobs": _integer,
     "max_bytes": _integer,
     "max_payload": _integer,
+    "crash_delay": _seconds,
     "id_ttl": _seconds,
     "data_dir": _data_dir,
     "durability": _durability,

@@ -101,6 +101,7 @@ class Settings:
             exceed the limit, or if more than 95% of the limit is already in use.
         max_bytes: The maximum total size in bytes of the arguments of those jobs. It is enforced like `max_jobs`.
         max_payload: The maximum size in bytes of one job's arguments, and of its result.
+        crash_delay: The time in seconds for which a job waits after two nodes have died while running it.
         id_ttl: The time in seconds for which a caller-supplied job id is remembered after the job finishes. Until then,
             enqueuing the same id returns the same job.
         data_dir: The journal folder, or None for no journal. The default is a folder in the project.
@@ -147,6 +148,7 @@ class Settings:
     max_jobs: int
     max_bytes: int
     max_payload: int
+    crash_delay: float
     id_ttl: float
     data_dir: Path | None
     durability: str
@@ -208,6 +210,7 @@ class Settings:
             jobs_max=self.max_jobs,
             jobs_max_bytes=self.max_bytes,
             payload_max_bytes=self.max_payload,
+            crash_delay_ms=math.ceil(self.crash_delay * 1000),
             id_ttl_ms=math.ceil(self.id_ttl * 1000),
             backups=self.backups,
             accept_timeout_ms=math.ceil(self.accept_timeout * 1000),
@@ -397,6 +400,7 @@ def _defaults(config: _ProjectConfig) -> dict[str, Any]:
         "max_jobs": limits.jobs_max,
         "max_bytes": limits.jobs_max_bytes,
         "max_payload": limits.payload_max_bytes,
+        "crash_delay": limits.crash_delay_ms / 1000,
         "id_ttl": limits.id_ttl_ms / 1000,
         "data_dir": None,
         "durability": "process",

@@ -47,6 +47,8 @@ from .environment.calendar import next_cron_time
 from .features import FEATURE_TASKS, Feature
 from .tasks import ENQUEUED_TASKS, PERIODIC_TASKS, SimTask
 
+CRASH_DELAY_MS = 2_000
+"""The simulated `crash_delay`. It is short, so that the longest wait of a suspect fits into a simulation."""
 TRACE_CONTEXT_EVERY = 5
 """One in this many enqueue calls carries a trace context."""
 _SMALL_CHUNKS_EVERY = 4
@@ -87,6 +89,7 @@ class SimOptions:
             batch_max_count=400,
             answer_max_bytes=rng.choice((2048, 262144)),
             backups=rng.choice((0, 1, 1, 1, 1, 2)),
+            crash_delay_ms=CRASH_DELAY_MS,
         )
         if rng.random() < 0.4:
             limits = replace(

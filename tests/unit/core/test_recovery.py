@@ -143,7 +143,7 @@ def test_fencing_token_increases_across_crashes() -> None:
         tokens.append((cluster.started_runs[-1].run.epoch, cluster.started_runs[-1].run.attempt))
         crash(cluster, "a")
         node = restart(cluster, "a", run_duration_ms=SLOW_MS)
-    cluster.run(100)
+    cluster.until(lambda: len(cluster.started_runs) == 3, 45_000)
     tokens.append((cluster.started_runs[-1].run.epoch, cluster.started_runs[-1].run.attempt))
     assert tokens == sorted(set(tokens))
     assert {item.run.job for item in cluster.started_runs} == {job}

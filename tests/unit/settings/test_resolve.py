@@ -227,6 +227,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         "MAX_JOBS": "10",
         "MAX_BYTES": "1000",
         "MAX_PAYLOAD": "100",
+        "CRASH_DELAY": "45",
         "ID_TTL": "60",
         "DATA_DIR": "data",
         "DURABILITY": "power",
@@ -263,6 +264,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         ("max_jobs", 10),
         ("max_bytes", 1000),
         ("max_payload", 100),
+        ("crash_delay", 45.0),
         ("id_ttl", 60.0),
         ("data_dir", project / "data"),
         ("durability", "power"),
@@ -304,6 +306,7 @@ def test_paths_in_a_settings_file_are_relative_to_that_file(project: Path, monke
         max_jobs = 10
         max_bytes = 1000
         max_payload = 100
+        crash_delay = 45
         id_ttl = 60
         data_dir = "data"
         durability = "power"
@@ -493,6 +496,7 @@ INVALID_VALUES: list[tuple[str, object, str]] = [
     ("max_jobs", 0, "a whole number from 1"),
     ("max_bytes", 0, "a whole number from 1"),
     ("max_payload", 2**21, "a whole number from 1"),
+    ("crash_delay", 0, "a number of seconds from 0.1"),
     ("id_ttl", 0, "a number of seconds from 1"),
     ("runtime_dir", 7, "a path"),
     ("runtime_dir", "~no-such-user/x", "a path"),

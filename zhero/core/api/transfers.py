@@ -1,8 +1,8 @@
 """The transfer of waiting jobs from a node's own shard to the delayed shard.
 
 A job without limits waits on the node that accepted it. When a deploy gives its task a limit or a deduplication rule,
-only the owner can decide when the job may start, so the job is *misplaced*. Its primary (the source) moves the
-misplaced jobs, one batch at a time:
+only the owner can decide when the job may start, so the job is *misplaced*. So is a job that is suspected of killing
+its workers (`jobs/crashes.py`). The primary (the source) moves the misplaced jobs, one batch at a time:
 
 1. The source appends `TransferStarted`. From then on, no primary of this shard starts or cancels these jobs, because
    the owner may already have them.

@@ -25,7 +25,7 @@ Two shortcuts reduce latency:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from functools import partial
 
 from ...errors import Bug
@@ -41,11 +41,12 @@ from ..schema.events import FunctionMissing
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
-from ..schema.records import PREFIX_BYTES, InFlightBatch
+from ..schema.records import PREFIX_BYTES, InFlightBatch, JobRecord
 from ..schema.timestamps import earliest
 from ..schema.values import SUCCEEDED, Outcome, Run, Status, WorkKey
 from .assignments import Assignments
 from .balancing import RESPONSIVE_MS, STRIDE, WorkerStates
+from .reruns import Reruns
 from .run_batches import batch_runs, split_into_messages
 from .wait_times import WaitTimes
 
@@ -93,6 +94,8 @@ class Dispatcher:
         self._pending_work = outbox.pending_work
         self._workers = WorkerStates()
         self.wait_times = WaitTimes()
+        self.reruns = Reruns(member_list, shards, outbox.pending_work, self._free_capacity)
+        self._has_placed_reruns = False  # if so, some jobs did not go to the worker for which they were taken
         self._outgoing: dict[tuple[Incarnation, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
         # `AssignJobs.after_index` for assignments sent with their entries
         self._after_indexes: dict[tuple[Incarnation, str], int] = {}
@@ -132,6 +135,11 @@ class Dispatcher:
     def forget_member(self, incarnation: Incarnation) -> None:
         """Drop the state of a worker that is no longer a member."""
         self._workers.pop(incarnation, None)
+
+    @property
+    def unsent_jobs(self) -> Container[JobId]:
+        """The assigned jobs that have not been sent to their workers yet."""
+        return self._unsent
 
     # --- assigning ----------------------------------------------------------------------------------------------------
 
@@ -202,6 +210,8 @@ class Dispatcher:
             postponed, self._postponed = self._postponed, []
             for log, job, worker, index in postponed:
                 self._start_if_assigned(log, job, worker, index)
+        if self.reruns.poll_at_ms is not None:
+            self.reruns.release_held(now_ms)
         self._admit_limited(now_ms)
         waiting = self._waiting_work()
         if waiting and self._lifecycle.stage in SERVING_STAGES:
@@ -296,6 +306,8 @@ class Dispatcher:
                 count := self._assign_from_shards(logs, local, min(capacity, ASSIGN_MAX_COUNT), now_ms)
             ):
                 capacity -= count
+                if self._has_placed_reruns:
+                    self._has_placed_reruns, capacity = False, self._free_capacity(local)
                 if not any(log.shard.has_ready for log in logs):
                     break
             return
@@ -310,6 +322,8 @@ class Dispatcher:
                 del capacities[incarnation]
                 continue
             self._charge(rows[incarnation], count, capacities)
+            if self._has_placed_reruns:
+                self._has_placed_reruns, capacities = False, self._free_capacities(waiting)
             if not any(log.shard.has_ready for log in logs):
                 break
 
@@ -412,9 +426,24 @@ class Dispatcher:
 
     def _assign_from_shard(self, log: ShardLog, member: Member, count: int, now_ms: int) -> int:
         jobs = log.shard.take(count, member.incarnation, member.eligible_work)
-        if jobs:
+        if not jobs:
+            return 0
+        if crashed := log.shard.crashed_among(jobs):
+            self._assign_with_reruns(log, member, jobs, crashed, now_ms)
+        else:
             self._assign_jobs(log, member.incarnation, jobs, now_ms)
         return len(jobs)
+
+    def _assign_with_reruns(
+        self, log: ShardLog, member: Member, jobs: list[JobId], crashed: list[JobRecord], now_ms: int
+    ) -> None:
+        """Assign `jobs` to `member`, except that `Reruns` decides about each job that has outlived a worker."""
+        self._has_placed_reruns = True
+        records = {record.job: record for record in crashed}
+        for job in jobs:
+            worker = self.reruns.place(log.shard, records[job], member, now_ms) if job in records else member
+            if worker is not None:
+                self._assign_jobs(log, worker.incarnation, [job], now_ms)
 
     def _assign_jobs(self, log: ShardLog, incarnation: Incarnation, jobs: list[JobId], now_ms: int) -> None:
         shard = log.shard
@@ -595,12 +624,13 @@ class Dispatcher:
     def deadline_ms(self) -> int | None:
         """Return the next time at which the dispatcher has work, or None.
 
-        The work is to stop waiting for a busy worker, to start a rate-limited job, or to check for lost assignments.
+        The work is to stop waiting for a busy worker, to start a rate-limited or held job, or to check for lost
+        assignments.
         """
         wake_at_ms = None if self.is_unconfirmed else self._fairness_wait_until_ms
         if self._lifecycle.stage in SERVING_STAGES and not self.is_unconfirmed:
             opens = [log.shard.opens_at_ms() for log in self._shards if log.role is Role.SERVING]
-            wake_at_ms = earliest(wake_at_ms, *opens)
+            wake_at_ms = earliest(wake_at_ms, self.reruns.poll_at_ms, *opens)
         if self._member_list.others or self._has_missing_assignments:
             for log in self._shards.logs:
                 if log.shard.assigned_counts and log.role is Role.SERVING:

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from ..dispatch.occurrences import is_superseded
+from ..jobs.crashes import POISON_DEATHS, SUSPECT_DEATHS, is_suspect, poison_outcome, rerun_delay_ms, suspect_outcome
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import Adopted, DeadLettered, Done, Imported, Orphaned, Unassigned, WorkerRejoined
+from ..schema.entries import Adopted, DeadLettered, Done, Imported, Orphaned, RetryAt, Unassigned, WorkerRejoined
+from ..schema.events import JobRetried
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment, ShardMoved
 from ..schema.records import Chunk, JobRecord
+from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_chunk
-from ..schema.values import Failure, JobState, Outcome, Status
+from ..schema.values import JobState, Outcome, Status
 from .context import FailoverContext
 from .reconcile import NOT_STARTED, set_step_params
 from .recovery_query import RecoveryQuery
 
-POISON_KILLS = 3
-"""A job becomes a dead letter after this many members have died while running it."""
 _LOST = Outcome(Status.LOST)
 _SKIPPED = Outcome(Status.SKIPPED)
 _WAITING = (JobState.READY, JobState.DELAYED)
@@ -89,19 +90,20 @@ def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, onl
             context.dispositions.handle_reports(log, worker, [report], now_ms)
     for worker in sorted(_pinned_members(log.shard) | log.shard.assigned_counts.keys()):
         if worker not in context.members and only_node in (None, worker.node):
-            release_worker(context, log, worker, now_ms, is_progress_unknown=True)
+            release_worker(context, log, worker, now_ms)
 
 
-def release_worker(
-    context: FailoverContext, log: ShardLog, worker: Incarnation, now_ms: int, *, is_progress_unknown: bool = False
-) -> None:
+def release_worker(context: FailoverContext, log: ShardLog, worker: Incarnation, now_ms: int) -> None:
     """Requeue the jobs of a departed worker. If its process has rejoined, the process keeps them instead."""
     current = context.members.current_incarnation(worker)
-    if current is None:
-        final_state = context.members.final_state(worker)
-        requeue_jobs_of(log, worker, now_ms, final_state=final_state, is_progress_unknown=is_progress_unknown)
-    else:
+    if current is not None:
         _reassign(log, worker, current)
+        return
+    final_state, dispatcher = context.members.final_state(worker), context.dispatcher
+    if final_state is MemberState.DEAD and any(record.worker == worker for record in log.shard.assigned_suspects()):
+        dispatcher.reruns.handle_suspect_crashed(now_ms)
+    for event in requeue_jobs_of(log, worker, now_ms, final_state=final_state, unsent=dispatcher.unsent_jobs):
+        context.outbox.emit(event)
 
 
 def adopt_reported(
@@ -169,13 +171,16 @@ def requeue_jobs_of(
     now_ms: int,
     *,
     final_state: MemberState | None,
-    is_progress_unknown: bool = False,
-) -> None:
+    unsent: Container[JobId] = (),
+) -> list[JobRetried]:
     """Requeue the jobs of a member that has died or left. Jobs that cannot run again are finished instead.
 
     Args:
-        final_state: DEAD or LEFT, or None if that is not known. Only a death counts towards `POISON_KILLS`.
-        is_progress_unknown: Whether this node has just become the primary, and so does not know which jobs had started.
+        final_state: DEAD or LEFT, or None if that is not known. Only a death counts against a job.
+        unsent: The assigned jobs that were never sent to the member.
+
+    Returns:
+        An event for each job that must wait before it runs again (see `jobs/crashes.py`).
     """
     shard = log.shard
     for children in list(shard.broadcasts.values()):
@@ -192,23 +197,38 @@ def requeue_jobs_of(
     if revived:
         log.append(Done(revived, [_LOST] * len(revived), now_ms))
     if incarnation not in shard.assigned_counts:
-        return
+        return []
     requeued: list[JobId] = []
     killed: list[JobId] = []
-    for record in [record for record in shard.records.values() if record.worker == incarnation]:
-        may_have_killed = final_state is MemberState.DEAD and (is_progress_unknown or record.state is JobState.RUNNING)
+    assigned = [record for record in shard.records.values() if record.worker == incarnation]
+    suspects = [record.job for record in assigned if is_suspect(record)]
+    for record in assigned:
+        # The job need not be RUNNING: a job that blocks the event loop kills its worker before the start is reported.
+        may_have_killed = final_state is MemberState.DEAD and record.job not in unsent
         if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
             log.append(Done([record.job], [_LOST], now_ms))
         elif record.cancel_requested:
             log.append(Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
-        elif may_have_killed and record.crash_count + 1 >= POISON_KILLS:
-            log.append(DeadLettered(record.job, _poison_outcome(record), now_ms))
+        elif may_have_killed and suspects == [record.job] and record.crash_count + 1 >= POISON_DEATHS:
+            log.append(DeadLettered(record.job, poison_outcome(record), now_ms))
         else:
             requeued.append(record.job)
             if may_have_killed:
                 killed.append(record.job)
     if requeued:
         log.append(Orphaned(requeued, killed))
+    records = [shard.record_of(job) for job in killed]
+    return [_delay_suspect(log, record, now_ms) for record in records if record.crash_count >= SUSPECT_DEATHS]
+
+
+def _delay_suspect(log: ShardLog, record: JobRecord, now_ms: int) -> JobRetried:
+    """Postpone a job that has just been requeued, and return the event that reports this."""
+    job, header, outcome = record.job, record.header, suspect_outcome(record)
+    delay_ms = rerun_delay_ms(record, log.shard.limits.crash_delay_ms)
+    # A backup that runs zhero 0.2.0 counts a death only with `Orphaned`, and delays only a job that is assigned.
+    log.append(Adopted([job], [record.attempt], log.shard.primary))
+    log.append(RetryAt(job, outcome, deadline_after(now_ms, delay_ms), uses_retry=False))
+    return JobRetried(job, header.task, header.announce, record.attempt, delay_ms, False, outcome.failure, header.key)
 
 
 def _reassign(log: ShardLog, previous: Incarnation, current: Incarnation) -> None:
@@ -225,8 +245,3 @@ def _pinned_members(shard: Shard) -> set[Incarnation]:
     """Return the members that have jobs reserved for them in the shard. Broadcasts create such jobs."""
     members = {member for children in shard.broadcasts.values() for member in children.pending.values()}
     return members | {record.target for record in shard.records.values() if record.target is not None}
-
-
-def _poison_outcome(record: JobRecord) -> Outcome:
-    message = f"{POISON_KILLS} members died while running this job ({record.attempt} attempts); it will not run again"
-    return Outcome(Status.CRASHED, b"", Failure("Poisoned", message))

@@ -6,6 +6,7 @@
 - On the primary, jobs that have just become ready wait in `UncommittedJobs` until their log entry is committed.
 - Jobs with limits wait for permits in the `Limiter`.
 - Jobs whose arguments match a pause rule are set aside, so that other jobs of their task can run.
+- Jobs whose worker has died are *held* while it is not safe to start them (`dispatch/reruns.py`).
 - Jobs that need the owner, but are in a node's own shard, are *misplaced* and wait for their transfer.
 - All other ready jobs wait for a worker in `ReadyQueues`.
 
@@ -32,6 +33,7 @@ from ..schema.policies import Policies, TaskPolicy, limits_of, priority_of
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, JobRecord
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState, WorkKey
+from .crashes import is_suspect
 from .due import DueQueue
 from .limiter import Arrival, Limiter
 from .lineage import INDEX_MASK
@@ -75,6 +77,7 @@ class JobQueue(JobStore):
         self._ready_queues = ReadyQueues(self.is_ready)
         self._is_paused: IsPaused | None = None
         self._paused: dict[JobId, None] = {}  # ready jobs that are paused; may include stale ids
+        self.held: OrderedDict[JobId, None] = OrderedDict()  # may include stale ids
         self.coordinated_tasks: set[str] = set()  # the tasks whose policy needs the owner
         self.misplaced: OrderedDict[JobId, None] = OrderedDict()  # oldest first; may include stale ids
         self._keeps_jobs = name == "delayed"  # whether the jobs of `coordinated_tasks` are dispatched here
@@ -122,6 +125,27 @@ class JobQueue(JobStore):
             jobs = self._ready_queues.take(count - len(taken), member, runnable)
         self._limiter.take_back(refused)
         return list(taken)
+
+    def crashed_among(self, jobs: list[JobId]) -> list[JobRecord]:
+        """Return the records of the jobs among `jobs` that have outlived a worker."""
+        records = self._records
+        return [records[job] for job in jobs if job in records and records[job].crash_count] if records else []
+
+    def assigned_suspects(self) -> list[JobRecord]:
+        """Return the records of the suspects (see `crashes.py`) that are assigned to a worker."""
+        return [item for item in self._records.values() if item.crash_count and item.worker and is_suspect(item)]
+
+    def hold(self, job: JobId) -> None:
+        """Set aside a job that was just taken, instead of assigning it. It returns its permits but keeps its turn."""
+        if self._limiter is not None:
+            self._limiter.release(job, will_retry=True, has_started=False)
+        self.held[job] = None
+
+    def release_held(self, job: JobId) -> None:
+        """Return a held job to the front of its queue, unless the job is no longer ready."""
+        del self.held[job]
+        if self.is_ready(job):
+            self._push(self._records[job].header, [job], None, front=True)
 
     def take_granted(self) -> list[JobId]:
         """Remove and return the permit requests (`Limit.take`) that their limits allow now. They need no worker.
@@ -238,7 +262,7 @@ class JobQueue(JobStore):
         The counts can include cancelled jobs.
         """
         waiting = self._ready_queues.waiting()
-        self.has_queued = bool(waiting) or self._limiter is not None
+        self.has_queued = bool(waiting or self.held) or self._limiter is not None
         return waiting
 
     def blocked_work(self) -> dict[WorkKey, int]:
@@ -268,6 +292,8 @@ class JobQueue(JobStore):
             yield task, (0, count, 0, 0) if task in paused_tasks else (count, 0, 0, 0)
         for (task, _), count in self.blocked_work().items():
             yield task, (0, count, 0, 0) if task in paused_tasks else (0, 0, count, 0)
+        for job in filter(self.is_ready, self.held):
+            yield self.header_of(job).task, (0, 0, 1, 0)
         for job in filter(self.is_ready, self._paused):
             yield self.header_of(job).task, (0, 1, 0, 0)
         for (task, _), job in self._ready_queues.heads():
@@ -389,6 +415,7 @@ class JobQueue(JobStore):
         With `keeps_position`, the job blocks the later jobs of its FIFO limits until it is queued again.
         """
         header = record.header
+        self.held.pop(record.job, None)
         self._ready_queues.discard(header.work_key, priority_of(header, self.policies), record.job)
         if self._limiter is not None:
             self._limiter.withdraw(record.job, keeps_position=keeps_position)
@@ -535,7 +562,7 @@ class JobQueue(JobStore):
             found, record = self.lookup(job), self._records.get(job)
             is_marked = record is not None and record.is_transferring
             is_waiting = self.state(job) in (JobState.READY, JobState.DELAYED)
-            if found is not None and is_waiting and (is_marked or self._is_misplaced(found[0])):
+            if found is not None and is_waiting and (is_marked or self._is_misplaced(found[0], record)):
                 jobs.append(job)
                 max_bytes -= len(found[1]) if record is None else record.size
                 if len(jobs) == max_count or max_bytes <= 0:
@@ -546,12 +573,13 @@ class JobQueue(JobStore):
             del self.misplaced[job]
         return jobs
 
-    def _is_misplaced(self, header: Header) -> bool:
-        return not self._keeps_jobs and header.task in self.coordinated_tasks and header.scope == "any"
+    def _is_misplaced(self, header: Header, record: JobRecord | None = None) -> bool:
+        needs_owner = header.task in self.coordinated_tasks or (record is not None and is_suspect(record))
+        return not self._keeps_jobs and needs_owner and header.scope == "any"
 
     def _note_if_misplaced(self, record: JobRecord) -> None:
         """Add a job to `misplaced` if its transfer has started, or if it is misplaced while it waits for a retry."""
-        is_retry = record.state is JobState.DELAYED and self._is_misplaced(record.header)
+        is_retry = record.state is JobState.DELAYED and self._is_misplaced(record.header, record)
         if self._can_dispatch and (is_retry or record.is_transferring):
             self.misplaced[record.job] = None
 
@@ -691,6 +719,6 @@ class JobQueue(JobStore):
             ready.difference_update(self._limiter)
         if ready:
             ready.difference_update(self._ready_queues if self.has_queued else (), self._paused, self.misplaced)
-            ready.difference_update(*[group.jobs for group in self.uncommitted])
+            ready.difference_update(self.held, *[group.jobs for group in self.uncommitted])
         if ready and self._can_dispatch:
             raise self._bug(f"these ready jobs are in no queue and would never run: {sorted(ready)}")

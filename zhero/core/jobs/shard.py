@@ -445,7 +445,8 @@ class Shard(JobQueue):
         record = self.record_of(entry.job)
         self.bytes += len(entry.state) - len(record.checkpoint)
         record.checkpoint, record.progress_version = entry.state, Version(self.epoch, self.last_index)
-        record.crash_count = 0  # a job that makes progress between crashes is not poisoned
+        # A job that makes progress between crashes is never poisoned. It still waits after each further crash.
+        record.crash_count = min(record.crash_count, 1)
 
     def _apply_replaced(self, entry: Replaced) -> None:
         job, due_at_ms = entry.job, entry.due_at_ms

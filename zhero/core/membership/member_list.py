@@ -21,7 +21,7 @@ from ..limits import MEMBERS_MAX_COUNT
 from ..schema.definitions import Definition, parse_definition
 from ..schema.gossip import PROTOCOL
 from ..schema.ids import NodeId
-from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
+from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
 from ..schema.values import Pause, TaskSpec, WorkKey
 from .lifecycle import Lifecycle
 from .pauses import ParamsMatcher, Pauses, never_matches
@@ -71,6 +71,7 @@ class Member:
         is_leaving: Whether the member has announced in a replication ack that it is about to leave.
         protocol: The member's `PROTOCOL` level, or None before its first heartbeat.
         clock_offset_ms: The local clock minus the member's clock, or None if not measured yet.
+        shards: The member's shards at its last heartbeat.
     """
 
     info: MemberInfo
@@ -97,6 +98,7 @@ class Member:
     # This converts the timestamps of a shard that is taken over. The offset includes the transit time of a heartbeat,
     # so a converted time may be slightly late but is never early.
     clock_offset_ms: int | None = None
+    shards: tuple[ShardSummary, ...] = ()
 
     @property
     def has_workers(self) -> bool:

@@ -288,7 +288,7 @@ class Membership:
             at_ms=now_ms,
             full_percent=full_percent,
         )
-        heartbeat.protocol = PROTOCOL
+        heartbeat.protocol, heartbeat.shards = PROTOCOL, local.shards
         return Frame(local.incarnation, None, [heartbeat])
 
     def _handle_heartbeat(self, sender: Incarnation, heartbeat: Heartbeat, now_ms: int) -> None:
@@ -304,6 +304,7 @@ class Membership:
             member.protocol, self._pending_work.cluster = heartbeat.protocol, True
             if heartbeat.protocol < OLDEST_PROTOCOL:
                 self._outbox.emit(PeerOutdated(member.info))
+        member.shards = heartbeat.shards
         self._detector.handle_heartbeat(member, heartbeat, now_ms)
         self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)
         if heartbeat.at_ms:

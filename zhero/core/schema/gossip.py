@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
-from .members import Incarnation, MemberInfo, MemberUpdate
+from .members import Incarnation, MemberInfo, MemberUpdate, ShardSummary
 from .values import Pause, TaskSpec
 
 PROTOCOL = 3
@@ -47,6 +47,7 @@ class Heartbeat:
         at_ms: The sender's clock when the heartbeat was made, or slightly earlier; 0 if not given.
         full_percent: How much of the sender's job storage is used, by its own jobs and by replicas.
         protocol: The sender's protocol version; see `PROTOCOL`.
+        shards: The shards whose primary is the sender. Empty in heartbeats from zhero 0.2.0.
     """
 
     number: int
@@ -60,6 +61,7 @@ class Heartbeat:
     at_ms: int = 0
     full_percent: int = 0
     protocol: int = 0
+    shards: tuple[ShardSummary, ...] = ()
 
 
 @dataclass(slots=True)

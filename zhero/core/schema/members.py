@@ -64,6 +64,11 @@ class MemberInfo:
     zone: str = ""
     durable_disk: bool = False
 
+    @property
+    def host(self) -> str:
+        """The member's endpoint without the port. All workers of one container have the same host."""
+        return self.endpoint.rpartition(":")[0]
+
 
 class MemberState(Enum):
     """The state of a member according to the failure detector.
@@ -127,3 +132,18 @@ class ShardId(NamedTuple):
     name: ShardName
     primary: Incarnation
     term: int
+
+
+class ShardSummary(NamedTuple):
+    """What a primary publishes about one of its shards.
+
+    Attributes:
+        jobs: The number of unfinished jobs, dead letters and dynamic schedules.
+        is_replicated: Whether another member has an in-sync replica.
+        is_on_other_host: Whether a member on another host has an in-sync replica.
+    """
+
+    shard_id: ShardId
+    jobs: int
+    is_replicated: bool
+    is_on_other_host: bool

@@ -115,7 +115,8 @@ def is_valid_member_update(update: MemberUpdate) -> bool:
 
 def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
     """Return whether all numbers in the heartbeat are in range."""
-    return are_valid_numbers(
+    return len(heartbeat.shards) <= 2 and are_valid_numbers(
+        *[summary.jobs for summary in heartbeat.shards],
         heartbeat.number,
         heartbeat.join_number,
         heartbeat.slots,

@@ -18,6 +18,7 @@ from ...core.schema.entries import Assigned, Done, Imported, Revived, ScheduleAd
 from ...core.schema.events import JobFinished
 from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, step_id
 from ...core.schema.journal import AppendToSegment
+from ...core.schema.members import Incarnation
 from ...core.schema.requests import (
     AbandonRequest,
     Accepted,
@@ -128,6 +129,7 @@ class JobHistory:
         steps: The steps of this job, if it is a workflow.
         group: The jobs with the same deduplication key, if the job is unique.
         assigned_us: The last time that a primary assigned the job to a worker.
+        workers: The workers to which a primary has assigned the job since the checkers first saw it.
     """
 
     job: JobId
@@ -157,6 +159,7 @@ class JobHistory:
     steps: tuple[JobId, ...] = ()
     group: UniqueGroup | None = None
     assigned_us: int = 0
+    workers: set[Incarnation] = field(default_factory=set[Incarnation])
 
     @property
     def has_succeeded(self) -> bool:
@@ -263,6 +266,7 @@ class JobHistories:
                 for job in entry.jobs:
                     if job in self.jobs:
                         self.jobs[job].assigned_us = step.at_us
+                        self.jobs[job].workers.add(entry.worker)
                     else:
                         self._assigned_us[job] = step.at_us
             elif isinstance(entry, Revived) and entry.job in self.jobs:

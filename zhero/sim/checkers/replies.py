@@ -232,6 +232,6 @@ class ReplyChecker:
         # every process that has exited, even if it died before the job started.
         if any(process.disk is not None for process in exited):
             return len(exited) >= _POISON_COUNT
-        return (
-            sum(run_record.node.has_exited and not run_record.ended_us for run_record in history.runs) >= _POISON_COUNT
-        )
+        # A primary cannot know whether a job had started, because a job can kill its worker before that is reported.
+        workers = {worker[:2] for worker in history.workers} | {run.node.incarnation[:2] for run in history.runs}
+        return sum(process.incarnation[:2] in workers for process in exited) >= _POISON_COUNT

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from ...core.jobs.crashes import NODE_DIED
 from ...core.limits import PROFILES, Limits
 from ...core.schema.events import JobRetried
 from ...core.schema.values import Run
@@ -195,6 +196,8 @@ class RunChecker:
             (event.job, event.attempt) in process.executor.never_started for process in self._fault_history.processes
         ):
             return  # the report is about a run that was interrupted before it started, so it has no entry here
+        if event.failure is not None and event.failure.kind == NODE_DIED:
+            return  # no executor has reported this attempt, because its worker died
         history = self._histories.jobs.get(event.job)
         runs = (
             [run_record for run_record in history.runs if run_record.run.attempt == event.attempt]

@@ -155,7 +155,7 @@ def test_job_that_crashed_three_members_is_not_run_again() -> None:
     cluster.run(1_000)
     (job,) = a.put("poison")
     for count in (1, 2, 3):
-        cluster.until(lambda count=count: len(cluster.runs_of([job])) == count)
+        cluster.until(lambda count=count: len(cluster.runs_of([job])) == count, 50_000)
         cluster.run(10)
         cluster.kill(cluster.runs_of([job])[-1].peer)
         cluster.run(2_000)
@@ -165,19 +165,17 @@ def test_job_that_crashed_three_members_is_not_run_again() -> None:
     assert answer.outcome.status is Status.CRASHED
     assert answer.outcome.failure is not None
     assert "3 members died" in answer.outcome.failure.message
-    assert job in a.engine.shards.own.shard.dead
+    assert any(job in log.shard.dead for peer in survivors(cluster) for log in peer.engine.shards)
 
 
 def test_number_of_crashes_caused_by_a_job_is_kept_after_the_primary_dies() -> None:
     poison = TaskSpec("poison")
     cluster = form_cluster("a", "b", "c", "d", "e", specs=(poison,), run_duration_ms=60_000)
     (job,) = cluster.peers["c"].put("poison")
-    for _ in range(6):
-        cluster.run(5_000)
-        ran = cluster.runs_of([job])[-1].peer
-        if not cluster.peers[ran].running:
-            break
-        cluster.kill(ran)
+    for count in (1, 2, 3):
+        cluster.until(lambda count=count: len(cluster.runs_of([job])) == count, 50_000)
+        cluster.run(1_000)
+        cluster.kill(cluster.runs_of([job])[-1].peer)
     cluster.run(5_000)
     assert len(cluster.runs_of([job])) == 3
     survivor, *_ = survivors(cluster)

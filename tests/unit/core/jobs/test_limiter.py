@@ -226,7 +226,7 @@ def test_ordered_jobs_keep_their_order_when_members_die() -> None:
     for name in ("b", "c"):
         cluster.until(lambda name=name: bool(cluster.started_runs) and cluster.started_runs[-1].peer == name)
         cluster.kill(name)
-    cluster.peers["a"].outcomes(jobs, 60_000)
+    cluster.peers["a"].outcomes(jobs, 180_000)  # One job has outlived both members, so it waits.
     assert list(dict.fromkeys(item.run.job for item in cluster.runs_of(jobs))) == jobs
 
 

@@ -1,0 +1,259 @@
+"""Jobs that kill their workers, and the innocent jobs that run beside them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+
+import pytest
+
+from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
+from zhero.core.limits import Limits
+from zhero.core.schema.constraints import LimitSpec, UniqueRule
+from zhero.core.schema.entries import CheckpointSaved
+from zhero.core.schema.events import JobFinished, JobRetried
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.requests import FindJob, GetStats, JobList, Stats
+from zhero.core.schema.values import JobState, TaskSpec
+
+DELAY_MS = 6_000
+RESTART_MS = 4_000
+RUN_MS = 20_000
+HOG = TaskSpec("hog", result_ttl_ms=3_600_000)
+
+
+class Pods:
+    """A cluster in which each run of the task "hog" kills its peer, and a supervisor replaces the killed peers."""
+
+    def __init__(self, count: int, hog: TaskSpec = HOG, *, disks: bool = False, kills_after_ms: int = 300) -> None:
+        self.hog, self.kills_after_ms, self.replaces = hog, kills_after_ms, True
+        self.deaths_ms: list[int] = []
+        self._restarts: list[tuple[int, str]] = []
+        limits = Limits(crash_delay_ms=DELAY_MS, solo_after_ms=1_000)
+        self.cluster: Cluster = form_cluster(*"abcdef"[:count], run_duration_ms=RUN_MS, limits=limits, disks=disks)
+
+    @property
+    def live(self) -> list[Peer]:
+        return [peer for peer in self.cluster.peers.values() if peer.running]
+
+    def define_hog(self) -> None:
+        for peer in self.live:
+            peer.define(T, self.hog)
+        self.cluster.run(100)
+
+    def events(self, kind: type[JobFinished | JobRetried]) -> list[JobFinished | JobRetried]:
+        return [event for peer in self.cluster.peers.values() for event in peer.events_of(kind)]
+
+    def poisoned(self) -> list[str]:
+        return [event.task for event in self.events(JobFinished) if event.failure and event.failure.kind == "Poisoned"]
+
+    def step(self) -> None:
+        cluster = self.cluster
+        cluster.run(50)
+        for started in cluster.started_runs:
+            peer = cluster.peers[started.peer]
+            is_running = peer.running and peer.executing.get(started.run.job) is started.run
+            if (
+                is_running
+                and started.run.header.task == "hog"
+                and cluster.now_ms >= started.at_ms + self.kills_after_ms
+            ):
+                cluster.kill(peer.name)
+                self.deaths_ms.append(cluster.now_ms)
+                self._restarts.append((cluster.now_ms + RESTART_MS, peer.name))
+        while self.replaces and self._restarts and self._restarts[0][0] <= cluster.now_ms:
+            self._replace(self._restarts.pop(0)[1])
+
+    def _replace(self, name: str) -> None:
+        cluster, seeds = self.cluster, [peer.name for peer in self.live]
+        old = cluster.peers[name]
+        if old.disk is None:
+            peer = cluster.start(f"{name}+", *seeds)
+        else:
+            cluster.peers[f"{name} until {cluster.now_ms}"] = cluster.peers.pop(name)
+            peer = cluster.start(name, *seeds, disk=old.disk)
+        peer.run_duration_ms = RUN_MS
+        peer.define(T, self.hog)
+
+    def run_until_deaths(self, count: int) -> None:
+        for _ in range(4_000):
+            if len(self.deaths_ms) >= count:
+                return
+            self.step()
+        raise AssertionError(f"only {len(self.deaths_ms)} peers died")
+
+    def run(self, duration_ms: int) -> None:
+        for _ in range(duration_ms // 50):
+            self.step()
+
+    def gaps_ms(self) -> list[int]:
+        return [later - earlier for earlier, later in pairwise(self.deaths_ms)]
+
+
+def only_worker(pods: Pods, worker: Peer) -> None:
+    """Make `worker` the only peer that accepts jobs, until `all_workers` is called."""
+    for peer in pods.live:
+        peer.do(partial(peer.engine.set_capacity, 4 if peer is worker else 0))
+    pods.cluster.run(1_000)
+
+
+def all_workers(pods: Pods) -> None:
+    for peer in pods.live:
+        peer.do(partial(peer.engine.set_capacity, 4))
+
+
+def make_suspects(pods: Pods, *tasks: str) -> list[JobId]:
+    """Enqueue one job for each task on its own primary, and let them die together twice. Needs two more peers."""
+    first, second, *primaries = reversed(pods.live)
+    only_worker(pods, first)
+    jobs = [primary.put(task)[0] for primary, task in zip(primaries, tasks, strict=False)]
+    pods.cluster.run(50)
+    second.do(partial(second.engine.set_capacity, 4))
+    pods.cluster.run(600)
+    pods.run_until_deaths(2)
+    assert pods.cluster.runs_by_peer(jobs) == {first.name: len(jobs), second.name: len(jobs)}
+    all_workers(pods)
+    return jobs
+
+
+@pytest.mark.parametrize(
+    "hog",
+    [
+        HOG,
+        replace(HOG, limits=(LimitSpec("hog()", 1, in_order=True),)),
+        replace(HOG, unique=UniqueRule(())),
+        replace(HOG, frequency_ms=3_600_000, run_on_start=True),
+    ],
+    ids=["plain", "limited", "unique", "scheduled"],
+)
+@pytest.mark.parametrize(("count", "disks"), [(3, False), (3, True), (1, True)])
+def test_only_the_first_rerun_is_immediate(hog: TaskSpec, count: int, disks: bool) -> None:
+    pods = Pods(count, hog, disks=disks)
+    others = pods.live[0].put("t", 20, delay_ms=3_600_000)
+    pods.define_hog()
+    if not hog.frequency_ms:
+        pods.live[0].put("hog")
+    pods.run_until_deaths(3)
+    pods.run(2 * DELAY_MS)
+    first_gap_ms, second_gap_ms = pods.gaps_ms()
+    assert first_gap_ms < (RESTART_MS if count == 1 else 0) + 1_000
+    assert second_gap_ms > DELAY_MS
+    assert pods.poisoned() == ["hog"]
+    assert all(any(peer.engine.shards.find_job(job) for peer in pods.live) for job in others)
+
+
+def test_death_counts_although_the_start_was_never_reported() -> None:
+    pods = Pods(5)
+    pods.define_hog()
+    cluster, primary = pods.cluster, pods.live[0]
+    primary.do(partial(primary.engine.set_capacity, 0))
+    (job,) = primary.put("hog")
+    for count in (1, 2):
+        while len(cluster.runs_of([job])) < count:
+            cluster.run(1)
+        cluster.kill(cluster.runs_of([job])[-1].peer)
+    cluster.run(DELAY_MS)
+    assert len(cluster.runs_of([job])) == 2
+
+
+def test_operator_sees_why_and_how_long_the_job_waits() -> None:
+    pods = Pods(4)
+    pods.define_hog()
+    (job,) = make_suspects(pods, "hog")
+    pods.run(1_000)
+    (event,) = pods.events(JobRetried)
+    assert isinstance(event, JobRetried)
+    assert DELAY_MS <= event.run_in_ms <= DELAY_MS * 3 // 2
+    answer = pods.live[0].ask_and_wait(FindJob(job))
+    assert isinstance(answer, JobList)
+    (info,) = answer.jobs
+    assert (info.state, info.tries) == (JobState.DELAYED, 0)
+    assert info.outcome is not None
+    assert info.outcome.failure == event.failure
+    assert "2 members died" in str(event.failure)
+
+
+@pytest.mark.parametrize("kills_after_ms", [300, 15_000])
+def test_innocent_jobs_of_other_primaries_are_not_poisoned(kills_after_ms: int) -> None:
+    pods = Pods(5)
+    pods.define_hog()
+    innocent, _, other_innocent = make_suspects(pods, "t", "hog", "t")
+    pods.kills_after_ms = kills_after_ms
+    pods.run(5 * RUN_MS)
+    assert (len(pods.deaths_ms), pods.poisoned()) == (3, ["hog"])
+    assert pods.live[0].outcomes([innocent, other_innocent]) == {"succeeded": 2}
+
+
+def test_several_guilty_jobs_never_kill_two_nodes_at_once() -> None:
+    pods = Pods(5)
+    pods.define_hog()
+    make_suspects(pods, "hog", "hog", "hog")
+    pods.run_until_deaths(5)
+    pods.run(1_000)
+    assert pods.poisoned() == ["hog"] * 3
+    assert min(pods.gaps_ms()[1:]) >= DELAY_MS
+
+
+def test_innocent_job_survives_on_a_single_node() -> None:
+    pods = Pods(1, disks=True)
+    pods.define_hog()
+    jobs = pods.live[0].put("t", 3)
+    pods.live[0].put("hog")
+    pods.run(6 * RUN_MS)
+    assert (len(pods.deaths_ms), pods.poisoned()) == (3, ["hog"])
+    assert pods.live[0].outcomes(jobs) == {"succeeded": 3}
+
+
+def test_suspect_waits_for_a_node_without_the_last_copy() -> None:
+    pods = Pods(3)
+    pods.replaces = False
+    pods.define_hog()
+    (job,) = make_suspects(pods, "hog")
+    pods.run(3 * DELAY_MS)
+    assert len(pods.cluster.runs_of([job])) == 2
+    stats = pods.live[0].ask_and_wait(GetStats(per_member=True))
+    assert isinstance(stats, Stats)
+    assert stats.members[0].backlog == {"hog": [0, 0, 1, 0]}
+    pods.replaces = True
+    pods.run_until_deaths(3)
+    assert pods.cluster.runs_of([job])[-1].peer.endswith("+")
+
+
+def test_suspect_runs_on_the_last_node_if_no_other_node_appears() -> None:
+    pods = Pods(3)
+    pods.replaces = False
+    pods.define_hog()
+    make_suspects(pods, "hog")
+    pods.run_until_deaths(3)
+    assert pods.gaps_ms()[1] >= 5 * DELAY_MS
+
+
+def test_suspect_that_never_ends_does_not_block_the_next_one_forever() -> None:
+    pods = Pods(1, disks=True)
+    cluster = pods.cluster
+    jobs = pods.live[0].put("t", 2)
+    for _ in range(2):
+        cluster.run(1_000)
+        peer = cluster.restart("a")
+        peer.run_duration_ms = 3_600_000
+        peer.define(T)
+    cluster.run(35 * DELAY_MS)
+    first, second = cluster.runs_of(jobs)[4:]
+    assert second.at_ms - first.at_ms >= 30 * DELAY_MS
+
+
+def test_job_that_saves_checkpoints_is_delayed_but_never_poisoned() -> None:
+    pods = Pods(4)
+    pods.define_hog()
+    (job,) = pods.live[0].put("hog")
+    for count in range(1, 5):
+        while len(pods.cluster.runs_of([job])) < count:
+            pods.step()
+        (log,) = filter(None, [peer.engine.shards.find_job(job) for peer in pods.live])
+        log.append(CheckpointSaved(job, b"\x01"))
+        for peer in pods.live:
+            peer.do(peer.engine.tick)
+        pods.run_until_deaths(count)
+    assert min(pods.gaps_ms()[1:]) >= DELAY_MS
+    assert not pods.poisoned()

@@ -1,0 +1,216 @@
+"""When and where a job runs again after its worker has died. `jobs/crashes.py` has the rules and defines *suspect*.
+
+Any such job may kill its next worker too, and with it the worker's host: a container that exhausts its memory is killed
+as a whole. The job therefore goes to the host whose loss costs least.
+
+Suspects start one at a time, so that a further death shows which of them is guilty, and so that several guilty jobs
+cannot kill all hosts at once. They are transferred to the delayed shard, so that the owner can decide this alone.
+
+A job that cannot start yet is *held* in its shard. It stays ready, but is in no ready queue and has no permits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ..jobs.crashes import is_suspect, scaled_by_deaths
+from ..jobs.shard import Shard
+from ..membership.member_list import Member, MemberList
+from ..replication.log import LocalShards
+from ..replication.roles import Role
+from ..replication.summaries import summarize
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, MemberState
+from ..schema.pending_work import PendingWork
+from ..schema.records import JobRecord
+
+POLL_MS = 250
+"""How often the primary checks whether a held job can start."""
+# The following durations are multiples of `crash_delay`.
+ALONE_FACTOR = 2
+"""How long a suspect runs before the next suspect may start on another host."""
+SHARE_FACTOR = 30
+"""How long a suspect runs before the next suspect may start beside it, if there is no other host.
+
+The wait must end, because the first suspect may run forever, or may wait for the result of the second.
+"""
+PATIENCE_FACTOR = 4
+"""How long a suspect that is due waits for a safer worker than those that are free."""
+
+
+class _Risk(NamedTuple):
+    """The reasons against giving a job to a worker, most important first."""
+
+    may_be_dead: bool
+    has_last_copy: bool
+    has_delayed_shard: bool
+
+
+class _Trial(NamedTuple):
+    """The run of a suspect."""
+
+    shard: Shard
+    attempt: int
+    since_ms: int
+
+
+class Reruns:
+    """Chooses the workers for the jobs whose previous worker has died, and holds the jobs that must not start yet.
+
+    Args:
+        free_capacity: Returns how many more jobs a member accepts.
+    """
+
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        pending_work: PendingWork,
+        free_capacity: Callable[[Member], int],
+    ) -> None:
+        self._member_list = member_list
+        self._shards = shards
+        self._pending_work = pending_work
+        self._free_capacity = free_capacity
+        self._delay_ms = shards.own.shard.limits.crash_delay_ms
+        self._trials: dict[JobId, _Trial] = {}
+        self._scan_at_ms = 0
+        self._quiet_until_ms = 0
+        self._risks: dict[Incarnation, _Risk] = {}
+        self._risks_at_ms = -1
+        self.poll_at_ms: int | None = None  # None if no job is held
+
+    def handle_suspect_crashed(self, now_ms: int) -> None:
+        """Start no suspect until the worker that has just died while running one has had time to restart."""
+        self._quiet_until_ms = now_ms + self._delay_ms
+
+    def place(self, shard: Shard, record: JobRecord, default: Member, now_ms: int) -> Member | None:
+        """Return the worker for a job that was just taken from the ready queues, or hold the job and return None.
+
+        `default` is the worker that load balancing has chosen.
+        """
+        worker = self._choose(record, default, now_ms)
+        if worker is None:
+            shard.hold(record.job)
+            self.poll_at_ms = self.poll_at_ms or now_ms + POLL_MS
+        elif is_suspect(record):
+            self._trials[record.job] = _Trial(shard, record.attempt + 1, now_ms)
+        return worker
+
+    def release_held(self, now_ms: int) -> None:
+        """Return the held jobs that may be able to start to the ready queues."""
+        is_due = self.poll_at_ms is not None and now_ms >= self.poll_at_ms
+        for shard in [log.shard for log in self._shards if log.role is Role.SERVING]:
+            for job in reversed(list(shard.held)) if is_due else ():
+                if not (shard.is_ready(job) and is_suspect(shard.record_of(job))):
+                    shard.release_held(job)
+            job = next(iter(shard.held), None)
+            if job is None:
+                continue
+            if not shard.is_ready(job) or self._may_release(shard.record_of(job), now_ms):
+                shard.release_held(job)
+            elif is_due:
+                shard.held.move_to_end(job)  # the next job may suit other workers
+        if is_due:
+            self.poll_at_ms = now_ms + POLL_MS if any(log.shard.held for log in self._shards) else None
+
+    def _may_release(self, record: JobRecord, now_ms: int) -> bool:
+        # A job without any worker belongs in the ready queues, which report it as paused or as missing its task.
+        return not self._workers_for(record) or self._choose(record, None, now_ms) is not None
+
+    def _workers_for(self, record: JobRecord) -> list[Member]:
+        work = record.header.work_key
+        self._member_list.match_workers({work})
+        return [member for member in self._member_list if work in member.eligible_work and member.has_workers]
+
+    def _choose(self, record: JobRecord, default: Member | None, now_ms: int) -> Member | None:
+        workers, risks = self._workers_for(record), self._assess(now_ms)
+        workers = [member for member in workers if not risks[member.incarnation].may_be_dead] or workers
+        if is_suspect(record):
+            workers = self._safest(record, self._apart_from_trials(workers, now_ms), now_ms)
+        free = [member for member in workers if self._free_capacity(member) > 0]
+        return min(free, key=lambda member: (risks[member.incarnation], member is not default), default=None)
+
+    def _safest(self, record: JobRecord, workers: list[Member], now_ms: int) -> list[Member]:
+        """Return the workers that a suspect may use, whether or not they are free."""
+        if not workers or now_ms >= record.due_at_ms + PATIENCE_FACTOR * self._delay_ms:
+            return workers
+        safe = [member for member in workers if not self._risks[member.incarnation].has_last_copy]
+        local = self._member_list.local.incarnation.node
+        # If members have died and the last copy is still alone, their replacements are probably starting.
+        expects_members = any(
+            departed.state is MemberState.DEAD and incarnation.node != local
+            for incarnation, departed in self._member_list.departed.items()
+        )
+        return safe if safe or expects_members else workers
+
+    def _apart_from_trials(self, workers: list[Member], now_ms: int) -> list[Member]:
+        """Return the workers on which a further suspect may start now."""
+        if now_ms < self._quiet_until_ms:
+            return []
+        busy: set[Incarnation] = set()
+        may_share = True
+        for record, since_ms in self._running_trials(now_ms):
+            if now_ms < since_ms + ALONE_FACTOR * self._delay_ms:
+                return []
+            may_share &= now_ms >= since_ms + scaled_by_deaths(SHARE_FACTOR * self._delay_ms, record)
+            assert record.worker is not None
+            busy.add(record.worker)
+        hosts = {member.info.host for member in self._member_list if member.incarnation in busy}
+        apart = [member for member in workers if member.info.host not in hosts]
+        if apart or not may_share:
+            return apart
+        # On two workers of one host, both suspects would die together, and each would seem to have been alone.
+        return [member for member in workers if member.incarnation in busy] or workers
+
+    def _running_trials(self, now_ms: int) -> list[tuple[JobRecord, int]]:
+        """Return each suspect that is assigned to a worker, with the time since which this node knows that."""
+        shards = [log.shard for log in self._shards]
+        if self._pending_work.cluster or now_ms >= self._scan_at_ms:  # A failover can bring suspects that are running.
+            self._scan_at_ms = now_ms + POLL_MS
+            for shard in shards:
+                for record in shard.assigned_suspects():
+                    trial = self._trials.get(record.job)
+                    since_ms = trial.since_ms if trial is not None and trial.attempt == record.attempt else now_ms
+                    self._trials[record.job] = _Trial(shard, record.attempt, since_ms)
+        running: list[tuple[JobRecord, int]] = []
+        for job, trial in list(self._trials.items()):
+            record = trial.shard.record(job) if trial.shard in shards else None
+            if record is not None and record.worker is not None and is_suspect(record):
+                running.append((record, trial.since_ms))
+            else:
+                del self._trials[job]
+        return running
+
+    def _assess(self, now_ms: int) -> dict[Incarnation, _Risk]:
+        """Return the risk of each member."""
+        members = self._member_list
+        if now_ms == self._risks_at_ms and self._risks.keys() == members.members.keys():
+            return self._risks
+        members.local.shards = summarize(self._shards, members)
+        died_at_ms = {
+            departed.info.host: departed.since_ms
+            for departed in members.departed.values()
+            if departed.state is MemberState.DEAD
+        }
+        # If the cluster has only ever had one host, its members die separately, or else no choice would help.
+        is_one_host = len({*died_at_ms, *[member.info.host for member in members]}) == 1
+        last_copies: set[object] = set()
+        delayed: set[object] = set()
+        for member in members:
+            unit = member.incarnation if is_one_host else member.info.host
+            for summary in member.shards:
+                if summary.shard_id.name == "delayed":
+                    delayed.add(unit)
+                survives = summary.is_replicated if is_one_host else summary.is_on_other_host
+                if summary.jobs and not (survives or member.info.durable_disk):
+                    last_copies.add(unit)
+        self._risks_at_ms, self._risks = now_ms, {}
+        for member in members:
+            unit = member.incarnation if is_one_host else member.info.host
+            # A job that is sent to the dead sibling of a dead member would count the same crash twice.
+            is_silent = not is_one_host and member.last_seen_at_ms <= died_at_ms.get(member.info.host, -1)
+            may_be_dead = member is not members.local and (is_silent or member.state is MemberState.SUSPECT)
+            self._risks[member.incarnation] = _Risk(may_be_dead, unit in last_copies, unit in delayed)
+        return self._risks

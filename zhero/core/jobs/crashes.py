@@ -1,0 +1,55 @@
+"""The rules for a job whose worker has died. The job may have caused the death, for example by exhausting memory.
+
+| deaths | what happens to the job |
+|---|---|
+| 1 | It runs again immediately. |
+| 2 | It becomes a *suspect*. It waits for `crash_delay`, and then runs apart from all other suspects. |
+| 3 | It becomes a dead letter, if it was the only suspect on its worker. Otherwise it waits again, twice as long. |
+
+A suspect waits like a job that has snoozed, so it uses no retry, and every node since zhero 0.2.0 can continue it.
+`failover/workers.py` counts the deaths, and `dispatch/reruns.py` decides when and where the jobs run.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from ..schema.records import JobRecord
+from ..schema.values import Failure, Outcome, Status
+
+SUSPECT_DEATHS = 2
+POISON_DEATHS = 3
+DOUBLINGS_MAX_COUNT = 6
+NODE_DIED = "NodeDied"
+
+
+def is_suspect(record: JobRecord) -> bool:
+    """Return whether the job has outlived several workers, and has neither finished a run nor made progress since."""
+    if record.crash_count < SUSPECT_DEATHS or record.outcome is None or record.outcome.failure is None:
+        return False
+    return record.outcome.status is Status.CRASHED and record.outcome.failure.kind == NODE_DIED
+
+
+def scaled_by_deaths(duration_ms: int, record: JobRecord) -> int:
+    """Double a duration for each death after the one that made the job a suspect."""
+    return duration_ms << min(max(0, record.crash_count - SUSPECT_DEATHS), DOUBLINGS_MAX_COUNT)
+
+
+def rerun_delay_ms(record: JobRecord, crash_delay_ms: int) -> int:
+    """Return how long a suspect waits. The result differs between jobs, so that they become due at different times."""
+    seed = record.job.to_bytes(16) + record.attempt.to_bytes(8)
+    stagger_ms = int.from_bytes(blake2b(seed, digest_size=8).digest()) % (crash_delay_ms // 2 + 1)
+    return max(1, scaled_by_deaths(crash_delay_ms, record) + stagger_ms)
+
+
+def suspect_outcome(record: JobRecord) -> Outcome:
+    """Return the outcome that marks a job as a suspect, and shows operators why the job waits."""
+    message = f"{record.crash_count} members died while running this job; it will run apart from other such jobs"
+    return Outcome(Status.CRASHED, b"", Failure(NODE_DIED, message))
+
+
+def poison_outcome(record: JobRecord) -> Outcome:
+    """Return the outcome of a suspect whose worker has died once more."""
+    deaths = record.crash_count + 1
+    message = f"{deaths} members died while running this job ({record.attempt} attempts); it will not run again"
+    return Outcome(Status.CRASHED, b"", Failure("Poisoned", message))
