@@ -104,6 +104,9 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
                 f"{member.name} sees no majority of the cluster: it neither starts nor accepts jobs until it can "
                 "reach a majority again"
             )
+    for loss in view.losses:
+        jobs = "an unknown number of jobs" if loss.jobs is None else _pluralize(loss.jobs, "job")
+        print_notice(f"{loss.node} died at {loss.at:%Y-%m-%d %H:%M:%S} UTC with {jobs}: {loss.explanation}")
     for task in view.missing:
         print_notice(
             f"jobs are waiting for {task}, but no member defines it: was the task renamed? (`zhero jobs --name {task}`)"

@@ -129,6 +129,7 @@ class Components:
             self._handle_owner_changed,
             self._handle_shard_moved,
             self._handle_shard_resumed,
+            self.membership.send_task_table,
         )
         self.ownership = placement.ownership
         self.task_tables = TaskTables(

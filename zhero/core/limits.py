@@ -148,6 +148,11 @@ MEMBERS_MAX_COUNT = 2_000
 TOMBSTONE_MS = 24 * 3600 * 1000
 """How long members remember the incarnation of a node that has died or left."""
 
+LOSS_TTL_MS = 24 * 3600 * 1000
+"""How long the cluster's status shows a lost shard."""
+LOSSES_MAX_COUNT = 100
+"""The maximum number of lost shards that the cluster's status shows. The oldest is forgotten first."""
+
 FREQUENCY_MIN_MS = 10
 """The shortest interval of a periodic task.
 

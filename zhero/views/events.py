@@ -61,6 +61,8 @@ NodeEventKind = Literal[
     "identity_taken",
     "took_over",
     "doubtful",
+    "shard_lost",
+    "shard_awaits_journal",
     "degraded",
     "recovered",
     "disk_full",
@@ -176,6 +178,8 @@ class NodeEvent:
             - "doubtful": The node took over at-most-once jobs that may already have started on a lost member. The jobs
               wait until that member returns, or until an operator retries or cancels them. The event also reports jobs
               that are held because their journal is older than the cluster remembers.
+            - "shard_lost": A member died, and no live member has a replica of its jobs. Only one node gets this event.
+            - "shard_awaits_journal": Like "shard_lost", but the jobs are on a durable disk and are expected to return.
             - "degraded": The number of under-replicated jobs changed.
             - "recovered": The node restored jobs from its journal.
             - "disk_full": The journal's disk is full, so new jobs are refused.
@@ -185,8 +189,8 @@ class NodeEvent:
             - "journal_late": Writes to the default journal are delayed by a full or slow disk. Jobs are still accepted.
             - "journal_caught_up": Writes to the journal are no longer delayed.
         detail: Additional information, as text.
-        jobs: The number of jobs, for "took_over", "doubtful", "recovered" and "degraded". For "degraded", 0 means that
-            all jobs are fully replicated again.
+        jobs: The number of jobs, if the event concerns jobs and their number is known. For "degraded", 0 means that all
+            jobs are fully replicated again.
     """
 
     kind: NodeEventKind
@@ -361,6 +365,8 @@ def _cluster_event(core_event: engine_events.EngineEvent) -> Event | None:
             return NodeEvent("took_over", name, jobs)
         case engine_events.JobsInDoubt(name, jobs) | engine_events.JobsHeld(name, jobs):
             return NodeEvent("doubtful", name, jobs)
+        case engine_events.ShardLost(loss):
+            return NodeEvent("shard_awaits_journal" if loss.awaits_journal else "shard_lost", loss.name, loss.jobs or 0)
         case engine_events.Degraded(jobs):
             return NodeEvent("degraded", jobs=jobs)
         case engine_events.Recovered(jobs):

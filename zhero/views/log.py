@@ -46,6 +46,7 @@ from ..core.schema.events import (
     ReportIgnored,
     ResultsEvicted,
     SeedsSilent,
+    ShardLost,
     SuspicionCleared,
     TakeoverCompleted,
     TaskMissing,
@@ -59,6 +60,7 @@ from ..core.schema.members import MemberInfo
 from ..core.schema.values import Failure, Status
 from ..diagnostics.logger import indented, printable
 from ..runtime.cron import format_timestamp, split_zone
+from .losses import LossView
 from .pauses import format_where
 
 __all__ = ["UNTRUSTED_MAX_LENGTH", "format_event", "printable", "sanitize_untrusted"]
@@ -72,6 +74,7 @@ ClusterEvent = (
     | JournalLost
     | JobsInDoubt
     | JobsHeld
+    | ShardLost
     | IdentityTaken
     | Joined
     | SeedsSilent
@@ -309,6 +312,13 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
                 f"! jobs held jobs={jobs} from={name}: the journal is older than the cluster's record of failovers, so "
                 "these jobs may already have run; decide with `zhero retry` or `zhero discard` (ID or --held)",
             )
+        case ShardLost(loss):
+            level, phrase = (
+                (logging.WARNING, "shard waits for journal") if loss.awaits_journal else (logging.ERROR, "shard lost")
+            )
+            fields = f"node={loss.name} node_id={loss.member.node.hex()[:8]} shard={loss.shard_id.name}"
+            count = "unknown" if loss.jobs is None else loss.jobs
+            return level, f"! {phrase} {fields} jobs={count}: {LossView.of(loss).explanation}"
         case Recovered(jobs, replicas):
             return logging.INFO, f"· journal recovered jobs={jobs} replicas={replicas}"
         case DiskFull(is_over=True):

@@ -22,6 +22,7 @@ from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Sco
 from ..core.schema.workflows import is_never
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.cron import in_zone, split_zone
+from .losses import LossView
 from .pauses import PauseView
 from .redaction import Redactor, redact_params, safe_repr
 
@@ -316,6 +317,7 @@ class ClusterView:
         waits_ms: The longest time that any ready job has been waiting, or 0 if none is waiting.
         limited: The number of jobs that each rate limit or concurrency limit blocks, by limit name. A limit that is set
             in a task's options has the task's name followed by parentheses, such as `sync()`.
+        losses: The jobs that have died with their nodes within the last 24 hours, and have not returned.
     """
 
     members: tuple[MemberView, ...]
@@ -330,6 +332,7 @@ class ClusterView:
     pauses: tuple[PauseView, ...] = ()
     waits_ms: int = 0
     limited: Mapping[str, int] = field(default_factory=dict[str, int])
+    losses: tuple[LossView, ...] = ()
 
     @classmethod
     def of(cls, status: ClusterStatus) -> ClusterView:
@@ -347,6 +350,7 @@ class ClusterView:
             pauses=tuple(PauseView.of(pause) for pause in status.pauses),
             waits_ms=status.waits_ms,
             limited=dict(status.limited),
+            losses=tuple(LossView.of(loss) for loss in status.losses),
         )
 
     @property
@@ -370,12 +374,14 @@ class StatsView:
         tasks: The counters of each task, by task name.
         dropped: The number of rejected connections and dropped messages, by reason, such as "denied: wrong secret".
         silent: The names of members that did not reply. Their counters are not included.
+        lost_shards: How often a node has died while no live node had a replica of its jobs, or of the delayed queue.
     """
 
     totals: Mapping[str, int]
     tasks: Mapping[str, Mapping[str, int]]
     dropped: Mapping[str, int]
     silent: tuple[str, ...] = ()
+    lost_shards: int = 0
 
     @classmethod
     def of(cls, stats: Stats) -> StatsView:
@@ -385,6 +391,7 @@ class StatsView:
             tasks={task: dict(counts) for task, counts in stats.tasks.items()},
             dropped=dict(stats.dropped),
             silent=tuple(stats.unreachable),
+            lost_shards=stats.lost_shards,
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -392,7 +399,7 @@ class StatsView:
         return _fields_to_dict(self)
 
 
-View = JobView | Progress | MemberView | PlanView | PauseView | ClusterView | StatsView
+View = JobView | Progress | MemberView | PlanView | PauseView | LossView | ClusterView | StatsView
 
 
 def to_json_value(value: object, depth: int = _MAX_DEPTH) -> Any:

@@ -60,6 +60,7 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     ]
     yield from _job_families(members, names)
     yield from _backlog_families(status, members)
+    yield from _loss_families(status, members, names)
     yield _format_family("zhero_members", "gauge", "Number of cluster members", [("", {}, len(active))])
     yield _format_family(
         "zhero_members_silent",
@@ -138,6 +139,19 @@ def _backlog_families(status: ClusterStatus, members: list[MemberStats]) -> Iter
         "Longest time that a job has been ready to run without starting",
         [("", {}, oldest_s)],
     )
+
+
+def _loss_families(
+    status: ClusterStatus, members: list[MemberStats], names: Mapping[Incarnation, str]
+) -> Iterator[str]:
+    reported = [("", {"node": names[entry.member.incarnation]}, entry.lost_shards) for entry in members]
+    yield _format_family("zhero_lost_shards_total", "counter", "Lost shards that each member has reported", reported)
+    missing = [
+        ("", {"state": state}, sum(loss.awaits_journal is awaits_journal for loss in status.losses))
+        for state, awaits_journal in (("lost", False), ("awaits_journal", True))
+    ]
+    help_text = "Number of shards that died with their nodes in the last 24 hours and have not returned"
+    yield _format_family("zhero_missing_shards", "gauge", help_text, missing)
 
 
 def _with_zeros(stats: MemberStats, own_tasks: set[str], all_tasks: set[str]) -> MemberStats:

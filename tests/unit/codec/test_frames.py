@@ -68,7 +68,8 @@ from zhero.core.schema.gossip import (
     TaskTable,
 )
 from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId
+from zhero.core.schema.losses import ShardLoss
+from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId, ShardSummary
 from zhero.core.schema.messages import (
     ActiveAssignment,
     ActiveAssignments,
@@ -300,6 +301,7 @@ CALLS: list[Call] = [
     Leave(5_000),
     PauseJobs("send_email", b"\x81\xa1n\x07", 60_000, True, {"n": "7"}),
 ]
+LOSS = ShardLoss(ShardId("delayed", PEER, 2), PEER, "web-2", 12, 1_800_000_000_000, awaits_journal=True)
 PAUSE = Pause("send_email", b"\x81\xa1n\x07", 1_800_000_000_000, 1_800_000_060_000, True)
 ANSWERS: list[Answer] = [
     Refused(Refusal.UNKNOWN_TASK, "no task send_mail; there is send_email"),
@@ -324,6 +326,7 @@ ANSWERS: list[Answer] = [
         ["gone"],
         60_000,
         waits_ms=900,
+        losses=[LOSS],
     ),
     LeaveResult(1),
 ]
@@ -334,7 +337,18 @@ MESSAGES: list[Message] = [
     Rejected("another cluster"),
     ClientRequest(1, CALLS[0]),
     ClientResponse(1, ANSWERS[0], True),
-    Heartbeat(17, 2, 2**64 - 1, 2**63, 8, 3, 250, True, 1_800_000_000_500),
+    Heartbeat(
+        17,
+        2,
+        2**64 - 1,
+        2**63,
+        8,
+        3,
+        250,
+        True,
+        1_800_000_000_500,
+        shards=(ShardSummary(ShardId("own", ME, 1), 5, True, False),),
+    ),
     Ping(5),
     Pong(5),
     IndirectPing(6, PEER),
@@ -353,6 +367,7 @@ MESSAGES: list[Message] = [
         4,
         0x0123456789ABCDEF,
         [PAUSE],
+        [LOSS],
     ),
     PeerRequest(8, CALLS[-2]),
     PeerResponse(8, ANSWERS[0], True),

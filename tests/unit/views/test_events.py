@@ -12,7 +12,8 @@ import pytest
 
 from zhero.core.schema import events as engine_events
 from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo
+from zhero.core.schema.losses import ShardLoss
+from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
 from zhero.core.schema.values import Failure, Status
 from zhero.views import events as module
 from zhero.views.events import (
@@ -62,6 +63,7 @@ VALUES: dict[str, Any] = {
     "name": "web-2",
     "jobs": 6,
     "replicas": 2,
+    "loss": ShardLoss(ShardId("own", INCARNATION, 1), INCARNATION, "web-2", 6, 1_000, awaits_journal=False),
     "is_over": False,
     "scheduled_at_ms": 1_800_000_000_000,
     "where": b"\x81\xa1n\x07",
@@ -139,6 +141,7 @@ def test_every_type_of_engine_event_produces_a_log_line(kind: type[Any]) -> None
             MemberEvent("owner_changed", "web-1", INCARNATION.node.hex(), MEMBER.endpoint, "epoch 3, this node"),
         ),
         (engine_event(engine_events.TakeoverCompleted), NodeEvent("took_over", "web-2", 6)),
+        (engine_event(engine_events.ShardLost), NodeEvent("shard_lost", "web-2", 6)),
         (engine_event(engine_events.Degraded), NodeEvent("degraded", jobs=6)),
         (engine_event(engine_events.Degraded, jobs=0), NodeEvent("degraded", jobs=0)),
         (engine_event(engine_events.JobStarted), JobEvent("started", f"{17:032x}", "add", 2)),

@@ -211,4 +211,5 @@ def test_statistics_view_does_not_change_when_the_original_counters_change() -> 
         "tasks": {"sayHello": {"started": 1}},
         "dropped": {},
         "silent": [],
+        "lost_shards": 0,
     }

@@ -217,6 +217,7 @@ def _merge_stats(stats: list[Stats], unreachable: list[str]) -> Stats:
         _sum([item.dropped for item in stats]),
         members,
         minutes,
+        lost_shards=sum(item.lost_shards for item in stats),
     )
 
 
@@ -260,4 +261,5 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         ),
         waits_ms=max(item.waits_ms for item in statuses),
         limited=_sum([item.limited for item in statuses]),
+        losses=own.losses,
     )

@@ -176,6 +176,7 @@ class Inspection:
             durations = {task: counts for task, counts in durations.items() if task == call.task}
         tasks = {task: dict(counts) for task, counts in counters.items()}
         members: list[MemberStats] = []
+        lost_count = self._member_list.losses.reported_count
         if call.per_member:
             durations_ms = {
                 task: [round(total * 1000), *map(int, counts)] for task, (total, *counts) in durations.items()
@@ -183,9 +184,13 @@ class Inspection:
             backlog = self._backlog(now_ms) if call.task is None else None
             waits = {task: list(cells) for task, cells in self.waits.items() if task in tasks}
             lag_ms = max(self.loop_lags_ms, default=0)
-            members.append(MemberStats(self._member_list.local.info, tasks, durations_ms, backlog, waits, lag_ms))
+            members.append(
+                MemberStats(
+                    self._member_list.local.info, tasks, durations_ms, backlog, waits, lag_ms, lost_shards=lost_count
+                )
+            )
         minutes = [] if call.task is None else self.minutes.counts_for(call.task, now_ms)
-        return Stats(totals, tasks, [], dict(self.dropped), members, minutes)
+        return Stats(totals, tasks, [], dict(self.dropped), members, minutes, lost_shards=lost_count)
 
     def _backlog(self, now_ms: int) -> dict[str, list[int]]:
         backlog: dict[str, list[int]] = {}
@@ -217,6 +222,7 @@ class Inspection:
             ],
             waits_ms=max((shard.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
             limited={name: count for log in self._shards for name, count in log.shard.waiting_by_limit().items()},
+            losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
         )
 
     def count_lost_on_leave(self) -> int:

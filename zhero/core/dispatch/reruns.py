@@ -105,9 +105,9 @@ class Reruns:
             for job in reversed(list(shard.held)) if is_due else ():
                 if not (shard.is_ready(job) and is_suspect(shard.record_of(job))):
                     shard.release_held(job)
-            job = next(iter(shard.held), None)
-            if job is None:
+            if not shard.held:
                 continue
+            job = next(iter(shard.held))
             if not shard.is_ready(job) or self._may_release(shard.record_of(job), now_ms):
                 shard.release_held(job)
             elif is_due:
@@ -176,9 +176,9 @@ class Reruns:
                     self._trials[record.job] = _Trial(shard, record.attempt, since_ms)
         running: list[tuple[JobRecord, int]] = []
         for job, trial in list(self._trials.items()):
-            record = trial.shard.record(job) if trial.shard in shards else None
-            if record is not None and record.worker is not None and is_suspect(record):
-                running.append((record, trial.since_ms))
+            current = trial.shard.record(job) if trial.shard in shards else None
+            if current is not None and current.worker is not None and is_suspect(current):
+                running.append((current, trial.since_ms))
             else:
                 del self._trials[job]
         return running

@@ -35,6 +35,7 @@ from .gate import FencingGate
 from .handoff import Handoffs
 from .in_doubt import InDoubtJobs
 from .isolation import Isolation
+from .loss_detection import LossDetection
 from .offers import Offers
 from .owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS, Ownership
 from .query_replies import QueryResponder
@@ -56,6 +57,7 @@ class Placement:
         on_owner_changed: Called when this node or another member has become the leader that manages the delayed queue.
         on_handed_off: Called with each local shard that a successor has accepted.
         on_resumed: Called with a local shard when this node starts serving the shard again after an interruption.
+        send_losses: Sends the list of recent losses to a member.
 
     Attributes:
         skips_graceful_leavers: Whether this node is leaving, and its journal keeps the replicas of members that left.
@@ -67,6 +69,7 @@ class Placement:
         on_owner_changed: Callable[[int], None],
         on_handed_off: Callable[[ShardLog, int], None],
         on_resumed: Callable[[ShardLog, int], None],
+        send_losses: Callable[[Incarnation], None],
     ) -> None:
         self._context = context
         self._members = context.members
@@ -90,6 +93,7 @@ class Placement:
         self.isolation = Isolation(context, queries)
         self._duplicates = Duplicates(context, self.handoffs)
         self._in_doubt = InDoubtJobs(context.members, context.shards)
+        self._loss_detection = LossDetection(context, queries, self.takeover, send_losses)
         self.handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
             ReplicaPosition: self.takeover.handle_replica_position,
             QueryAssignments: self.responder.handle_query,
@@ -134,6 +138,7 @@ class Placement:
     def handle_member_removed(self, departed: DepartedMember, now_ms: int) -> None:
         """Requeue the jobs of a member that has died or left, and start to take over the member's shards."""
         context, incarnation = self._context, departed.info.incarnation
+        self._loss_detection.handle_member_removed(departed, self.ownership.delayed_shard_id, now_ms)
         self.ownership.handle_member_removed(incarnation, now_ms)
         self.handoffs.handle_member_removed(incarnation, now_ms)
         self.offers.handle_member_removed(incarnation)
@@ -217,6 +222,7 @@ class Placement:
             self.rejoin.process_pending(now_ms)
             self._salvage.process_pending(now_ms)
             self.isolation.process_pending(now_ms)
+            self._loss_detection.process_pending(now_ms)
             self._queries.process_pending(now_ms)
             self._yield_to_owner(now_ms)  # A takeover may have given this node a second delayed shard.
         self.offers.process_pending(now_ms)
@@ -262,6 +268,7 @@ class Placement:
             and self.isolation.is_idle
             and self._queries.is_idle
             and self._in_doubt.is_idle
+            and self._loss_detection.is_idle
             and not (self.offers.pending or self.responder.deferred)
         )
 
@@ -277,4 +284,5 @@ class Placement:
             self.isolation.deadline_ms(),
             self.rejoin.deadline_ms(),
             self._in_doubt.deadline_ms(),
+            self._loss_detection.deadline_ms(),
         )

@@ -120,6 +120,11 @@ class ScheduleIndex:
         """Return the rows of ended and removed schedules. Listings and counts leave them out."""
         return self._inactive.keys() & self._records.keys()
 
+    @property
+    def inactive_count(self) -> int:
+        """The number of rows of ended and removed schedules."""
+        return len(self.inactive_rows()) if self._inactive else 0
+
     def take_oldest_inactive(self, max_count: int) -> list[JobId]:
         """Remove and return the oldest rows of ended and removed schedules, so that at most `max_count` remain."""
         oldest: list[JobId] = []

@@ -24,6 +24,7 @@ from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
 from ..schema.values import Pause, TaskSpec, WorkKey
 from .lifecycle import Lifecycle
+from .losses import LossList
 from .pauses import ParamsMatcher, Pauses, never_matches
 
 LARGE_CLUSTER_COUNT = 16
@@ -72,6 +73,7 @@ class Member:
         protocol: The member's `PROTOCOL` level, or None before its first heartbeat.
         clock_offset_ms: The local clock minus the member's clock, or None if not measured yet.
         shards: The member's shards at its last heartbeat.
+        is_taking_over: Whether the member had a replica without a primary at its last heartbeat.
     """
 
     info: MemberInfo
@@ -99,6 +101,7 @@ class Member:
     # so a converted time may be slightly late but is never early.
     clock_offset_ms: int | None = None
     shards: tuple[ShardSummary, ...] = ()
+    is_taking_over: bool = False
 
     @property
     def has_workers(self) -> bool:
@@ -130,6 +133,8 @@ class DepartedMember:
     since_ms: int
     clock_offset_ms: int | None = None
     is_confirmed: bool = False
+    shards: tuple[ShardSummary, ...] = ()
+    protocol: int | None = None
 
     @property
     def as_update(self) -> MemberUpdate:
@@ -154,6 +159,7 @@ class MemberList:
 
     def __init__(self, local_info: MemberInfo, matches: ParamsMatcher = never_matches) -> None:
         self.pauses = Pauses(matches)
+        self.losses = LossList()
         self.lifecycle = Lifecycle()
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
         self.local = Member(
@@ -439,6 +445,7 @@ class MemberList:
         departed = DepartedMember(
             member.info, state, member.refute_count, member.join_number, now_ms, member.clock_offset_ms, is_confirmed
         )
+        departed.shards, departed.protocol = member.shards, member.protocol
         self.new_departures.append(departed)
         self.add_tombstone(departed)
 

@@ -42,7 +42,14 @@ from ..schema.members import Incarnation, MemberState, MemberUpdate, ProbeResult
 from ..schema.messages import Frame, Message
 from ..schema.requests import AbandonRequest, ClientRequest, Hello, MemberStatus
 from ..schema.timestamps import earliest
-from ..schema.validation import is_valid_heartbeat, is_valid_member, is_valid_pause, is_valid_spec, misbehavior_event
+from ..schema.validation import (
+    is_valid_heartbeat,
+    is_valid_loss,
+    is_valid_member,
+    is_valid_pause,
+    is_valid_spec,
+    misbehavior_event,
+)
 from .detector import FailureDetector
 from .joining import Joining
 from .link import Link
@@ -288,7 +295,7 @@ class Membership:
             at_ms=now_ms,
             full_percent=full_percent,
         )
-        heartbeat.protocol, heartbeat.shards = PROTOCOL, local.shards
+        heartbeat.protocol, heartbeat.shards, heartbeat.is_taking_over = PROTOCOL, local.shards, local.is_taking_over
         return Frame(local.incarnation, None, [heartbeat])
 
     def _handle_heartbeat(self, sender: Incarnation, heartbeat: Heartbeat, now_ms: int) -> None:
@@ -304,7 +311,7 @@ class Membership:
             member.protocol, self._pending_work.cluster = heartbeat.protocol, True
             if heartbeat.protocol < OLDEST_PROTOCOL:
                 self._outbox.emit(PeerOutdated(member.info))
-        member.shards = heartbeat.shards
+        member.shards, member.is_taking_over = heartbeat.shards, heartbeat.is_taking_over
         self._detector.handle_heartbeat(member, heartbeat, now_ms)
         self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)
         if heartbeat.at_ms:
@@ -344,13 +351,12 @@ class Membership:
         self.send_task_table(sender)
 
     def send_task_table(self, to: Incarnation) -> None:
-        """Send the list of tasks that this node can run, and all stored pause rules, to a member."""
+        """Send the list of tasks that this node can run, all stored pause rules and the recent losses to a member."""
         local = self._member_list.local
         specs = list(local.specs.values())
-        pauses = self._member_list.pauses.known
-        self._outbox.send_reliable(
-            to, TaskTable(specs, local.slots, local.tasks_hash, pauses), 100 * (len(specs) + len(pauses))
-        )
+        pauses, losses = self._member_list.pauses.known, self._member_list.losses.known
+        table = TaskTable(specs, local.slots, local.tasks_hash, pauses, losses)
+        self._outbox.send_reliable(to, table, 100 * (len(specs) + len(pauses) + len(losses)))
 
     def _handle_task_table(self, sender: Incarnation, message: TaskTable, now_ms: int) -> None:
         member = self._member_list.get(sender)
@@ -366,6 +372,8 @@ class Membership:
         if not member.heartbeat_count:  # a new member can be given jobs before its first heartbeat
             member.slots = message.slots
         self._member_list.pauses.merge(filter(is_valid_pause, message.pauses), now_ms)
+        wall_ms = self._member_list.pauses.wall_clock_ms(now_ms)
+        self._member_list.losses.merge(filter(is_valid_loss, message.losses), wall_ms)
         self._on_tasks_changed(now_ms)
 
     def _handle_pong(self, sender: Incarnation, message: Pong, now_ms: int) -> None:

@@ -15,5 +15,5 @@ def summarize(shards: LocalShards, members: MemberList) -> tuple[ShardSummary, .
 def _summarize(log: ShardLog, members: MemberList) -> ShardSummary:
     in_sync = [members.get(incarnation) for incarnation, backup in log.backups.items() if backup.acked_index >= 0]
     hosts = {member.info.host for member in in_sync if member is not None}
-    jobs = len(log.shard) + len(log.shard.dead)
+    jobs = len(log.shard) + len(log.shard.dead) - log.shard.runtime_schedules.inactive_count
     return ShardSummary(log.id, jobs, bool(hosts), bool(hosts - {members.local.info.host}))

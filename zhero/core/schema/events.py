@@ -12,6 +12,7 @@ from enum import Enum
 
 from ..lazy_dataclass import dataclass
 from .ids import JobId
+from .losses import ShardLoss
 from .members import Incarnation, MemberInfo
 from .values import Failure, Status
 
@@ -371,6 +372,13 @@ class JobsHeld:
 
 
 @dataclass(slots=True)
+class ShardLost:
+    """An event: a member has died, and no live member has a replica of one of its shards. Only one node emits this."""
+
+    loss: ShardLoss
+
+
+@dataclass(slots=True)
 class Recovered:
     """An event: this node restored its state from its journal.
 
@@ -461,6 +469,7 @@ EngineEvent = (
     | TakeoverCompleted
     | JobsInDoubt
     | JobsHeld
+    | ShardLost
     | Degraded
     | MajorityLost
     | MajorityRegained

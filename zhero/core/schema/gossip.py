@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
+from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate, ShardSummary
 from .values import Pause, TaskSpec
 
@@ -48,6 +49,7 @@ class Heartbeat:
         full_percent: How much of the sender's job storage is used, by its own jobs and by replicas.
         protocol: The sender's protocol version; see `PROTOCOL`.
         shards: The shards whose primary is the sender. Empty in heartbeats from zhero 0.2.0.
+        is_taking_over: Whether the sender has a replica that has lost its primary and is waiting for a takeover.
     """
 
     number: int
@@ -62,6 +64,7 @@ class Heartbeat:
     full_percent: int = 0
     protocol: int = 0
     shards: tuple[ShardSummary, ...] = ()
+    is_taking_over: bool = False
 
 
 @dataclass(slots=True)
@@ -162,12 +165,14 @@ class TaskTable:
         hash: The hash of the table, as in the sender's heartbeats. A receiver cannot always compute the hash itself,
             because an older release drops unknown task options when it decodes the table.
         pauses: All pause rules that the sender knows.
+        losses: The recent losses of shards that the sender knows.
     """
 
     specs: list[TaskSpec]
     slots: int = 0
     hash: int = 0
     pauses: list[Pause] = field(default_factory=list[Pause])
+    losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
 
 
 Gossip = (

@@ -15,6 +15,7 @@ from enum import Enum
 from ..lazy_dataclass import dataclass
 from .constraints import UniqueRule
 from .ids import NO_JOB, JobId
+from .losses import ShardLoss
 from .members import MemberInfo, MemberState
 from .payloads import NO_PARAMS, CarriedHeaders
 from .values import JobInfo, Outcome, Pause
@@ -355,6 +356,7 @@ class MemberStats:
         backlog: For each task, four numbers: the ready jobs, the paused jobs, the jobs that a concurrency or rate limit
             blocks, and the age of the oldest ready job in ms. None if unknown.
         waits: For each task, a histogram of how long its jobs waited for a worker after they were due.
+        lost_shards: The number of lost shards that the member has reported.
     """
 
     member: MemberInfo
@@ -363,6 +365,7 @@ class MemberStats:
     backlog: dict[str, list[int]] | None = None
     waits: dict[str, list[int]] | None = None
     loop_lag_ms: int | None = None
+    lost_shards: int = 0
 
 
 DURATION_BUCKETS_MS = (5, 25, 100, 500, 1_000, 2_500, 10_000, 30_000, 60_000, 300_000, 1_800_000)
@@ -386,6 +389,7 @@ class Stats:
         members: The statistics of each member, if requested.
         minutes: If requested, a flat list with two numbers per minute: the succeeded jobs and the failed jobs. The
             current minute comes first.
+        lost_shards: The number of lost shards that were reported.
     """
 
     totals: dict[str, int]
@@ -394,6 +398,7 @@ class Stats:
     dropped: dict[str, int] = field(default_factory=dict[str, int])
     members: list[MemberStats] = field(default_factory=list[MemberStats])
     minutes: list[int] = field(default_factory=list[int])
+    lost_shards: int = 0
 
 
 @dataclass(slots=True)
@@ -456,6 +461,7 @@ class ClusterStatus:
         waits_ms: How long the oldest ready job has been waiting; 0 if no job is waiting.
         limited: For each concurrency or rate limit, by name, the number of jobs that the limit blocks. The numbers can
             be too high, but never too low.
+        losses: The shards that have recently died with their primaries, and have not returned.
     """
 
     members: list[MemberStatus]
@@ -469,6 +475,7 @@ class ClusterStatus:
     pauses: list[Pause] = field(default_factory=list[Pause])
     waits_ms: int = 0
     limited: dict[str, int] = field(default_factory=dict[str, int])
+    losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
 
 
 @dataclass(slots=True)

@@ -57,6 +57,7 @@ from .entries import (
 )
 from .events import PeerMisbehaved
 from .gossip import Heartbeat
+from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate
 from .records import PREFIX_BYTES, Chunk, JobRecord, ScheduleState
 from .values import Header, JobState, Pause, Progress, TaskSpec
@@ -126,6 +127,11 @@ def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
         heartbeat.full_percent,
         heartbeat.protocol,
     )
+
+
+def is_valid_loss(loss: ShardLoss) -> bool:
+    """Return whether the numbers and the name in the record of a lost shard are in range."""
+    return are_valid_numbers(loss.at_ms, loss.jobs or 0) and len(loss.name) <= MEMBER_TEXT_MAX_LENGTH
 
 
 # --- tasks --------------------------------------------------------------------------------------------------------

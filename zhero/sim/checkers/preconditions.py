@@ -66,9 +66,14 @@ class PreconditionChecker:
         if not killed or any(isinstance(entry, Imported) for _, entry in step.entries):
             return
         events = [effect.event for effect in step.effects if isinstance(effect, Emit)]
-        if any(isinstance(event, PeerDied) and event.cause is not DeathCause.REPLACED for event in events):
-            return
         joined = {event.member.incarnation for event in events if isinstance(event, PeerJoined)}
+        processes = {incarnation[:2] for incarnation in joined}
+        for event in events:
+            # A process that was replaced by another one has died too.
+            if isinstance(event, PeerDied) and (
+                event.cause is not DeathCause.REPLACED or event.member.incarnation[:2] not in processes
+            ):
+                return
         for history in filter(None, map(self._histories.jobs.get, killed)):
             if history.runs and all(run_record.node.incarnation in joined for run_record in history.runs):
                 raise InvariantViolation(

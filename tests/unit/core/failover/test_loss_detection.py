@@ -1,0 +1,182 @@
+"""Reports of shards that have died with their primaries."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from itertools import permutations
+
+import pytest
+
+from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
+from zhero.core.limits import LOSS_TTL_MS, LOSSES_MAX_COUNT, Limits
+from zhero.core.membership.losses import LossList
+from zhero.core.schema.events import ShardLost
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.losses import ShardLoss
+from zhero.core.schema.members import Incarnation, ShardId
+from zhero.core.schema.requests import ClusterStatus, GetStats, GetStatus, Leave, Stats
+from zhero.views.log import format_event
+
+NO_BACKUPS = Limits(backups=0)
+HOUR_MS = 3_600_000
+DEAD = Incarnation(NodeId(bytes(16)), 1, 0)
+LOSS = ShardLoss(ShardId("own", DEAD, 1), DEAD, "web-1", 3, 1_000, awaits_journal=False)
+
+
+def idle_cluster(names: str, limits: Limits | None = None, *, disks: bool = False) -> Cluster:
+    """Return a cluster in which no job starts."""
+    return form_cluster(*names, slots=0, limits=limits, disks=disks)
+
+
+def reports(cluster: Cluster) -> list[tuple[str, str, int | None]]:
+    events = [event for peer in cluster.peers.values() for event in peer.events_of(ShardLost)]
+    return sorted((event.loss.name, event.loss.shard_id.name, event.loss.jobs) for event in events)
+
+
+def shown_by(peer: Peer) -> list[str]:
+    status = peer.ask_and_wait(GetStatus())
+    assert isinstance(status, ClusterStatus)
+    return [loss.name for loss in status.losses]
+
+
+def lose(cluster: Cluster, name: str, count: int = 3) -> None:
+    cluster.peers[name].put("t", count)
+    cluster.run(1_000)
+    cluster.kill(name)
+    cluster.run(20_000)
+
+
+def test_one_node_reports_a_shard_without_a_replica() -> None:
+    cluster = idle_cluster("abcd", NO_BACKUPS)
+    lose(cluster, "c")
+    assert reports(cluster) == [("c", "own", 3)]
+    for name in "abd":
+        stats = cluster.peers[name].ask_and_wait(GetStats())
+        assert isinstance(stats, Stats)
+        assert (stats.lost_shards, shown_by(cluster.peers[name])) == (1, ["c"])
+        assert cluster.peers[name].engine.is_stable
+
+
+def test_delayed_queue_that_dies_with_its_backup_is_reported() -> None:
+    cluster = idle_cluster("abcd")
+    (owner,) = [peer for peer in cluster.peers.values() if peer.is_owner]
+    owner.put("t", 5, delay_ms=HOUR_MS)
+    cluster.run(1_000)
+    assert owner.engine.shards.delayed is not None
+    for peer in [peer for peer in cluster.peers.values() if peer.incarnation in owner.engine.shards.delayed.backups]:
+        cluster.kill(peer.name)
+    cluster.kill(owner.name)
+    cluster.run(20_000)
+    assert reports(cluster) == [(owner.name, "delayed", 5)]
+
+
+def test_loss_is_reported_if_the_oldest_member_dies_before_it_reports() -> None:
+    cluster = idle_cluster("abcd", NO_BACKUPS)
+    oldest, *_, youngest = cluster.peers["a"].member_names
+    cluster.peers[youngest].put("t", 2)
+    cluster.run(1_000)
+    cluster.kill(youngest)
+    cluster.run(1_000)
+    cluster.kill(oldest)
+    cluster.run(20_000)
+    assert reports(cluster) == [(youngest, "own", 2)]
+
+
+def test_jobs_that_were_just_taken_over_count_for_their_new_primary() -> None:
+    cluster = idle_cluster("abc")
+    a = cluster.peers["a"]
+    jobs = a.put("t", 4)
+    cluster.run(1_000)
+    (backup,) = [peer for peer in cluster.peers.values() if peer.incarnation in a.engine.shards.own.backups]
+    (other,) = [peer for peer in cluster.peers.values() if peer not in (a, backup)]
+    cluster.kill("a")
+    while backup.engine.shards.find_job(jobs[0]) is None:
+        cluster.run(1)
+    cluster.kill(backup.name)
+    cluster.run(20_000)
+    assert bool(reports(cluster)) is (other.engine.shards.find_job(jobs[0]) is None)
+
+
+@pytest.mark.parametrize("count", [0, 3])
+def test_shard_that_is_empty_or_replicated_is_not_reported(count: int) -> None:
+    cluster = idle_cluster("abc", None if count else NO_BACKUPS)
+    lose(cluster, next(name for name, peer in cluster.peers.items() if peer.is_owner), count)
+    assert reports(cluster) == []
+
+
+def test_graceful_stop_is_not_reported() -> None:
+    cluster = idle_cluster("abc", NO_BACKUPS)
+    cluster.peers["b"].put("t", 3)
+    cluster.run(1_000)
+    cluster.peers["b"].ask_and_wait(Leave(5_000))
+    cluster.kill("b")
+    cluster.run(20_000)
+    assert reports(cluster) == []
+
+
+def test_report_outlives_the_replacement_of_all_nodes() -> None:
+    cluster = idle_cluster("abc", NO_BACKUPS)
+    lose(cluster, "c")
+    for old, new in ("ax", "by"):
+        cluster.start(new, old).define(T)
+        cluster.run(2_000)
+        cluster.peers[old].ask_and_wait(Leave(5_000))
+        cluster.kill(old)
+    assert shown_by(cluster.peers["y"]) == ["c"]
+    assert len(reports(cluster)) == 1
+
+
+def test_shard_on_a_durable_disk_waits_for_its_journal() -> None:
+    cluster = idle_cluster("abc", NO_BACKUPS, disks=True)
+    a, c = cluster.peers["a"], cluster.peers["c"]
+    for peer in cluster.peers.values():
+        for member in peer.engine.members(peer.clock_ms):
+            object.__setattr__(member.member, "durable_disk", True)
+    lose(cluster, c.name)
+    (event,) = [event for peer in cluster.peers.values() for event in peer.events_of(ShardLost)]
+    stats = a.ask_and_wait(GetStats())
+    assert isinstance(stats, Stats)
+    assert (event.loss.awaits_journal, stats.lost_shards, shown_by(a)) == (True, 0, ["c"])
+    returned = cluster.restart("c", "a")
+    cluster.run(5_000)
+    assert shown_by(a) == shown_by(returned) == []
+
+
+def test_report_is_withdrawn_when_a_partition_heals() -> None:
+    cluster = idle_cluster("abc", NO_BACKUPS)
+    cluster.peers["c"].put("t", 3)
+    cluster.run(1_000)
+    for name in "ab":
+        cluster.cut(name, "c")
+    cluster.until(lambda: bool(reports(cluster)), 60_000)
+    cluster.heal()
+    cluster.run(45_000)
+    assert [shown_by(peer) for peer in cluster.peers.values()] == [[], [], []]
+
+
+def test_loss_is_an_error_unless_a_journal_is_expected() -> None:
+    delayed = replace(LOSS, shard_id=LOSS.shard_id._replace(name="delayed"), jobs=None, awaits_journal=True)
+    lost, waiting = format_event(ShardLost(LOSS)), format_event(ShardLost(delayed))
+    assert lost is not None
+    assert waiting is not None
+    assert (lost[0], waiting[0]) == (logging.ERROR, logging.WARNING)
+    assert lost[1].startswith("! shard lost node=web-1 node_id=00000000 shard=own jobs=3: ")
+    assert "shard=delayed jobs=unknown" in waiting[1]
+    assert "starts empty" in waiting[1]
+
+
+def test_lists_of_losses_merge_in_any_order() -> None:
+    records = [LOSS, replace(LOSS, at_ms=900), replace(LOSS, is_recovered=True), LOSS]
+    for order in permutations(records):
+        losses = LossList()
+        for record in order:
+            losses.merge([record], 2_000)
+        assert (losses.known, losses.current(2_000)) == ([records[2]], [])
+
+
+def test_list_of_losses_is_bounded_in_size_and_time() -> None:
+    losses = LossList()
+    losses.merge([replace(LOSS, shard_id=ShardId("own", DEAD, term)) for term in range(2 * LOSSES_MAX_COUNT)], 1_000)
+    assert len(losses.current(LOSS_TTL_MS)) == LOSSES_MAX_COUNT
+    assert losses.current(LOSS_TTL_MS + 1_000) == []

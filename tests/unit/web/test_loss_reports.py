@@ -1,0 +1,43 @@
+"""Lost shards in the metrics and in `zhero status`."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any, cast
+
+import pytest
+
+from tests.unit.cli.test_commands import STATUS, run_command
+from tests.unit.core.failover.test_loss_detection import LOSS, NO_BACKUPS, idle_cluster, lose
+from tests.unit.engine_cluster import Peer
+from zhero.core.schema.requests import Answer, Call
+from zhero.web.metrics import render_metrics
+
+
+class PeerHub:
+    def __init__(self, peer: Peer) -> None:
+        self._peer = peer
+
+    async def ask(self, call: Call) -> Answer:
+        return self._peer.ask_and_wait(call)
+
+
+def test_metrics_count_a_loss_once_in_the_cluster() -> None:
+    cluster = idle_cluster("abc", NO_BACKUPS)
+    lose(cluster, "c")
+    lines = asyncio.run(render_metrics(cast(Any, PeerHub(cluster.peers["b"])))).splitlines()
+    assert sorted(line[-1] for line in lines if line.startswith("zhero_lost_shards_total{")) == ["0", "1"]
+    assert {'zhero_missing_shards{state="lost"} 1', 'zhero_missing_shards{state="awaits_journal"} 0'} <= {*lines}
+
+
+def test_status_command_prints_a_line_for_each_loss(capsys: pytest.CaptureFixture[str]) -> None:
+    status = replace(STATUS, losses=[LOSS, replace(LOSS, name="web-2", jobs=None, awaits_journal=True)])
+    run_command(lambda call: status, "status")
+    lost, waiting = [line for line in capsys.readouterr().err.splitlines() if " died at " in line]
+    assert "web-1 died at 1970-01-01 00:00:01 UTC with 3 jobs" in lost
+    assert "the jobs are lost" in lost
+    assert "with an unknown number of jobs" in waiting
+    assert "returns with its durable disk" in waiting
+    run_command(lambda call: status, "status", "--json")
+    assert '"awaits_journal": true' in capsys.readouterr().out

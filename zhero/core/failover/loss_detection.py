@@ -1,0 +1,185 @@
+"""Detection of lost shards: the primary has died, and no member takes the shard over.
+
+Each heartbeat has the number of jobs in the sender's shards. When a member dies, every node watches its non-empty
+shards until they have a new primary. A shard without one is lost if all of these conditions hold:
+
+1. All members have the same member list, so all of them know about the death.
+2. No member has a replica that is waiting for a takeover.
+3. A final query finds no member whose shards include the lost shard's log. Such a member may have taken the shard over,
+   while the announcement never reached this node.
+
+The oldest member checks first and sends its report to all members, so that only one node logs the loss. Each younger
+member waits longer, in case the older ones have died or never knew the shard.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from ..jobs.lineage import log_id_of
+from ..lazy_dataclass import dataclass
+from ..membership.lifecycle import Stage
+from ..membership.member_list import DepartedMember, Member
+from ..schema.events import ShardLost
+from ..schema.gossip import LINEAGE_PROTOCOL
+from ..schema.losses import ShardLoss
+from ..schema.members import Incarnation, MemberState, ShardId, ShardSummary
+from ..schema.messages import QueryAssignments
+from .context import FailoverContext
+from .recovery_query import RecoveryQueries, RecoveryQuery, barrier_id
+from .takeover import Takeover
+
+POLL_MS = 500
+SETTLE_MS = 2_000
+"""How long the cluster must be calm before the oldest member reports a loss."""
+TURN_MS = 5_000
+"""How much longer each member waits than the next older one."""
+OLD_MEMBER_MS = 15_000
+"""The additional wait while a member runs zhero 0.2.0, whose heartbeats do not show a takeover in progress."""
+CALM_WAIT_MAX_MS = 60_000
+"""How long after a death this node waits for the cluster to become calm, before it decides anyway."""
+
+
+@dataclass(slots=True)
+class _Watch:
+    """A shard of a dead member that has no new primary yet.
+
+    Attributes:
+        jobs: The number of jobs in the shard, or None if it is unknown.
+        calm_since_ms: The last time at which another member might still have taken the shard over.
+    """
+
+    departed: DepartedMember
+    jobs: int | None
+    is_replicated: bool
+    calm_since_ms: int
+
+
+class LossDetection:
+    """The component that reports the shards that have died with their primaries, and notices when they return.
+
+    Args:
+        send_losses: Sends the list of recent losses to a member.
+    """
+
+    def __init__(
+        self,
+        context: FailoverContext,
+        queries: RecoveryQueries,
+        takeover: Takeover,
+        send_losses: Callable[[Incarnation], None],
+    ) -> None:
+        self._context = context
+        self._members = context.members
+        self._losses = context.members.losses
+        self._queries = queries
+        self._takeover = takeover
+        self._send_losses = send_losses
+        self._watches: dict[ShardId, _Watch] = {}
+        self._poll_at_ms = 0
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._watches
+
+    def deadline_ms(self) -> int | None:
+        """Return when `process_pending` must run again, or None."""
+        return self._poll_at_ms if self._watches else None
+
+    def handle_member_removed(self, departed: DepartedMember, delayed: ShardId | None, now_ms: int) -> None:
+        """Start to watch the shards of a dead member. `delayed` is the id that the delayed shard had until now."""
+        if departed.state is not MemberState.DEAD:
+            return  # A node that stops gracefully reports itself what it leaves behind.
+        for summary in departed.shards:
+            if summary.jobs:
+                self._watches[summary.shard_id] = _Watch(departed, summary.jobs, summary.is_replicated, now_ms)
+        if departed.protocol is not None and departed.protocol < LINEAGE_PROTOCOL:
+            incarnation = departed.info.incarnation
+            self._watches[ShardId("own", incarnation, 1)] = _Watch(departed, None, False, now_ms)
+            if delayed is not None and delayed.primary == incarnation:
+                self._watches[delayed] = _Watch(departed, None, False, now_ms)
+
+    def process_pending(self, now_ms: int) -> None:
+        """Check the watched shards, and mark the lost shards that have returned."""
+        wall_ms = self._members.pauses.wall_clock_ms(now_ms)
+        if recovered := [loss for loss in self._losses.current(wall_ms) if self._is_recovered(loss)]:
+            self._losses.merge([replace(loss, is_recovered=True) for loss in recovered], wall_ms)
+        if not self._watches:
+            return
+        self._poll_at_ms = now_ms + POLL_MS
+        for shard_id, watch in list(self._watches.items()):
+            barrier = barrier_id(shard_id, "loss")
+            if self._is_resolved(shard_id, watch):
+                del self._watches[shard_id]
+                self._queries.cancel(barrier)
+            elif not self._may_decide(watch, now_ms):
+                watch.calm_since_ms = now_ms
+                self._queries.cancel(barrier)
+            elif now_ms >= watch.calm_since_ms + self._wait_ms() and not self._queries.is_in_progress(barrier):
+                self._queries.start(barrier, partial(self._decide, shard_id), now_ms, logs=[log_id_of(shard_id)])
+
+    def _is_recovered(self, loss: ShardLoss) -> bool:
+        # A node keeps its id only if it keeps its memory or its journal.
+        member = self._members.get_by_node(loss.member.node)
+        if (member is not None and member.incarnation > loss.member) or self._members.is_superseded(loss.member):
+            return True
+        successor = self._context.moves.resolve(loss.shard_id).primary
+        return successor != loss.member and successor in self._members
+
+    def _is_resolved(self, shard_id: ShardId, watch: _Watch) -> bool:
+        """Return whether a shard has a primary again, or another member has reported its loss."""
+        if shard_id in self._losses or self._members.get_by_node(watch.departed.info.incarnation.node) is not None:
+            return True
+        current = self._context.moves.resolve(shard_id)
+        successor = self._members.get_by_node(current.primary.node)
+        if successor is not None:
+            self._credit(successor, current, watch.jobs or 0)
+        return successor is not None or self._members.final_state(current.primary) is MemberState.LEFT
+
+    def _credit(self, successor: Member, shard_id: ShardId, jobs: int) -> None:
+        """Count jobs for the shard that has taken them over, in case its primary dies before its next heartbeat."""
+        known = next((summary for summary in successor.shards if summary.shard_id == shard_id), None)
+        if jobs and (known is None or known.jobs < jobs):
+            others = [summary for summary in successor.shards if summary.shard_id.name != shard_id.name]
+            successor.shards = (*others, ShardSummary(shard_id, jobs, False, False))
+
+    def _may_decide(self, watch: _Watch, now_ms: int) -> bool:
+        members = self._members
+        if members.lifecycle.stage is not Stage.RUNNING or not self._context.majority.has_lease:
+            return False
+        is_calm = self._takeover.is_idle and all(
+            member.state is MemberState.ALIVE and member.view_hash == members.view_hash and not member.is_taking_over
+            for member in members.peers
+        )
+        return is_calm or now_ms >= watch.departed.since_ms + CALM_WAIT_MAX_MS
+
+    def _wait_ms(self) -> int:
+        local, peers = self._members.local, self._members.peers
+        current = [member for member in peers if (member.protocol or 0) >= LINEAGE_PROTOCOL]
+        older = sum((item.join_number, item.incarnation) < (local.join_number, local.incarnation) for item in current)
+        return SETTLE_MS + older * TURN_MS + (OLD_MEMBER_MS if len(current) < len(peers) else 0)
+
+    def _decide(self, shard_id: ShardId, query: RecoveryQuery, now_ms: int) -> None:
+        watch, members = self._watches.pop(shard_id), self._members
+        local_logs, _ = self._context.known_to(QueryAssignments(0, shard_id, 0, [log_id_of(shard_id)], []))
+        if query.known_logs or local_logs or self._is_resolved(shard_id, watch):
+            return
+        info, wall_ms = watch.departed.info, members.pauses.wall_clock_ms(now_ms)
+        awaits_journal = info.durable_disk or (watch.is_replicated and self._has_absent_durable_member(watch))
+        loss = ShardLoss(shard_id, info.incarnation, info.name, watch.jobs, wall_ms, awaits_journal)
+        self._losses.merge([loss], wall_ms)
+        self._losses.reported_count += not awaits_journal
+        self._context.outbox.emit(ShardLost(loss))
+        for member in members.others:
+            self._send_losses(member.incarnation)
+
+    def _has_absent_durable_member(self, watch: _Watch) -> bool:
+        """Return whether a member that may have been the shard's backup has died too, and has a durable disk."""
+        return any(
+            other.info.durable_disk
+            and abs(other.since_ms - watch.departed.since_ms) < CALM_WAIT_MAX_MS
+            and self._members.get_by_node(incarnation.node) is None
+            for incarnation, other in self._members.departed.items()
+        )
