@@ -48,6 +48,11 @@ STALE_MAX_COUNT = 1000
 The outdated ids are removed when the queue is longer than this number plus twice the number of unfinished jobs.
 """
 
+EXACT_BACKLOG_MAX_COUNT = 10_000
+"""The longest queue from which all outdated ids are removed before its jobs are counted for the backlog.
+
+A longer queue is cleaned only if a tenth of its ids are outdated, because the cleaning blocks the event loop.
+"""
 
 IsPaused = Callable[[str, bytes], bool]
 """A function that returns whether a job is paused, given its task name and encoded arguments."""
@@ -284,10 +289,12 @@ class JobQueue(JobStore):
         """Yield statistics about the waiting jobs, as `(task name, values)` pairs.
 
         `values` has four items: the number of ready jobs, the number of paused jobs, the number of jobs that a limit
-        blocks, and the age of the oldest ready job in milliseconds. The numbers can include cancelled jobs.
+        blocks, and the age of the oldest ready job in milliseconds. Above `EXACT_BACKLOG_MAX_COUNT`, the numbers can
+        include some cancelled jobs.
 
         A task can appear several times. The caller combines its values into `MemberStats.backlog`.
         """
+        self._prune_for_counting()
         for (task, _), count in self._ready_queues.waiting().items():
             yield task, (0, count, 0, 0) if task in paused_tasks else (count, 0, 0, 0)
         for (task, _), count in self.blocked_work().items():
@@ -304,6 +311,14 @@ class JobQueue(JobStore):
             else:
                 enqueued_at_ms, due_at_ms = self._records[job].enqueued_at_ms, self._records[job].due_at_ms
             yield task, (0, 0, 0, max(0, now_ms - max(enqueued_at_ms, due_at_ms)))
+
+    def _prune_for_counting(self) -> None:
+        queued_count = len(self._ready_queues) + (0 if self._limiter is None else self._limiter.size)
+        stale_count = queued_count + len(self._paused) - self.count(JobState.READY)
+        if queued_count <= EXACT_BACKLOG_MAX_COUNT or 10 * stale_count >= queued_count:
+            self._ready_queues.prune()
+            if self._limiter is not None:
+                self._limiter.prune()
 
     def waiting_by_limit(self) -> dict[str, int]:
         """Count the blocked jobs for each limit name. The counts can include cancelled jobs."""
