@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import field
+from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX, TOMBSTONE_MS, Profile
@@ -39,7 +39,7 @@ from ..schema.events import (
     PeerSuspected,
     SuspicionCleared,
 )
-from ..schema.gossip import MemberUpdates
+from ..schema.gossip import PLACEMENT_PROTOCOL, PROTOCOL, MemberUpdates
 from ..schema.members import Incarnation, MemberState, MemberUpdate
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_member_update
@@ -191,6 +191,9 @@ class Swim:
         if member is not None and incarnation > member.incarnation:
             self.replace_member(member, incarnation, now_ms)
             member = None
+        if member is not None and (update.member.zone or update.member.durable_disk):
+            # The stored details may have been relayed by a member of zhero 0.2.0, which drops these two fields.
+            member.info = replace(member.info, zone=update.member.zone, durable_disk=update.member.durable_disk)
         if member is None:
             if is_final:
                 self._add_tombstone(update, now_ms)
@@ -211,9 +214,10 @@ class Swim:
             update.refute_count == member.refute_count and update.join_number and not member.join_number
         ):
             self._member_list.set_counters(member, update.refute_count, update.join_number or member.join_number)
-            if member.info != update.member:
-                member.info = update.member
-                self._outbox.add_effect(Connect(update.member))
+            info = replace(update.member, zone=member.info.zone, durable_disk=member.info.durable_disk)
+            if member.info != info:
+                member.info = info
+                self._outbox.add_effect(Connect(info))
             self.clear_suspicion(member)
 
     def _handle_reported_death(self, member: Member, update: MemberUpdate, now_ms: int) -> None:
@@ -287,13 +291,23 @@ class Swim:
         self._outbox.add_effect(Connect(info))
         self._link.open(info.incarnation)
         self._outbox.emit(PeerJoined(info, member.join_number))
+        self._introduce_placement(member)
         return member
+
+    def _introduce_placement(self, member: Member) -> None:
+        """Send this node's zone and kind of disk to a new member, which may have learned of this node from 0.2.0."""
+        members, local = self._member_list, self._member_list.local
+        if self.has_left or not (local.info.zone or local.info.durable_disk):
+            return
+        # A large cluster avoids a message between each pair of members, unless it is known to need one.
+        if not members.is_large or any((other.protocol or PROTOCOL) < PLACEMENT_PROTOCOL for other in members.others):
+            self._outbox.send_reliable(member.incarnation, MemberUpdates([local.as_update]))
 
     def suspect(self, member: Member, reporter: Incarnation, now_ms: int) -> None:
         """Record that `reporter`, which may be this node, suspects the member of being dead."""
         suspicion = self._suspicions.get(member.incarnation)
         if suspicion is None:
-            self._suspicions[member.incarnation] = _Suspicion(now_ms, reporter)
+            self._suspicions[member.incarnation] = _Suspicion(self._suspicion_start_ms(member, now_ms), reporter)
             member.state = MemberState.SUSPECT
             self._outbox.emit(PeerSuspected(member.info, self._dead_at_ms(member.incarnation) - now_ms))
         elif reporter == suspicion.first_reporter or reporter in suspicion.confirmers:
@@ -307,6 +321,15 @@ class Swim:
         # Only the suspect can refute, and the reporter may be unable to reach it. Include this node's own entry,
         # because the suspect may not know this node yet.
         self._outbox.send(member.incarnation, MemberUpdates([self._member_list.local.as_update, member.as_update]))
+
+    def _suspicion_start_ms(self, member: Member, now_ms: int) -> int:
+        """Return the time from which the timeout of a new suspicion counts.
+
+        The profile states when a member is dead, counted from its last sign of life. The detector checks members only
+        once per heartbeat and also waits for indirect pings, and neither delay may be added to that time.
+        """
+        due_ms = member.last_seen_at_ms + self.silence_ms + self._profile.ping_ms * self.timeout_factor
+        return min(now_ms, max(due_ms, now_ms - self._profile.ping_ms - self._profile.heartbeat_ms))
 
     def clear_suspicion(self, member: Member) -> None:
         """Mark a member that was suspected to be dead as alive again."""
@@ -384,7 +407,8 @@ class Swim:
         """
         suspicion, member_count = self._suspicions[incarnation], len(self._member_list.others) + 1
         min_ms = self._profile.suspicion_ms * max(1.0, math.log10(member_count))
-        needed_count = min(CONFIRMATION_COUNT, member_count - 2)
+        # Other suspects cannot confirm anything. They have often failed together, like the workers of one host.
+        needed_count = min(CONFIRMATION_COUNT, member_count - 1 - len(self._suspicions))
         timeout_ms = min_ms
         if needed_count > 0:
             max_ms = min_ms * self._profile.suspicion_max

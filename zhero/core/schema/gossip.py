@@ -24,6 +24,8 @@ Version 3 added the types that a node sends only to members with at least this v
 """
 LINEAGE_PROTOCOL = 3
 """The first protocol version in which members report which logs their shards include."""
+PLACEMENT_PROTOCOL = 3
+"""The first protocol version in which members hand shards off to members with durable disks."""
 OLDEST_PROTOCOL = 2
 """The oldest protocol version that this node supports, which is the version of the previous release.
 

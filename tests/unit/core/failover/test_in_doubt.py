@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.unit.engine_cluster import ONCE, Cluster, Peer, form_cluster
 from zhero.core.failover.in_doubt import HANDOFF_WAIT_MS
 from zhero.core.limits import Limits
 from zhero.core.schema.events import JobFinished, JobsInDoubt
@@ -58,7 +59,7 @@ def state(peer: Peer, job: JobId) -> JobState | None:
 
 
 def test_backup_does_not_start_at_most_once_jobs_during_a_network_partition() -> None:
-    cluster = form_cluster("a", "b", "c", run_duration_ms=20)
+    cluster = form_cluster("a", "b", "c", run_duration_ms=20, specs=(replace(ONCE, result_ttl_ms=3_600_000),))
     successor, jobs = taken_over(cluster, 20)
     assert successor.events_of(JobsInDoubt) == [JobsInDoubt("a", 20)]
     cluster.run(60_000)
