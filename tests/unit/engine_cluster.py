@@ -84,12 +84,17 @@ class Peer:
         clock_offset_ms: int = 0,
         disk: SimDisk | None = None,
         has_older_local_node: bool = False,
+        host: str | None = None,
+        zone: str = "",
+        durable_disk: bool = False,
     ) -> None:
         number = len(cluster.peers) + 1
         self.name = name
-        endpoint = f"tcp://{name}:1"
+        self.endpoint = endpoint = f"tcp://{name}:1" if host is None else f"tcp://{host}:{name}"
         incarnation = Incarnation(node or NodeId(number.to_bytes(16)), boot, 0)
-        member = MemberInfo(incarnation, name, endpoint, number, "0", f"tcp://{name}:2")
+        member = MemberInfo(
+            incarnation, name, endpoint, number, "0", f"tcp://{name}:2", zone=zone, durable_disk=durable_disk
+        )
         limits = limits or Limits()
         self.cluster = cluster
         self.clock_offset_ms = clock_offset_ms  # The error of this peer's clock.
@@ -318,6 +323,9 @@ class Cluster:
         node: NodeId | None = None,
         has_older_local_node: bool = False,
         is_recovery_node: bool = False,
+        host: str | None = None,
+        zone: str = "",
+        durable_disk: bool = True,
     ) -> Peer:
         """Start a peer.
 
@@ -327,8 +335,10 @@ class Cluster:
             has_disk: Give the peer a new, empty disk.
             node: The node id to reuse, for a peer without a disk.
             is_recovery_node: See `Engine.become_recovery_node`.
+            host: The host, if the peer shares it with other peers.
+            durable_disk: Whether the peer's disk, if it has one, outlives the peer.
         """
-        endpoints = [f"tcp://{seed}:1" for seed in seeds]
+        endpoints = [self.peers[seed].endpoint if seed in self.peers else f"tcp://{seed}:1" for seed in seeds]
         boot = self.now_ms + len(self.peers)
         if has_disk:
             disk = SimDisk(NodeId((len(self.peers) + 1).to_bytes(16)))
@@ -343,6 +353,9 @@ class Cluster:
             clock_offset_ms=clock_offset_ms,
             disk=disk,
             has_older_local_node=has_older_local_node,
+            host=host,
+            zone=zone,
+            durable_disk=durable_disk and disk is not None,
         )
         self.peers[name] = peer
         if is_recovery_node:
@@ -376,7 +389,7 @@ class Cluster:
         old = self.peers.pop(name)
         self.peers[f"{name} of before"] = old
         old.running = False
-        return self.start(name, *seeds, disk=old.disk)
+        return self.start(name, *seeds, disk=old.disk, zone=old.engine.me.zone, durable_disk=old.engine.me.durable_disk)
 
     def kill(self, name: str) -> None:
         """Kill a peer. The peers that were connected to it notice the lost connection."""
@@ -469,7 +482,7 @@ class Cluster:
             receiver.inbox.append((self.now_ms + self.latency_ms, frame))
 
     def probe(self, sender: Peer, endpoint: str) -> ProbeResult:
-        name = endpoint.removeprefix("tcp://").partition(":")[0]
+        name = _name_at(endpoint)
         if (sender.name, name) in self.refused:
             return ProbeResult.REFUSED
         if self._peer_at(endpoint) is not None or (sender.name, name) in self.cuts:
@@ -477,9 +490,14 @@ class Cluster:
         return ProbeResult.GONE if self.is_one_host else ProbeResult.REFUSED
 
     def _peer_at(self, endpoint: str) -> Peer | None:
-        name = endpoint.removeprefix("tcp://").partition(":")[0]
-        peer = self.peers.get(name)
+        peer = self.peers.get(_name_at(endpoint))
         return peer if peer is not None and peer.running else None
+
+
+def _name_at(endpoint: str) -> str:
+    """Return the name of the peer at an endpoint. Peers that share a host have their names in place of a port."""
+    host, _, port = endpoint.removeprefix("tcp://").partition(":")
+    return host if port.isdigit() else port
 
 
 T = TaskSpec("t", result_ttl_ms=3_600_000)

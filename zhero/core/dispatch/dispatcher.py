@@ -284,7 +284,7 @@ class Dispatcher:
             return self._assignments.free_capacity - (
                 self._uncommitted_counts.get(member.incarnation, 0) if self._uncommitted_counts else 0
             )
-        if member.is_lagging or not member.slots:
+        if member.is_lagging or member.is_silent or not member.slots:
             return 0
         worker_state = self._workers.get(member.incarnation)
         window = None if worker_state is None else worker_state.window

@@ -65,6 +65,7 @@ class Member:
         heartbeat_count: Sequence number of the last heartbeat, or 0 if none has arrived yet.
         view_hash: Hash of the member's own member list, from its last heartbeat.
         is_lagging: Whether a recent heartbeat reported that the member's event loop is blocked.
+        is_silent: Whether the member is a backup of this node, and its acknowledgement is overdue.
         lagged_at_ms: Arrival time of the last heartbeat that reported a blocked event loop.
         is_listener_paused: Whether the member temporarily accepts no new connections.
         loop_lag_ms: How long the member's event loop had been blocked at its last heartbeat.
@@ -91,6 +92,7 @@ class Member:
     heartbeat_count: int = 0
     view_hash: int = 0
     is_lagging: bool = False
+    is_silent: bool = False
     lagged_at_ms: int = -1 << 62
     is_listener_paused: bool = False
     loop_lag_ms: int = 0

@@ -57,6 +57,11 @@ class BackupState:
     Attributes:
         acked_index: The index of the last acknowledged entry, or -1 if the replica is not in sync yet.
         ack_due_since_ms: The time since which the primary has been waiting for an ack, or 0 if it is not waiting.
+        silence_ms: How long the primary waits for an ack before it prefers another member.
+        standby_since_index: If the shard has enough better backups, the log's last index when that became true. The
+            acks of such a *standby* backup commit nothing.
+        is_near: Whether another working backup is further from the primary, in another zone or on another host. At
+            least one such backup must acknowledge each entry.
         is_spare: Whether the backup is leaving and has been notified that it need not wait for a replacement.
         result_chunks: The stored results that remain to be sent, or None.
         awaits_chunk_ack: Whether the last chunk of stored results is still unacknowledged.
@@ -65,6 +70,9 @@ class BackupState:
 
     acked_index: int = -1
     ack_due_since_ms: int = 0
+    silence_ms: int = 0
+    standby_since_index: int | None = None
+    is_near: bool = False
     is_spare: bool = False
     result_chunks: Iterator[Chunk] | None = None
     awaits_chunk_ack: bool = False
@@ -92,6 +100,7 @@ class ShardLog:
         "buffered_reports",
         "chosen_replica_counts",
         "commit_waiters",
+        "has_chosen_backups",
         "id",
         "is_strict",
         "journal_is_late",
@@ -114,6 +123,7 @@ class ShardLog:
         self._log_id = log_id_of(self.id)
         self.backups: dict[Incarnation, BackupState] = {}
         self.peer_count = 0  # number of members that could be backups
+        self.has_chosen_backups = True  # false while a backup is silent, or is being added or replaced
         self.chosen_replica_counts: set[int] = set()  # the replica counts requested when backups were last chosen
         self.buffered_reports: dict[JobId, tuple[Incarnation, RunReport | None]] = {}
         # This ensures that one side of a network partition never starts a job that the other side has no record of.
@@ -244,11 +254,21 @@ class ShardLog:
             (backup,) = self.backups.values()
             acked_index = backup.acked_index
         else:
-            acked_indexes = sorted((state.acked_index for state in self.backups.values()), reverse=True)
-            acked_index = acked_indexes[needed - 1] if len(acked_indexes) >= needed else -1
-            if self.is_strict:
-                acked_index = min([acked_index, *(acked_index for acked_index in acked_indexes if acked_index >= 0)])
+            acked_index = self._acked_index(needed)
         return acked_index if journaled_index is None or acked_index < journaled_index else journaled_index
+
+    def _acked_index(self, needed: int) -> int:
+        """Return the index of the last entry that `needed` backups have acknowledged, or -1."""
+        counted = [state for state in self.backups.values() if state.standby_since_index is None]
+        if len(counted) < needed:
+            return -1
+        indexes = [
+            sorted([state.acked_index for state in counted])[-needed],
+            max([state.acked_index for state in counted if not state.is_near], default=-1),
+        ]
+        if self.is_strict:
+            indexes += [state.acked_index for state in self.backups.values() if state.acked_index >= 0]
+        return min(indexes)
 
     def only_backup(self, replica_count: int) -> Incarnation | None:
         """Return the shard's only backup if its acknowledgement is enough to commit a log entry, or else None.

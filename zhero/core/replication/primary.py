@@ -4,9 +4,9 @@ A new backup first receives a snapshot of the shard in chunks, and then receives
 sync* once the last chunk has arrived. An acknowledgement of an entry also covers all earlier entries. Entries and
 acknowledgements are sent in batches, once per loop iteration.
 
-A slow backup never reduces the number of replicas that a commit needs. Instead, the primary replaces a backup that is
-slow, almost full or leaving. The primary first adds a new backup, and removes the old backup when the new backup has
-caught up. If a full backup cannot be replaced, the primary accepts no new jobs.
+A slow backup never reduces the number of replicas that a commit needs. Instead, the primary replaces a backup whenever
+`ranking.py` prefers another member. The primary first adds the new backup, and removes the old backup when the new
+backup has caught up. If a full backup cannot be replaced, the primary accepts no new jobs.
 
 `backup.py` implements the backup's side.
 """
@@ -14,7 +14,6 @@ caught up. If a full backup cannot be replaced, the primary accepts no new jobs.
 from __future__ import annotations
 
 from collections.abc import Callable
-from hashlib import blake2b
 
 from ...errors import Bug
 from ..jobs.copy_on_write import Snapshot
@@ -40,14 +39,18 @@ from ..schema.payloads import params_bytes
 from ..schema.records import Chunk
 from ..schema.timestamps import earliest
 from .log import BackupState, LocalShards, ShardLog, SnapshotTransfer
+from .ranking import SILENT_MS, STALLED_MS, BackupChoice, BackupRanking, Closeness, closeness
 
 DEGRADED_REPORT_MS = 30_000
 """How long jobs must have too few replicas before the node reports the problem.
 
 The delay avoids a warning during a rolling deploy, when a node can briefly be the only member.
 """
-SLOW_ACK_MS = 1_000
-"""How long the primary waits for an ack from a backup before it adds another backup."""
+SILENT_EXTRA_MAX_COUNT = 2
+"""How many silent backups a shard may have beyond the required number before the primary stops adding backups.
+
+If that many members seem silent, the cause is probably this node or its network.
+"""
 # Large chunks make the snapshot finish quickly. This matters because new jobs wait until it has finished.
 SNAPSHOT_CHUNK_FACTOR = 8
 """The size of a snapshot chunk, as a multiple of `Limits.chunk_bytes`."""
@@ -80,6 +83,7 @@ class Replicator:
         self._outbox = outbox
         self._link_has_capacity = link_has_capacity
         self._orphaned_count = orphaned_count
+        self._ranking = BackupRanking(member_list, link_has_capacity)
         self._reported_degraded = 0
         self._degraded_since_ms: int | None = None
         self._chosen_at_ms = 0
@@ -102,6 +106,8 @@ class Replicator:
         if log is None or backup is None or not backup.acked_index < message.last_index <= log.shard.last_index:
             return
         was_in_sync = backup.acked_index >= 0
+        if backup.ack_due_since_ms and 2 * (now_ms - backup.ack_due_since_ms) > SILENT_MS:
+            self._ranking.record_slow_ack(sender, now_ms - backup.ack_due_since_ms, now_ms)
         backup.acked_index = message.last_index
         backup.ack_due_since_ms = 0 if message.last_index == log.shard.last_index else now_ms
         if not was_in_sync:
@@ -121,12 +127,16 @@ class Replicator:
         are now committed.
 
         Returns:
-            Whether any job or reply was released.
+            Whether any job or reply was released, or a member that was silent can be given jobs again.
         """
         has_progressed = False
         self._chosen_at_ms = now_ms
         if self._lifecycle.stage is Stage.LEFT:
             return False
+        self._ranking.expire(now_ms)
+        was_silent = [member for member in self._member_list.others if member.is_silent]
+        for member in was_silent:
+            member.is_silent = False
         for log in list(self._shards):
             if log.primary != self._member_list.local.incarnation:
                 continue  # after a restart or a rejoin, this node may no longer be the primary
@@ -135,9 +145,10 @@ class Replicator:
             self._send_snapshots(log, now_ms)
             self._send_results(log)
             has_progressed = log.release_committed() or has_progressed
-        return has_progressed
+        return has_progressed or not all(member.is_silent for member in was_silent)
 
     def _choose_backups(self, log: ShardLog, now_ms: int) -> None:
+        """Add the backups that the ranking has chosen, and remove the others as soon as that is safe."""
         log.chosen_replica_counts = set(log.shard.requested_replica_counts)
         backups = log.backups
         gone = [incarnation for incarnation in backups if incarnation not in self._member_list]
@@ -147,41 +158,40 @@ class Replicator:
             self._send_backup_list(log)
         log.peer_count = len(self._member_list.peers)
         wanted = min(self._wanted_count(log), log.peer_count)
-        leaving = self._backups_where(log, _is_leaving)
-        if leaving:
-            self._replace_leaving(log, now_ms)
-        replaces_full = self._can_replace_full(log, wanted)
-        if len(backups) < wanted or replaces_full or self._has_slow_backup(log, wanted, now_ms):
-            for member in self._candidates(log):
-                # Never add a leaving member to help a slow backup: it would be removed and added again in every loop
-                # iteration (seed 7200238).
-                if len(backups) > wanted or (len(backups) == wanted and (member.is_lagging or member.is_leaving)):
-                    break
-                if member.incarnation not in backups and not (
-                    replaces_full and member.full_percent > SPARE_CAPACITY_PERCENT
-                ):
-                    self._add_backup(log, member.incarnation, now_ms)
-                if len(backups) >= wanted and not replaces_full and not self._has_slow_backup(log, wanted, now_ms):
-                    break
-        if len(backups) > wanted:
-            self._remove_surplus(log, wanted, now_ms)
-        for incarnation in leaving:
-            self._release_leaving(log, incarnation)
+        choice = self._ranking.choose(log, wanted, now_ms)
+        for member in (*choice.silent, *choice.stalled):
+            member.is_silent = True
+        for member in choice.members:
+            if member.incarnation not in backups and len(choice.silent) < wanted + SILENT_EXTRA_MAX_COUNT:
+                self._add_backup(log, member.incarnation, now_ms)
+        self._set_commit_rules(log, choice)
+        self._remove_surplus(log, choice, now_ms)
+        for incarnation in self._backups_where(log, _is_leaving):
+            self._release_leaving(log, incarnation, choice)
+        is_chosen = backups.keys() == {member.incarnation for member in choice.members}
+        log.has_chosen_backups = is_chosen and not (choice.silent or choice.stalled)
 
     def _wanted_count(self, log: ShardLog) -> int:
         return max([self._limits.backups, *log.shard.requested_replica_counts])
 
-    def _has_slow_backup(self, log: ShardLog, wanted: int, now_ms: int) -> bool:
-        """Return whether the shard needs an extra backup because a current backup is late with its acknowledgement.
-
-        Return False if the shard already has more than `wanted` backups.
-        """
-        if not 0 < len(log.backups) <= wanted:
-            return False
-        for backup in log.backups.values():
-            if backup.ack_due_since_ms and now_ms - backup.ack_due_since_ms >= SLOW_ACK_MS:
-                return True
-        return False
+    def _set_commit_rules(self, log: ShardLog, choice: BackupChoice) -> None:
+        """Decide whose acknowledgements count, so that an additional backup cannot commit in place of a better one."""
+        local, stalled = self._member_list.local, [member.incarnation for member in choice.stalled]
+        working = {
+            member.incarnation: closeness(local, member)
+            for member in choice.required
+            if (backup := log.backups.get(member.incarnation)) is not None
+            and backup.acked_index >= 0
+            and member.incarnation not in stalled
+        }
+        is_complete, furthest = len(working) == len(choice.required), min(working.values(), default=max(Closeness))
+        for incarnation, backup in log.backups.items():
+            backup.silence_ms = self._ranking.silence_ms(log, incarnation)
+            backup.is_near = closeness(local, self._member_list.members[incarnation]) > furthest
+            if incarnation in working or not is_complete:
+                backup.standby_since_index = None
+            elif backup.standby_since_index is None:
+                backup.standby_since_index = log.last_index
 
     def _backups_where(self, log: ShardLog, predicate: Callable[[Member], bool]) -> list[Incarnation]:
         """Return those backups of a shard for which `predicate(member)` is true."""
@@ -192,66 +202,42 @@ class Replicator:
                 found.append(incarnation)
         return found
 
-    def _can_replace_full(self, log: ShardLog, wanted: int) -> bool:
-        """Return whether a backup whose job storage is full can be replaced now.
-
-        This requires that another member has space, and that the shard does not have an extra backup yet.
-        """
-        if not 0 < len(log.backups) <= wanted or not self._backups_where(log, _is_full):
-            return False
-        return any(
-            member.incarnation not in log.backups
-            and member.full_percent <= SPARE_CAPACITY_PERCENT
-            and not member.is_leaving
-            for member in self._candidates(log)
-        )
-
-    def _replace_leaving(self, log: ShardLog, now_ms: int) -> None:
-        """Add backups until the shard has enough backups that are not leaving the cluster."""
-        staying = [member for member in self._candidates(log) if not member.is_leaving]
-        missing = min(self._wanted_count(log), len(staying))
-        missing -= sum(member.incarnation in log.backups for member in staying)
-        for member in staying:
-            if missing > 0 and member.incarnation not in log.backups and not member.is_lagging:
-                self._add_backup(log, member.incarnation, now_ms)
-                missing -= 1
-
     def full_backup_name(self, log: ShardLog) -> str:
         """Return the name of a backup that has no space for more jobs and cannot be replaced by another member.
 
         Return an empty string if there is no such backup.
         """
         full = self._backups_where(log, _is_full)
-        if not full or len(log.backups) > min(self._wanted_count(log), log.peer_count):
+        if not full or len(log.backups) - len(full) >= min(self._wanted_count(log), log.peer_count):
             return ""  # a replacement has already been added
-        return "" if self._can_replace_full(log, len(log.backups)) else self._member_list.name_of(full[0])
-
-    def _remove_surplus(self, log: ShardLog, wanted: int, now_ms: int) -> None:
-        """Remove one backup that the shard no longer needs, as soon as the remaining backups have caught up.
-
-        The primary prefers to remove a backup that is leaving the cluster, has no space, or is missing log entries.
-        """
-        backups = log.backups
-        leaving, full = self._backups_where(log, _is_leaving), self._backups_where(log, _is_full)
-        surplus = max(
-            backups,
-            key=lambda member: (
-                member in leaving,
-                member in full,
-                -backups[member].acked_index,
-                backups[member].ack_due_since_ms,
-            ),
+        can_replace = any(
+            member.incarnation not in log.backups
+            and member.full_percent <= SPARE_CAPACITY_PERCENT
+            and not member.is_leaving
+            for member in self._member_list.peers
         )
-        up_to_date = sum(
-            1
-            for incarnation, member in backups.items()
-            if incarnation != surplus and member.acked_index == log.last_index
-        )
-        is_spare = self._is_spare(log, surplus) if surplus in leaving else up_to_date >= wanted
-        if is_spare and self._is_reachable(surplus, backups[surplus], now_ms):
-            del backups[surplus]
-            self._outbox.send_reliable(surplus, DropReplica(log.id))
-            self._send_backup_list(log)
+        return "" if can_replace else self._member_list.name_of(full[0])
+
+    def _remove_surplus(self, log: ShardLog, choice: BackupChoice, now_ms: int) -> None:
+        """Remove each backup that was not chosen, once the chosen backups have everything that it has committed."""
+        # A silent backup stays until it replies or stalls. If it was only busy, it then needs no new snapshot.
+        kept = [member.incarnation for member in (*choice.members, *choice.silent)]
+        for incarnation, backup in list(log.backups.items()):
+            if incarnation in kept or backup.standby_since_index is None:
+                continue
+            # Do not give up a durable copy before the next durable copy is complete.
+            is_durable = self._member_list.members[incarnation].info.durable_disk
+            is_replaced = all(
+                self.has_full_replica(log, member.incarnation)
+                and log.backups[member.incarnation].acked_index >= backup.standby_since_index
+                for member in (choice.members if is_durable else choice.required)
+            )
+            if is_replaced and self._is_reachable(incarnation, backup, now_ms):
+                del log.backups[incarnation]
+                self._outbox.send_reliable(incarnation, DropReplica(log.id))
+                self._send_backup_list(log)
+                if any(member.incarnation == incarnation for member in choice.stalled):
+                    self._ranking.avoid(incarnation, now_ms)
 
     def _is_spare(self, log: ShardLog, leaving_member: Incarnation) -> bool:
         """Return whether the backup `leaving_member` is no longer needed.
@@ -268,13 +254,18 @@ class Replicator:
         )
         return caught_up >= min(self._wanted_count(log), len(staying))
 
-    def _release_leaving(self, log: ShardLog, leaving_member: Incarnation) -> None:
+    def _release_leaving(self, log: ShardLog, leaving_member: Incarnation, choice: BackupChoice) -> None:
         """If a backup that is shutting down is no longer needed, notify that backup that it can leave.
 
         The backup keeps receiving log entries until it has left.
         """
-        backup = log.backups.get(leaving_member)
-        if backup is not None and not backup.is_spare and self._is_spare(log, leaving_member):
+        backup, member = log.backups[leaving_member], self._member_list.members[leaving_member]
+        if member.info.durable_disk and not self._member_list.local.info.durable_disk:
+            # The member's journal may become the last copy, unless another durable backup has a complete replica.
+            durable = [other.incarnation for other in choice.members if other.info.durable_disk]
+            if not all(self.has_full_replica(log, incarnation) for incarnation in durable):
+                return
+        if not backup.is_spare and self._is_spare(log, leaving_member):
             backup.is_spare = True
             self._send_backup_list(log)
 
@@ -287,40 +278,8 @@ class Replicator:
         # An unreachable backup would not receive `DropReplica`, and could use its outdated replica to take the shard
         # over.
         member = self._member_list.get(incarnation)
-        has_heartbeat = member is not None and member.is_lagging and now_ms - member.last_seen_at_ms < SLOW_ACK_MS
+        has_heartbeat = member is not None and member.is_lagging and now_ms - member.last_seen_at_ms < STALLED_MS
         return has_heartbeat or self._majority.has_replied_since(incarnation, backup.ack_due_since_ms)
-
-    def _candidates(self, log: ShardLog) -> list[Member]:
-        """Return the other members, with the most suitable backup for the shard first.
-
-        Members that are leaving, full or lagging come last. The shard of delayed jobs prefers the oldest members. A
-        node's own shard prefers members on other hosts, and uses rendezvous hashing to break ties.
-        """
-        members = self._member_list.peers
-        if log.name == "delayed":
-            # The oldest members are next in line to become the leader, which is the primary of this shard.
-            return sorted(
-                members,
-                key=lambda member: (
-                    member.is_leaving,
-                    member.full_percent > FULL_PERCENT,
-                    member.is_lagging,
-                    member.join_number,
-                    member.incarnation,
-                ),
-            )
-        node, host = log.shard.primary.node, _host(self._member_list.local)
-
-        def rank(member: Member) -> tuple[bool, bool, bool, bool, bytes]:
-            return (
-                member.is_leaving,
-                member.full_percent > FULL_PERCENT,
-                member.is_lagging,
-                _host(member) == host,
-                blake2b(node + member.incarnation.node, digest_size=8).digest(),
-            )
-
-        return sorted(members, key=rank)
 
     def _add_backup(self, log: ShardLog, to: Incarnation, now_ms: int) -> None:
         self.flush(log, now_ms)
@@ -442,7 +401,10 @@ class Replicator:
     # --- status -------------------------------------------------------------------------------------------------------
 
     def degraded_count(self) -> int:
-        """Count the jobs that have fewer replicas than configured. Return 0 if this node has never had a peer."""
+        """Count the jobs that have fewer replicas than configured, or whose copies needlessly share a host or a zone.
+
+        Return 0 if this node has never had a peer.
+        """
         if not self._member_list.others and not self._member_list.departed:
             return 0
         return sum(self._under_replicated_count(log) for log in self._shards) + self._orphaned_count()
@@ -451,7 +413,7 @@ class Replicator:
         missing = self._limits.backups
         for backup in log.backups.values():
             missing -= backup.acked_index >= 0
-        return len(log.shard) if missing > 0 else 0
+        return len(log.shard) if missing > 0 or self._ranking.is_misplaced(log) else 0
 
     def report_degraded(self, now_ms: int) -> None:
         """Emit a `Degraded` event if jobs have had too few replicas for some time.
@@ -478,11 +440,12 @@ class Replicator:
     def _is_steady(self, log: ShardLog) -> bool:
         """Return whether a shard's replication is healthy.
 
-        The shard must have enough backups, each with a complete replica. No backup may be full or leaving the cluster.
+        The shard must have the chosen backups, each with a complete replica. No backup may be full or leaving.
         """
         backups = log.backups
         if (
-            len(backups) != min(self._wanted_count(log), log.peer_count)
+            not log.has_chosen_backups
+            or len(backups) < min(self._wanted_count(log), log.peer_count)
             or log.primary != self._member_list.local.incarnation
         ):
             return False
@@ -492,20 +455,29 @@ class Replicator:
         ):
             return False
         is_under_replicated = bool(self._member_list.others) and len(backups) < self._limits.backups
-        return not (is_under_replicated or self._backups_where(log, _is_leaving) or self._backups_where(log, _is_full))
+        if is_under_replicated or self._ranking.is_misplaced(log):
+            return False
+        return not (self._backups_where(log, _is_leaving) or self._backups_where(log, _is_full))
 
     def deadline_ms(self) -> int | None:
         """Return the next time at which the replicator has work, or None.
 
-        The work is to send a snapshot chunk, to react to an overdue acknowledgement, or to emit a `Degraded` event.
+        The work is to send a snapshot chunk, to choose the backups again, or to emit a `Degraded` event.
         """
         at_ms = None if self._degraded_since_ms is None else self._degraded_since_ms + DEGRADED_REPORT_MS
+        if self._lifecycle.stage is Stage.LEFT:
+            return at_ms
+        if self._ranking.review_at_ms is not None:
+            at_ms = earliest(at_ms, self._ranking.review_at_ms)
         for log in self._shards.logs:
-            if self._lifecycle.stage is Stage.LEFT or log.primary != self._member_list.local.incarnation:
+            if log.primary != self._member_list.local.incarnation:
                 continue
             for backup in log.backups.values():
-                if backup.ack_due_since_ms and backup.ack_due_since_ms + SLOW_ACK_MS > self._chosen_at_ms:
-                    at_ms = earliest(at_ms, backup.ack_due_since_ms + SLOW_ACK_MS)
+                # `silence_ms` may have decreased since the backups were chosen, so also wake up after `SILENT_MS`.
+                for wait_ms in (SILENT_MS, backup.silence_ms, STALLED_MS) if backup.ack_due_since_ms else ():
+                    if backup.ack_due_since_ms + wait_ms > self._chosen_at_ms:
+                        at_ms = earliest(at_ms, backup.ack_due_since_ms + wait_ms)
+                        break
                 if backup.transfer is not None:
                     at_ms = earliest(at_ms, backup.transfer.at_ms)
         return at_ms
@@ -532,10 +504,6 @@ def _is_full(member: Member) -> bool:
 
 def _is_leaving(member: Member) -> bool:
     return member.is_leaving
-
-
-def _host(member: Member) -> str:
-    return member.info.endpoint.rpartition(":")[0]
 
 
 def _estimate_bytes(entry: Entry) -> int:

@@ -1,0 +1,217 @@
+"""Replica placement: which members should be the backups of a shard.
+
+The backups are chosen one at a time. `BackupRanking._rank` lists the criteria in order of importance. The most
+important criterion for a healthy member is its distance from the other copies: another zone, and then another host. A
+durable disk comes next. If no copy would be on a durable disk although a member has one, that member gets an additional
+replica, so that neither goal is given up for the other.
+
+A backup that does not acknowledge an entry passes through two stages:
+
+- It is *silent* after about `SILENT_MS`. Another member is preferred, but only one that is as far from the primary. A
+  short delay therefore never puts all copies of a job into one failure domain.
+- It is *stalled* after `STALLED_MS`. Any responsive member is preferred.
+
+`primary.py` adds and removes backups until they match the choice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from enum import IntEnum
+from hashlib import blake2b
+
+from ..lazy_dataclass import dataclass
+from ..limits import FULL_PERCENT, SPARE_CAPACITY_PERCENT
+from ..membership.member_list import Member, MemberList
+from ..schema.members import Incarnation, MemberState
+from .log import ShardLog
+
+SILENT_MS = 200
+"""The shortest time without an acknowledgement after which a backup counts as silent."""
+STALLED_MS = 1_000
+"""The time without an acknowledgement after which a backup counts as stalled."""
+SNAPSHOT_JOBS_PER_MS = 100
+"""A backup of a large shard gets one more millisecond for this many jobs, because its replacement needs a snapshot."""
+SLOW_ACK_MEMORY_MS = 30_000
+"""How long a slow acknowledgement extends the time after which its sender counts as silent."""
+AVOID_MS = 5_000
+"""How long a member that was removed as a stalled backup is not chosen again, unless there is no alternative."""
+
+
+class Closeness(IntEnum):
+    """What two members have in common, from the least likely to fail together to the most likely."""
+
+    APART = 0
+    SAME_ADDRESS = 1  # The members have declared different zones, for example behind one proxy.
+    SAME_ZONE = 2
+    SAME_HOST = 3
+
+
+def closeness(first: Member, second: Member) -> Closeness:
+    """Return how likely two members are to fail together. Without both zones, only the hosts are compared."""
+    is_same_host = first.info.endpoint.rpartition(":")[0] == second.info.endpoint.rpartition(":")[0]
+    zone, other_zone = first.info.zone, second.info.zone
+    if zone and other_zone and zone != other_zone:
+        return Closeness.SAME_ADDRESS if is_same_host else Closeness.APART
+    if is_same_host:
+        return Closeness.SAME_HOST
+    return Closeness.SAME_ZONE if zone and other_zone else Closeness.APART
+
+
+@dataclass(slots=True)
+class BackupChoice:
+    """The members that should have a replica of a shard.
+
+    Attributes:
+        required: The backups whose acknowledgements commit an entry.
+        durable: An additional backup with a durable disk, if neither the primary nor a required backup has one.
+        silent: The current backups that are silent, but not stalled yet.
+        stalled: The current backups that are stalled.
+    """
+
+    required: list[Member]
+    durable: Member | None
+    silent: list[Member]
+    stalled: list[Member]
+
+    @property
+    def members(self) -> list[Member]:
+        return self.required if self.durable is None else [*self.required, self.durable]
+
+
+class BackupRanking:
+    """The component that chooses the backups of this node's shards, and remembers which members were slow.
+
+    Args:
+        link_has_capacity: Returns whether the connection to a member has room for more messages.
+
+    Attributes:
+        review_at_ms: The next time at which an avoided member may be chosen again, or None.
+    """
+
+    def __init__(self, member_list: MemberList, link_has_capacity: Callable[[Incarnation], bool]) -> None:
+        self._member_list = member_list
+        self._link_has_capacity = link_has_capacity
+        self._slow_acks: dict[Incarnation, tuple[int, int]] = {}  # member -> the delay, and when to forget it
+        self._avoided: dict[Incarnation, tuple[int, int]] = {}  # member -> since when, and until when
+        self.review_at_ms: int | None = None
+
+    # --- slow members -------------------------------------------------------------------------------------------------
+
+    def record_slow_ack(self, member: Incarnation, delay_ms: int, now_ms: int) -> None:
+        """Allow a member more time from now on, so that a busy machine or a slow network does not cause snapshots."""
+        previous_ms, until_ms = self._slow_acks.get(member, (0, 0))
+        if delay_ms >= previous_ms or now_ms >= until_ms:
+            self._slow_acks[member] = delay_ms, now_ms + SLOW_ACK_MEMORY_MS
+
+    def avoid(self, member: Incarnation, now_ms: int) -> None:
+        """Do not move a replica back to a stalled member until that member has had time to recover."""
+        self.record_slow_ack(member, STALLED_MS, now_ms)
+        self._avoided[member] = now_ms, now_ms + AVOID_MS
+        self.expire(now_ms)
+
+    def expire(self, now_ms: int) -> None:
+        """Forget old slow acknowledgements, and stop avoiding the members that have recovered."""
+        for incarnation, (_, until_ms) in list(self._slow_acks.items()):
+            if now_ms >= until_ms:
+                del self._slow_acks[incarnation]
+        for incarnation, (since_ms, until_ms) in list(self._avoided.items()):
+            if now_ms < until_ms:
+                continue
+            member = self._member_list.get(incarnation)
+            if member is None or (member.last_seen_at_ms > since_ms and self._link_has_capacity(incarnation)):
+                del self._avoided[incarnation]
+            else:
+                self._avoided[incarnation] = since_ms, now_ms + STALLED_MS
+        self.review_at_ms = min([until_ms for _, until_ms in self._avoided.values()], default=None)
+
+    def silence_ms(self, log: ShardLog, member: Incarnation) -> int:
+        """Return the time without an acknowledgement after which a backup of the shard counts as silent."""
+        if log.is_strict:  # A commit waits for every in-sync backup, so another backup would not speed it up.
+            return STALLED_MS
+        slow_ms, _ = self._slow_acks.get(member, (0, 0))
+        return min(STALLED_MS, max(SILENT_MS + len(log.shard) // SNAPSHOT_JOBS_PER_MS, 2 * slow_ms))
+
+    # --- choosing -----------------------------------------------------------------------------------------------------
+
+    def choose(self, log: ShardLog, count: int, now_ms: int) -> BackupChoice:
+        """Return the best `count` backups for a shard. A current backup is kept unless another member is better."""
+        choice = BackupChoice([], None, [], [])
+        for incarnation, backup in log.backups.items():
+            waited_ms = now_ms - backup.ack_due_since_ms if backup.ack_due_since_ms else 0
+            if waited_ms >= SILENT_MS and waited_ms >= self.silence_ms(log, incarnation):
+                late = choice.stalled if waited_ms >= STALLED_MS else choice.silent
+                late.append(self._member_list.members[incarnation])
+        peers, copies = self._member_list.peers, [self._member_list.local]
+        for _ in range(count):
+            candidates = [member for member in peers if not any(member is other for other in copies)]
+            copies.append(self._best(log, candidates, copies, choice))
+        choice.required = copies[1:]
+        if count and not any(member.info.durable_disk for member in copies):
+            # A leaving member qualifies too: its journal is the last copy if all other nodes stop after it.
+            durable = [member for member in peers if member.info.durable_disk and self._can_store(log, member, choice)]
+            choice.durable = self._best(log, durable, copies, choice) if durable else None
+        return choice
+
+    def _can_store(self, log: ShardLog, member: Member, choice: BackupChoice) -> bool:
+        limit = FULL_PERCENT if member.incarnation in log.backups else SPARE_CAPACITY_PERCENT
+        return member.full_percent <= limit and not self._is_unresponsive(log, member, choice)
+
+    def _best(self, log: ShardLog, candidates: list[Member], copies: list[Member], choice: BackupChoice) -> Member:
+        ranks = [self._rank(log, member, copies, choice) for member in candidates]
+        best_rank = min(ranks)
+        best = [member for member, rank in zip(candidates, ranks, strict=True) if rank == best_rank]
+        if len(best) == 1:
+            return best[0]
+        if log.name == "delayed":  # The oldest members are next in line to become the owner.
+            return min(best, key=lambda member: (member.join_number, member.incarnation))
+        # Rendezvous hashing spreads the replicas of different primaries evenly.
+        node = log.shard.primary.node
+        return min(best, key=lambda member: blake2b(node + member.incarnation.node, digest_size=8).digest())
+
+    def _rank(self, log: ShardLog, member: Member, copies: list[Member], choice: BackupChoice) -> tuple[int, ...]:
+        """Return the sort key of a candidate, given the members that already have `copies`. Lower is better."""
+        is_new = member.incarnation not in log.backups
+        is_full = member.full_percent > FULL_PERCENT
+        # An almost full member would soon have to be replaced itself, so it replaces only an unresponsive backup.
+        lacks_room = is_new and member.full_percent > SPARE_CAPACITY_PERCENT and len(log.backups) >= len(copies)
+        if lacks_room and any(self._member_list.members[other].full_percent > FULL_PERCENT for other in log.backups):
+            is_full = True
+        return (
+            # A snapshot for a member that is leaving or full is wasted if the current backup is no worse.
+            member.is_leaving * (1 + is_new),
+            is_full * (1 + is_new),
+            self._is_unresponsive(log, member, choice),
+            lacks_room,
+            closeness(member, copies[0]),
+            _max_closeness(member, copies[1:]),
+            any(member is other for other in choice.silent),
+            # The neighbours of a silent backup have probably failed with it.
+            _max_closeness(member, (*choice.silent, *choice.stalled)) if is_new else 0,
+            not member.info.durable_disk,
+            is_new,
+        )
+
+    def _is_unresponsive(self, log: ShardLog, member: Member, choice: BackupChoice) -> bool:
+        if member.incarnation in log.backups:
+            return any(member is other for other in choice.stalled)
+        if member.is_lagging or member.state is MemberState.SUSPECT or member.incarnation in self._avoided:
+            return True
+        return any(
+            closeness(member, other) >= Closeness.SAME_ZONE > closeness(member, self._member_list.local)
+            and member.last_seen_at_ms <= log.backups[other.incarnation].ack_due_since_ms
+            for other in choice.stalled
+        )
+
+    def is_misplaced(self, log: ShardLog) -> bool:
+        """Return whether all copies of a shard share a host or a zone, although a member is outside of it."""
+        local, members = self._member_list.local, self._member_list.members
+        in_sync = [members[key] for key, backup in log.backups.items() if backup.acked_index >= 0 and key in members]
+        current = min([closeness(local, member) for member in in_sync], default=Closeness.APART)
+        return current >= Closeness.SAME_ZONE and any(
+            not member.is_leaving and closeness(local, member) < current for member in self._member_list.peers
+        )
+
+
+def _max_closeness(member: Member, others: Iterable[Member]) -> Closeness:
+    return max([closeness(member, other) for other in others], default=Closeness.APART)
