@@ -42,6 +42,7 @@ TYPE_IDS: dict[type, int] = {
     messages.HandoffAccepted: 74,
     messages.HandoffRefused: 75,
     messages.KnownLogs: 76,
+    messages.RequestHandoff: 79,
     messages.AssignJobs: 80,
     messages.RunsStarted: 81,
     messages.RunsFinished: 82,

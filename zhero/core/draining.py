@@ -4,12 +4,15 @@ The node first moves its shards to a member that stays in the cluster (the succe
 that, only the jobs that still run in it are affected. Running jobs and the application can use the node until it has
 left. Clients are redirected to other nodes.
 
-If all members are stopping, what happens to the queued jobs depends on the journal:
+If all members are stopping, the node first runs the jobs that are ready, because the program may never start again. A
+node with a journal that the user configured skips this step. What happens to the other jobs depends on the disks:
 
-- With a journal that the user configured, jobs that have not started stay in the journal.
-- With the default journal, the node runs the jobs that are ready, because the program may never start again.
-- Without a journal, the node runs the ready jobs and hands the other jobs to the oldest member. The oldest member waits
-  a while for a new node that can take these jobs. If none joins, the member reports how many jobs were lost.
+- A node with a durable disk keeps its jobs in its journal. It leaves after the nodes that have no durable disk.
+- Any other node hands its jobs to a member with a durable disk, if there is one.
+- Otherwise, a node with a journal keeps its jobs, because its disk may last although that was not declared. It waits a
+  while for a new node that can take them. If none joins, it reports how many jobs it leaves behind.
+- A node without a journal hands its jobs to the oldest member. The oldest member also waits for a new node. If none
+  joins, it reports how many jobs were lost.
 
 Until it has left, the node takes part in failovers. It keeps each replica until the shard has another backup.
 
@@ -18,6 +21,8 @@ stopped, so that they count against their concurrency limits for as long as they
 """
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from .api.calls import Calls
 from .api.inspection import Inspection
@@ -35,6 +40,8 @@ from .replication.primary import Replicator
 from .replication.roles import Role
 from .schema.effects import Caller, Outbox
 from .schema.entries import Orphaned
+from .schema.events import JobsLeftBehind
+from .schema.gossip import PLACEMENT_PROTOCOL
 from .schema.members import Incarnation, ShardId
 from .schema.messages import NO_REPLICA, ReplicaAck
 from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResult, Refusal, Refused
@@ -127,9 +134,13 @@ class Draining:
         if not self._callers:
             for member in self._member_list.others:
                 self.announce_leaving(member)
-            # A node that has always been alone expects no successor.
-            if self._member_list.others or self._member_list.departed:
-                self._expects_successor_until_ms = now_ms + self._shards.own.shard.limits.successor_wait_ms
+            # A node that has always been alone expects no successor, unless its settings suggest a container.
+            limits, has_had_peers = (
+                self._shards.own.shard.limits,
+                self._member_list.others or self._member_list.departed,
+            )
+            if has_had_peers or limits.join_timeout_ms is not None or self._has_vanishing_journal:
+                self._expects_successor_until_ms = now_ms + limits.successor_wait_ms
         if self._lifecycle.stage is Stage.RUNNING:
             self._lifecycle.enter(Stage.DRAINING)
             self._handoffs.refused_by.clear()
@@ -151,6 +162,13 @@ class Draining:
         Such a node announces from the start that it is leaving, so other members give it no shards or replicas.
         """
         self.is_recovery_node = self._placement.skips_graceful_leavers = True
+        local = self._member_list.local
+        local.info = replace(local.info, durable_disk=False)  # The journal is deleted once it has been recovered.
+
+    @property
+    def _has_vanishing_journal(self) -> bool:
+        """Whether this node has a working journal, on a disk that may vanish together with the node."""
+        return self._journal.is_current and not (self._member_list.local.info.durable_disk or self.is_recovery_node)
 
     def announce_leaving(self, member: Member) -> None:
         """Notify a member that this node is leaving. The message is a `ReplicaAck` with `is_leaving` set."""
@@ -250,7 +268,9 @@ class Draining:
         self._placement.imports.finish(now_ms)
         self._lifecycle.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)
-        lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave()
+        lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
+        if self._has_vanishing_journal and (left_behind := self._inspection.count_lost_on_leave(has_journal=True)):
+            self._outbox.emit(JobsLeftBehind(left_behind))
         for log in self._shards:
             if self._journal.is_current and log.role is Role.SERVING:
                 self._requeue_own_runs(log)
@@ -292,19 +312,27 @@ class Draining:
     def _choose_successor(self) -> Member | None:
         """Return the member that should receive this node's shards, or None if this node should keep them for now.
 
-        This is normally the oldest member that is not leaving.
+        This is normally the oldest member that is not leaving, and preferably one that has a durable disk.
         """
         local = self._member_list.local
         members = [member for member in self._member_list.peers if member.incarnation not in self._handoffs.refused_by]
         successor = min(
             members,
-            key=lambda member: (member.is_leaving, member.is_lagging, member.join_number, member.incarnation),
+            key=lambda member: (
+                member.is_leaving,
+                member.is_lagging,
+                not member.info.durable_disk,
+                member.join_number,
+                member.incarnation,
+            ),
             default=None,
         )
         if successor is None or not successor.is_leaving:
             return successor
-        # All members are leaving. A node with a journal keeps its shards. A node without a journal first runs all the
-        # jobs that it can, and then chooses the oldest member.
+        # All members are leaving.
+        if successor.info.durable_disk and (self._has_vanishing_journal or not self._journal.is_enabled):
+            runs_jobs = self._last_start_ms is not None and not self._journal.can_keep_ready_jobs and self._has_work()
+            return None if runs_jobs else successor
         is_last = (local.join_number, local.incarnation) < (successor.join_number, successor.incarnation)
         return None if is_last or self._journal.is_current or self._has_work() else successor
 
@@ -313,7 +341,7 @@ class Draining:
 
         The backup must have a complete replica and must not be leaving.
         """
-        # The delayed queue must go to the oldest member, even if another member has a complete replica.
+        # The delayed queue must go to the best successor, even if another member has a complete replica.
         if log.name == "delayed":
             return None
         candidates = [
@@ -324,7 +352,7 @@ class Draining:
         return next(
             (
                 member.incarnation
-                for member in candidates
+                for member in sorted(candidates, key=lambda member: not member.info.durable_disk)
                 if self._replication.has_full_replica(log, member.incarnation)
             ),
             None,
@@ -343,9 +371,18 @@ class Draining:
         if are_others_leaving and self._ownership.is_local:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
         if self._journal.is_current:
-            return self._has_work() and self._assignments.accepts_jobs
+            return (self._has_work() and self._assignments.accepts_jobs) or self._expects_handoff()
         successor_may_come = are_others_leaving or self._expects_successor_until_ms is not None
         return self._has_work() or (successor_may_come and self._shards.jobs_count > 0)
+
+    def _expects_handoff(self) -> bool:
+        """Return whether this node, which has a journal, may still receive a shard or be able to hand one off."""
+        if self._has_vanishing_journal:
+            return self._expects_successor_until_ms is not None and self._shards.jobs_count > 0
+        return self._member_list.local.info.durable_disk and any(
+            member.is_leaving and not member.info.durable_disk and (member.protocol or 0) >= PLACEMENT_PROTOCOL
+            for member in self._member_list.peers
+        )
 
     def _has_work(self) -> bool:
         """Return whether this node can start a ready job before the deadline. Jobs that are due later do not count."""

@@ -23,6 +23,7 @@ from ..core.schema.events import (
     JobRetried,
     JobsHeld,
     JobsInDoubt,
+    JobsLeftBehind,
     JobStarted,
     Joined,
     JournalLate,
@@ -75,6 +76,7 @@ ClusterEvent = (
     | JobsInDoubt
     | JobsHeld
     | ShardLost
+    | JobsLeftBehind
     | IdentityTaken
     | Joined
     | SeedsSilent
@@ -344,10 +346,20 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
             )
         case JournalLost(reason):
             return logging.WARNING, f"! journal failed: {reason}; this node continues without a journal"
+        case JobsLeftBehind(jobs):
+            return (
+                logging.WARNING,
+                f"! node stopped without a successor jobs={jobs}: these jobs and schedules exist only in its journal, "
+                "and are lost if its disk is. If the disk outlives the node, set durable_disk = true",
+            )
         case Degraded(jobs=0):
             return logging.INFO, "· replication restored: no job is under-replicated"
         case Degraded(jobs):
-            return logging.WARNING, f"! jobs under-replicated jobs={jobs}: they have fewer backups than configured"
+            return (
+                logging.WARNING,
+                f"! jobs under-replicated jobs={jobs}: they have fewer backups than configured, or all their copies "
+                "are on one host or in one zone",
+            )
 
 
 def _seed_fields(seeds: tuple[str, ...]) -> str:

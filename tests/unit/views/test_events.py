@@ -79,6 +79,7 @@ VALUES: dict[str, Any] = {
 }
 EVENT_TYPES: tuple[type[Any], ...] = get_args(engine_events.EngineEvent)
 LOG_ONLY = {
+    engine_events.JobsLeftBehind,
     engine_events.DeadLetterDropped,
     engine_events.ResultsEvicted,
     engine_events.ReportIgnored,
@@ -172,7 +173,8 @@ def test_engine_event_converts_to_the_expected_public_event(source: Any, expecte
         (
             engine_event(engine_events.Degraded),
             logging.WARNING,
-            "! jobs under-replicated jobs=6: they have fewer backups than configured",
+            "! jobs under-replicated jobs=6: they have fewer backups than configured, or all their copies are on "
+            "one host or in one zone",
         ),
         (
             engine_event(engine_events.Degraded, jobs=0),

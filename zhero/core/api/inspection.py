@@ -225,12 +225,16 @@ class Inspection:
             losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
         )
 
-    def count_lost_on_leave(self) -> int:
-        """Count the unfinished jobs that would be lost if this node left the cluster now.
+    def count_lost_on_leave(self, *, has_journal: bool) -> int:
+        """Count the unfinished jobs of which no copy would remain on another node if this node left the cluster now.
 
         A broadcast job, which runs on every node, counts as one job.
         """
-        unreplicated = [log.shard for log in self._shards if not any(map(self._is_safe_backup, log.backups.items()))]
+        unreplicated = [
+            log.shard
+            for log in self._shards
+            if not any(self._is_safe_backup(*item, has_journal=has_journal) for item in log.backups.items())
+        ]
         return sum(
             len(shard)
             - sum(len(broadcast.pending) for broadcast in shard.broadcasts.values())
@@ -239,13 +243,14 @@ class Inspection:
             for shard in unreplicated
         )
 
-    def _is_safe_backup(self, backup: tuple[Incarnation, BackupState]) -> bool:
-        """Return whether a backup has an in-sync replica and will remain in the cluster for longer than this node."""
-        member, local = self._member_list.get(backup[0]), self._member_list.local
-        stays_longer = member is not None and (
-            not member.is_leaving or (member.join_number, member.incarnation) < (local.join_number, local.incarnation)
-        )
-        return stays_longer and backup[1].acked_index >= 0
+    def _is_safe_backup(self, incarnation: Incarnation, backup: BackupState, *, has_journal: bool) -> bool:
+        """Return whether a backup has an in-sync replica that will outlast this node."""
+        member, local = self._member_list.get(incarnation), self._member_list.local
+        if member is None or backup.acked_index < 0:
+            return False
+        # If all nodes stop without journals, the oldest one takes over the jobs of the others and reports them.
+        is_older = (member.join_number, member.incarnation) < (local.join_number, local.incarnation)
+        return not member.is_leaving or member.info.durable_disk or (is_older and not has_journal)
 
     def missing(self) -> dict[str, int]:
         """Return the number of ready jobs and due runtime schedules for each task that no member defines."""

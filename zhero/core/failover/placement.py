@@ -26,11 +26,13 @@ from ..schema.messages import (
     OwnerAnnouncement,
     QueryAssignments,
     ReplicaPosition,
+    RequestHandoff,
     ShardMoved,
 )
 from ..schema.timestamps import earliest
 from .context import FailoverContext
 from .duplicates import Duplicates
+from .durable_owner import DurableOwner
 from .gate import FencingGate
 from .handoff import Handoffs
 from .in_doubt import InDoubtJobs
@@ -92,6 +94,7 @@ class Placement:
         self._salvage = Salvage(context, queries, self.handoffs, self.ownership)
         self.isolation = Isolation(context, queries)
         self._duplicates = Duplicates(context, self.handoffs)
+        self._durable_owner = DurableOwner(context, self.handoffs, self.ownership)
         self._in_doubt = InDoubtJobs(context.members, context.shards)
         self._loss_detection = LossDetection(context, queries, self.takeover, send_losses)
         self.handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
@@ -104,6 +107,7 @@ class Placement:
             HandoffChunk: self._handle_chunk,
             HandoffAccepted: self.handoffs.handle_accepted,
             HandoffRefused: self.handoffs.handle_refused,
+            RequestHandoff: self._handle_handoff_request,
         }
 
     def is_moving(self, job: JobId) -> bool:
@@ -210,6 +214,9 @@ class Placement:
         else:
             self.offers.handle_chunk(sender, message, now_ms)
 
+    def _handle_handoff_request(self, sender: Incarnation, message: RequestHandoff, now_ms: int) -> None:
+        self._durable_owner.handle_request(sender, message, now_ms, is_settled=self._is_settled)
+
     # --- pending work -------------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> None:
@@ -228,6 +235,7 @@ class Placement:
         self.offers.process_pending(now_ms)
         self._duplicates.process_pending(now_ms)
         self._in_doubt.process_pending(now_ms)
+        self._durable_owner.process_pending(now_ms, is_settled=self._is_settled)
 
     def elect_owner(self, now_ms: int) -> None:
         """Hand the delayed shard off to a better leader, or take it over from a blocked one, or create it."""
@@ -261,14 +269,19 @@ class Placement:
     def is_idle(self) -> bool:
         """Whether every shard has its primary, so that `process_pending` has nothing to do."""
         return (
+            self._is_settled and self._in_doubt.is_idle and self._loss_detection.is_idle and self._durable_owner.is_idle
+        )
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether no shard is between two primaries."""
+        return (
             self.ownership.is_idle
             and self._shards.own.role is Role.SERVING
             and self.takeover.is_idle
             and self._salvage.is_idle
             and self.isolation.is_idle
             and self._queries.is_idle
-            and self._in_doubt.is_idle
-            and self._loss_detection.is_idle
             and not (self.offers.pending or self.responder.deferred)
         )
 
@@ -285,4 +298,5 @@ class Placement:
             self.rejoin.deadline_ms(),
             self._in_doubt.deadline_ms(),
             self._loss_detection.deadline_ms(),
+            self._durable_owner.deadline_ms(),
         )

@@ -441,8 +441,15 @@ class JournalLost:
 
 
 @dataclass(slots=True)
+class JobsLeftBehind:
+    """An event: this node has stopped, and the only copy of `jobs` jobs is on a disk that may not outlive it."""
+
+    jobs: int
+
+
+@dataclass(slots=True)
 class Degraded:
-    """An event: some of this node's jobs have fewer replicas than configured.
+    """An event: some of this node's jobs have too few replicas, or all their copies needlessly share a host or zone.
 
     `jobs` is the number of such jobs. A value of 0 means that all jobs have enough replicas again.
     """
@@ -471,6 +478,7 @@ EngineEvent = (
     | JobsHeld
     | ShardLost
     | Degraded
+    | JobsLeftBehind
     | MajorityLost
     | MajorityRegained
     | Recovered

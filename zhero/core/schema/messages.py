@@ -447,6 +447,13 @@ class HandoffRefused:
 
 
 @dataclass(slots=True)
+class RequestHandoff:
+    """A request to the owner to hand the delayed shard off to the sender, which has a durable disk."""
+
+    shard_id: ShardId
+
+
+@dataclass(slots=True)
 class KnownLogs:
     """The ids of all logs that the sender's shard includes. Another shard that includes one of them is a duplicate."""
 
@@ -507,6 +514,7 @@ Message = (
     | HandoffChunk
     | HandoffAccepted
     | HandoffRefused
+    | RequestHandoff
     | OwnerAnnouncement
     | TransferJobs
     | JobsTransferred
