@@ -79,7 +79,7 @@ class Reruns:
         self._quiet_until_ms = 0
         self._risks: dict[Incarnation, _Risk] = {}
         self._risks_at_ms = -1
-        self.poll_at_ms: int | None = None  # None if no job is held
+        self.poll_at_ms: int | None = None  # None if no job is held, and no suspect is running
 
     def handle_suspect_crashed(self, now_ms: int) -> None:
         """Start no suspect until the worker that has just died while running one has had time to restart."""
@@ -91,15 +91,15 @@ class Reruns:
         `default` is the worker that load balancing has chosen.
         """
         worker = self._choose(record, default, now_ms)
+        self.poll_at_ms = self.poll_at_ms or now_ms + POLL_MS
         if worker is None:
             shard.hold(record.job)
-            self.poll_at_ms = self.poll_at_ms or now_ms + POLL_MS
         elif is_suspect(record):
             self._trials[record.job] = _Trial(shard, record.attempt + 1, now_ms)
         return worker
 
     def release_held(self, now_ms: int) -> None:
-        """Return the held jobs that may be able to start to the ready queues."""
+        """Return the held jobs that may be able to start to the ready queues, and forget the runs that have ended."""
         is_due = self.poll_at_ms is not None and now_ms >= self.poll_at_ms
         for shard in [log.shard for log in self._shards if log.role is Role.SERVING]:
             for job in reversed(list(shard.held)) if is_due else ():
@@ -113,7 +113,9 @@ class Reruns:
             elif is_due:
                 shard.held.move_to_end(job)  # the next job may suit other workers
         if is_due:
-            self.poll_at_ms = now_ms + POLL_MS if any(log.shard.held for log in self._shards) else None
+            self._risks.clear()
+            is_busy = any(log.shard.held for log in self._shards) or (self._trials and self._running_trials(now_ms))
+            self.poll_at_ms = now_ms + POLL_MS if is_busy else None
 
     def _may_release(self, record: JobRecord, now_ms: int) -> bool:
         # A job without any worker belongs in the ready queues, which report it as paused or as missing its task.
