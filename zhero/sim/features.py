@@ -19,7 +19,9 @@ from ..core.schema.workflows import WORKFLOW_TASK
 from .scenario import Scenario
 from .tasks import MIXED_ENDS, SimTask
 
-Feature = Literal["cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "absences", "schedules"]
+Feature = Literal[
+    "cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "absences", "schedules", "join"
+]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
 ABSENCE_MAX_NODES = 4

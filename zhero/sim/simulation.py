@@ -294,6 +294,7 @@ class Simulation:
             workers=address.workers,
             advertised=address.advertised,
             disk=address.disk,
+            has_join="join" in self.features,
             # A node learns of an older local node only through the discovery directory.
             has_older_node=scenario.has_discovery
             and any(other.endpoint in address.seeds for other in self.addresses if other.live_node),

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from random import Random
 from typing import Protocol
 
@@ -156,6 +157,7 @@ class SimNode:
         advertised: bool = False,
         disk: SimDisk | None = None,
         has_older_node: bool = False,
+        has_join: bool = False,
     ) -> None:
         rng, options = simulation.rng, simulation.options
         self.address = address
@@ -182,9 +184,11 @@ class SimNode:
         member = MemberInfo(incarnation, address, endpoint, 4711, "0", heartbeat_endpoint, advertised)
         own_rng = Random(rng.getrandbits(64))
         has_journal = disk is not None
+        # The checkers expect a node to work alone after `solo_after_ms`.
+        limits = replace(options.limits, join_timeout_ms=options.limits.solo_after_ms) if has_join else options.limits
         self.engine = Engine(
             member,
-            options.limits,
+            limits,
             clock.now_ms(),
             own_rng,
             profile=self.profile,
