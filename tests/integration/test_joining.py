@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
+import sys
 from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
@@ -12,12 +14,15 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.integration.released import released_zhero
 from zhero.web.messages import Request
+from zhero.web.metrics import render_metrics
 from zhero.web.site import Dashboard
 
 TIMEOUT_S = 20
 NEVER_S = 3600
 PORT_COUNT = 8
+SECRET = "one passphrase for all"
 
 
 @zhero.task
@@ -38,8 +43,9 @@ class Pods:
         return zhero.Node(
             [double],
             cluster="joining-test",
-            secret="one passphrase for all",
+            secret=SECRET,
             port_count=PORT_COUNT,
+            drain_timeout=1,
             runtime_dir=self.folder / (pod or host),
             **defaults | settings,
         )
@@ -126,6 +132,93 @@ def test_answer_counts_if_the_seed_advertises_another_address(pods: Pods) -> Non
     asyncio.run(main())
 
 
+def test_clusters_that_started_apart_lose_nothing_when_they_merge(pods: Pods) -> None:
+    async def main() -> None:
+        async with pods.node("127.0.0.2", solo_after=0) as one, pods.node("127.0.0.3", solo_after=0) as two:
+            delayed, paused = [], []
+            for number, node in enumerate((one, two)):
+                await node.plan(f"plan-{number}", double, {"number": 0}, cron="0 0 1 1 *")
+                delayed.append(await node.enqueue(double, {"number": number}, run_in=NEVER_S))
+                await node.pause(double, {"number": 10 + number})
+                paused.append(await node.enqueue(double, {"number": 10 + number}))
+            pods.addresses = ["127.0.0.2", "127.0.0.3"]
+            async with asyncio.timeout(TIMEOUT_S):
+                while [plan.name for plan in await two.plans()] != ["plan-0", "plan-1"]:
+                    await asyncio.sleep(0.05)
+            assert len((await one.status()).pauses) == 2
+            for number, node in enumerate((two, one)):
+                await node.resume(double, {"number": 10 + number})
+            assert [await job.result(TIMEOUT_S) for job in paused] == [20, 22]
+            assert [await job.cancel() for job in delayed] == [True, True]
+
+    asyncio.run(main())
+
+
+def test_node_that_cannot_be_reached_is_reported(pods: Pods, caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        pods.addresses = ["127.0.0.2"]
+        hidden = pods.node("127.0.0.3", name="hidden", advertise="tcp://127.0.0.9:0", profile="fast")
+        async with pods.node("127.0.0.2", name="seed", profile="fast") as seed, hidden:
+            await until(lambda: "node cannot be reached node=hidden" in caplog.text)
+            assert [record.levelname for record in caplog.records if "be reached" in record.getMessage()] == ["ERROR"]
+            assert (await seed.stats()).unreachable_nodes == 1
+            assert 'zhero_unreachable_nodes_total{node="seed"} 1' in await render_metrics(seed)
+            command = ["-m", "zhero", "status", "--cluster", "joining-test", "--join", f"tcp://127.0.0.2:{pods.port}"]
+            environment = {**os.environ, "ZHERO_SECRET": SECRET}
+            status = await asyncio.create_subprocess_exec(
+                sys.executable,
+                *command,
+                env=environment,
+                stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.STDOUT,
+            )
+            output, _ = await status.communicate()
+            assert (
+                f"hidden connects to the cluster but cannot be reached at tcp://127.0.0.9:{pods.port}"
+                in output.decode()
+            )
+
+    asyncio.run(main())
+
+
+RELEASED_NODE = """
+import sys, zhero
+node = zhero.Node([], cluster="joining-test", bind=sys.argv[1], join=sys.argv[2], solo_after=3600)
+node.start()
+print(flush=True)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.parametrize("is_older", [True, False])
+def test_new_cluster_starts_together_with_a_node_of_version_0_2_0(pods: Pods, is_older: bool) -> None:
+    endpoints = [f"tcp://127.0.0.{number}:{pods.port}" for number in (2, 3)]
+    environment = {**os.environ, **released_zhero(pods.folder, "0.2.0"), "ZHERO_SECRET": SECRET}
+
+    async def main() -> None:
+        async with AsyncExitStack() as stack:
+            node = pods.node("127.0.0.3", join=endpoints)
+            if not is_older:
+                await stack.enter_async_context(node)
+            command = [sys.executable, "-c", RELEASED_NODE, *endpoints]
+            released = await asyncio.create_subprocess_exec(
+                *command,
+                env=environment,
+                cwd=pods.folder,
+                stdin=asyncio.subprocess.PIPE,
+                stdout=asyncio.subprocess.PIPE,
+            )
+            stack.push_async_callback(released.communicate)
+            stack.callback(released.kill)
+            assert released.stdout is not None
+            await released.stdout.readline()
+            if is_older:
+                await stack.enter_async_context(node)
+            await until(lambda: sorted(member.joined for member in node.members()) == [1, 2])
+
+    asyncio.run(main())
+
+
 def has_ipv6() -> bool:
     with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
         return True
@@ -143,7 +236,7 @@ def test_workers_and_clients_use_ipv6(pods: Pods, host: str, advertise: str | No
             pods.node(host, pod="one", advertise=advertise, workers=0) as one,
             pods.node(host, pod="one", advertise=advertise) as sibling,
             pods.node(host, pod="two", advertise=advertise, bind=f"tcp://{host}:{pods.port + 2}") as other,
-            zhero.Client("joining-test", join=f"tcp://[::1]:{pods.port}", secret="one passphrase for all") as client,
+            zhero.Client("joining-test", join=f"tcp://[::1]:{pods.port}", secret=SECRET) as client,
         ):
             await one_cluster(one, sibling, other)
             assert await (await client.enqueue(double, {"number": 4})).result(TIMEOUT_S) == 8
@@ -166,3 +259,11 @@ def test_solo_after_defaults_to_30_seconds_with_join(
     assert resolved.solo_after == solo_after
     assert (resolved.limits.join_timeout_ms, resolved.limits.solo_after_ms) == (join_timeout_ms, peer_wait_ms)
     assert resolved.limits.join_call_wait_ms is None
+
+
+def test_call_in_a_gunicorn_worker_waits_less_than_the_worker_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "gunicorn.arbiter", sys)
+    monkeypatch.setenv("SERVER_SOFTWARE", "gunicorn/23.0.0")
+    limits = zhero.Node([], join="tcp://jobs:7040").settings.limits
+    assert (limits.join_timeout_ms, limits.join_call_wait_ms) == (30_000, 20_000)
+    assert zhero.Node([], join="tcp://jobs:7040", solo_after=60).settings.limits.join_call_wait_ms is None

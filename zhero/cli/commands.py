@@ -104,6 +104,11 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
                 f"{member.name} sees no majority of the cluster: it neither starts nor accepts jobs until it can "
                 "reach a majority again"
             )
+    for name, endpoint in view.unreachable_nodes.items():
+        print_notice(
+            f"{name} connects to the cluster but cannot be reached at {endpoint}, so it gets no jobs: allow "
+            "connections to its ports, or correct its `bind` or `advertise` setting"
+        )
     for loss in view.losses:
         jobs = "an unknown number of jobs" if loss.jobs is None else _pluralize(loss.jobs, "job")
         print_notice(f"{loss.node} died at {loss.at:%Y-%m-%d %H:%M:%S} UTC with {jobs}: {loss.explanation}")

@@ -116,7 +116,12 @@ class Components:
         self.fanout = FanOut(member_list, shards)
         waiters = self.waiters = Waiters(member_list, shards, limits, outbox)
         self.inspection = Inspection(
-            member_list, shards, waiters.by_task, now_ms, lambda: placement.takeover.shards_without_primary()
+            member_list,
+            self.membership.reachability,
+            shards,
+            waiters.by_task,
+            now_ms,
+            lambda: placement.takeover.shards_without_primary(),
         )
         self.inspection.waits = self.dispatcher.wait_times.by_task
         limit_pauses = LimitPauses(shards, member_list.pauses, outbox, read_param)

@@ -320,6 +320,7 @@ def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
             | engine_events.ResultsEvicted()
             | engine_events.ReportIgnored()
             | engine_events.PeerMisbehaved()
+            | engine_events.PeerUnreachable()
             | engine_events.SeedsSilent()
         ):
             return None

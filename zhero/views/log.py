@@ -40,6 +40,7 @@ from ..core.schema.events import (
     PeerMisbehaved,
     PeerOutdated,
     PeerSuspected,
+    PeerUnreachable,
     PeerUnresponsive,
     ProcessPaused,
     Recovered,
@@ -90,6 +91,7 @@ ClusterEvent = (
     | PeerLeft
     | SuspicionCleared
     | PeerSuspected
+    | PeerUnreachable
     | PeerUnresponsive
     | Rejoined
     | Recovered
@@ -260,6 +262,15 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
             )
         case PeerLagging(member):
             return logging.INFO, f"· member no longer lagging {_member_fields(member)}"
+        case PeerUnreachable(member, is_over=True):
+            return logging.INFO, f"· node is reachable now {_member_fields(member)}"
+        case PeerUnreachable(member, waited_ms):
+            return (
+                logging.ERROR,
+                f"! node cannot be reached {_member_fields(member)} endpoint={member.endpoint} waited={waited_ms}ms: "
+                "it connects to this node but receives no reply, so it gets no jobs and works as a separate cluster. "
+                "Allow connections to its ports, or correct its `bind` or `advertise` setting",
+            )
         case PeerUnresponsive(member, is_over=True):
             return logging.INFO, f"· member responds again {_member_fields(member)}"
         case PeerUnresponsive(member, waited_ms):

@@ -318,6 +318,7 @@ class ClusterView:
         limited: The number of jobs that each rate limit or concurrency limit blocks, by limit name. A limit that is set
             in a task's options has the task's name followed by parentheses, such as `sync()`.
         losses: The jobs that have died with their nodes within the last 24 hours, and have not returned.
+        unreachable_nodes: The endpoint of each node that connects to the cluster but cannot be reached, by node name.
     """
 
     members: tuple[MemberView, ...]
@@ -333,6 +334,7 @@ class ClusterView:
     waits_ms: int = 0
     limited: Mapping[str, int] = field(default_factory=dict[str, int])
     losses: tuple[LossView, ...] = ()
+    unreachable_nodes: Mapping[str, str] = field(default_factory=dict[str, str])
 
     @classmethod
     def of(cls, status: ClusterStatus) -> ClusterView:
@@ -351,6 +353,7 @@ class ClusterView:
             waits_ms=status.waits_ms,
             limited=dict(status.limited),
             losses=tuple(LossView.of(loss) for loss in status.losses),
+            unreachable_nodes={info.name: info.endpoint for info in status.unreachable_nodes},
         )
 
     @property
@@ -375,6 +378,7 @@ class StatsView:
         dropped: The number of rejected connections and dropped messages, by reason, such as "denied: wrong secret".
         silent: The names of members that did not reply. Their counters are not included.
         lost_shards: How often a node has died while no live node had a replica of its jobs, or of the delayed queue.
+        unreachable_nodes: How often a member has reported a node that connects to it but cannot be reached.
     """
 
     totals: Mapping[str, int]
@@ -382,6 +386,7 @@ class StatsView:
     dropped: Mapping[str, int]
     silent: tuple[str, ...] = ()
     lost_shards: int = 0
+    unreachable_nodes: int = 0
 
     @classmethod
     def of(cls, stats: Stats) -> StatsView:
@@ -392,6 +397,7 @@ class StatsView:
             dropped=dict(stats.dropped),
             silent=tuple(stats.unreachable),
             lost_shards=stats.lost_shards,
+            unreachable_nodes=stats.unreachable_nodes,
         )
 
     def to_dict(self) -> dict[str, Any]:

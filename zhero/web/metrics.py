@@ -146,6 +146,9 @@ def _loss_families(
 ) -> Iterator[str]:
     reported = [("", {"node": names[entry.member.incarnation]}, entry.lost_shards) for entry in members]
     yield _format_family("zhero_lost_shards_total", "counter", "Lost shards that each member has reported", reported)
+    reported = [("", {"node": names[entry.member.incarnation]}, entry.unreachable_nodes) for entry in members]
+    help_text = "Nodes that each member has reported because they connect to it but cannot be reached"
+    yield _format_family("zhero_unreachable_nodes_total", "counter", help_text, reported)
     missing = [
         ("", {"state": state}, sum(loss.awaits_journal is awaits_journal for loss in status.losses))
         for state, awaits_journal in (("lost", False), ("awaits_journal", True))

@@ -84,6 +84,7 @@ LOG_ONLY = {
     engine_events.ResultsEvicted,
     engine_events.ReportIgnored,
     engine_events.PeerMisbehaved,
+    engine_events.PeerUnreachable,
     engine_events.SeedsSilent,
 }
 

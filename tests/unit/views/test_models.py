@@ -212,4 +212,5 @@ def test_statistics_view_does_not_change_when_the_original_counters_change() -> 
         "dropped": {},
         "silent": [],
         "lost_shards": 0,
+        "unreachable_nodes": 0,
     }

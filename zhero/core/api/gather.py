@@ -218,6 +218,7 @@ def _merge_stats(stats: list[Stats], unreachable: list[str]) -> Stats:
         members,
         minutes,
         lost_shards=sum(item.lost_shards for item in stats),
+        unreachable_nodes=sum(item.unreachable_nodes for item in stats),
     )
 
 
@@ -262,4 +263,7 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         waits_ms=max(item.waits_ms for item in statuses),
         limited=_sum([item.limited for item in statuses]),
         losses=own.losses,
+        unreachable_nodes=list(
+            {info.incarnation.node: info for status in statuses for info in status.unreachable_nodes}.values()
+        ),
     )

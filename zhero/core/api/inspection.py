@@ -19,6 +19,7 @@ from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
 from ..membership.member_list import MemberList
+from ..membership.reachability import Reachability
 from ..replication.log import BackupState, LocalShards
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.members import Incarnation
@@ -58,6 +59,7 @@ class Inspection:
     def __init__(
         self,
         member_list: MemberList,
+        reachability: Reachability,
         shards: LocalShards,
         counters: Mapping[str, Mapping[str, int]],
         now_ms: int,
@@ -70,6 +72,7 @@ class Inspection:
             orphaned_shards: Returns the shards whose primary has died and whose jobs this node must report.
         """
         self._member_list = member_list
+        self._reachability = reachability
         self._shards = shards
         self._counters = counters
         self._since_ms = now_ms
@@ -176,7 +179,7 @@ class Inspection:
             durations = {task: counts for task, counts in durations.items() if task == call.task}
         tasks = {task: dict(counts) for task, counts in counters.items()}
         members: list[MemberStats] = []
-        lost_count = self._member_list.losses.reported_count
+        reported = self._member_list.losses.reported_count, self._reachability.reported_count
         if call.per_member:
             durations_ms = {
                 task: [round(total * 1000), *map(int, counts)] for task, (total, *counts) in durations.items()
@@ -185,12 +188,10 @@ class Inspection:
             waits = {task: list(cells) for task, cells in self.waits.items() if task in tasks}
             lag_ms = max(self.loop_lags_ms, default=0)
             members.append(
-                MemberStats(
-                    self._member_list.local.info, tasks, durations_ms, backlog, waits, lag_ms, lost_shards=lost_count
-                )
+                MemberStats(self._member_list.local.info, tasks, durations_ms, backlog, waits, lag_ms, *reported)
             )
         minutes = [] if call.task is None else self.minutes.counts_for(call.task, now_ms)
-        return Stats(totals, tasks, [], dict(self.dropped), members, minutes, lost_shards=lost_count)
+        return Stats(totals, tasks, [], dict(self.dropped), members, minutes, *reported)
 
     def _backlog(self, now_ms: int) -> dict[str, list[int]]:
         backlog: dict[str, list[int]] = {}
@@ -223,6 +224,7 @@ class Inspection:
             waits_ms=max((shard.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
             limited={name: count for log in self._shards for name, count in log.shard.waiting_by_limit().items()},
             losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
+            unreachable_nodes=self._reachability.unreachable_nodes(now_ms),
         )
 
     def count_lost_on_leave(self, *, has_journal: bool) -> int:

@@ -55,6 +55,7 @@ from .joining import Joining
 from .link import Link
 from .majority import Majority
 from .member_list import Member, MemberList
+from .reachability import Reachability
 from .responsiveness import Responsiveness
 from .swim import Swim
 
@@ -105,6 +106,7 @@ class Membership:
         self._swim = Swim(member_list, self.link, self.majority, profile, outbox, self._reset_after_rejoin)
         self._detector = FailureDetector(member_list, self._swim, profile, outbox, rng, now_ms)
         self._responsiveness = Responsiveness(member_list, self.link, profile, outbox)
+        self.reachability = Reachability(member_list.local.incarnation.node, profile, outbox)
         self._joining = Joining(member_list, self._swim, self._detector, profile, outbox, rng, on_joined, limits)
         self.founding = self._joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
@@ -176,12 +178,15 @@ class Membership:
         if departed is not None:
             self._handle_updates_about_self(frame, now_ms)  # both nodes may have declared each other dead
             self._joining.notify_dead_sender(departed, now_ms)
+            if departed.state is MemberState.DEAD:
+                self.reachability.handle_frame(departed.info, frame, now_ms)
             return []
         return self._receive_from_non_member(frame, now_ms)
 
     def _receive_from_member(self, member: Member, frame: Frame, now_ms: int) -> list[Message]:
         messages = frame.messages + self.link.receive(frame, now_ms)
         if self._swim.disputed_deaths or not self._gossip_types.isdisjoint(map(type, messages)):
+            self.reachability.handle_frame(member.info, frame, now_ms)
             return self._handle_gossip(member, messages, now_ms)
         self._detector.record_contact(member, now_ms)
         return messages

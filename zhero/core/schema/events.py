@@ -273,6 +273,18 @@ class PeerUnresponsive:
 
 
 @dataclass(slots=True)
+class PeerUnreachable:
+    """A node has sent join requests for `waited_ms`, and has received none of this node's replies.
+
+    If `is_over` is true, the node receives them now.
+    """
+
+    member: MemberInfo
+    waited_ms: int
+    is_over: bool
+
+
+@dataclass(slots=True)
 class PeerLagging:
     """A member's event loop has been blocked for `age_ms`. If `lagging` is false, the loop is running again."""
 
@@ -465,6 +477,7 @@ EngineEvent = (
     | PeerLeft
     | PeerLagging
     | PeerOutdated
+    | PeerUnreachable
     | PeerUnresponsive
     | SeedsSilent
     | Joined

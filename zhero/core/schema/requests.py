@@ -357,6 +357,7 @@ class MemberStats:
             blocks, and the age of the oldest ready job in ms. None if unknown.
         waits: For each task, a histogram of how long its jobs waited for a worker after they were due.
         lost_shards: The number of lost shards that the member has reported.
+        unreachable_nodes: How often the member has reported a node that it cannot reach.
     """
 
     member: MemberInfo
@@ -366,6 +367,7 @@ class MemberStats:
     waits: dict[str, list[int]] | None = None
     loop_lag_ms: int | None = None
     lost_shards: int = 0
+    unreachable_nodes: int = 0
 
 
 DURATION_BUCKETS_MS = (5, 25, 100, 500, 1_000, 2_500, 10_000, 30_000, 60_000, 300_000, 1_800_000)
@@ -390,6 +392,7 @@ class Stats:
         minutes: If requested, a flat list with two numbers per minute: the succeeded jobs and the failed jobs. The
             current minute comes first.
         lost_shards: The number of lost shards that were reported.
+        unreachable_nodes: How often a member has reported a node that it cannot reach.
     """
 
     totals: dict[str, int]
@@ -399,6 +402,7 @@ class Stats:
     members: list[MemberStats] = field(default_factory=list[MemberStats])
     minutes: list[int] = field(default_factory=list[int])
     lost_shards: int = 0
+    unreachable_nodes: int = 0
 
 
 @dataclass(slots=True)
@@ -462,6 +466,7 @@ class ClusterStatus:
         limited: For each concurrency or rate limit, by name, the number of jobs that the limit blocks. The numbers can
             be too high, but never too low.
         losses: The shards that have recently died with their primaries, and have not returned.
+        unreachable_nodes: The nodes that send join requests but receive no reply.
     """
 
     members: list[MemberStatus]
@@ -476,6 +481,7 @@ class ClusterStatus:
     waits_ms: int = 0
     limited: dict[str, int] = field(default_factory=dict[str, int])
     losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
+    unreachable_nodes: list[MemberInfo] = field(default_factory=list[MemberInfo])
 
 
 @dataclass(slots=True)
