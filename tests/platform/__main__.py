@@ -21,7 +21,8 @@ CORE = (
     *("rolling", "rolling-surge", "blue-green", "single", "autoscale", "drain", "split-rolling", "split-zero"),
     *("versions", "visitors", "frozen", "throttled", "full-disk"),
 )
-GROUPS = {"core": CORE, "all": tuple(SCENARIOS)}
+PODS = tuple(name for name, scenario in SCENARIOS.items() if scenario.platforms[0] == "pods")
+GROUPS = {"core": CORE, "pods": PODS, "all": tuple(SCENARIOS)}
 
 
 def positive(text):
@@ -39,7 +40,13 @@ def variable(text):
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.platform", description=__doc__)
     add = parser.add_argument
-    add("scenarios", nargs="*", default=["core"], metavar="SCENARIO", help="names, `core` (the default) or `all`")
+    add(
+        "scenarios",
+        nargs="*",
+        default=["core"],
+        metavar="SCENARIO",
+        help="names, `core` (the default), `pods` or `all`",
+    )
     add("--list", action="store_true", help="describe the scenarios and their known failures")
     add("--repeat", type=positive, default=1, metavar="N", help="run each scenario N times")
     add("--jobs", type=positive, default=1, metavar="N", help="perform N runs at once")

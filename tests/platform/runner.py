@@ -37,7 +37,7 @@ def run(name, *, server=None, platform=None, variables=(), keep=None):
         logs = Path(folder, "logs")
         command = [sys.executable, "-m", "tests.platform.trial", name, platform, server, folder, *variables]
         failure = _perform(command, sandboxed=platform == "pods")
-        verdict = judge(title, scenario, platform, logs) if logs.exists() else Verdict(title)
+        verdict = judge(title, scenario, logs) if logs.exists() else Verdict(title)
         if failure:
             verdict.findings.append(Finding("aborted", failure, verdict.began))
         if logs.exists() and (keep or verdict.findings):

@@ -33,8 +33,8 @@ def stop(at, process="a"):
     return event("stop", at, processes=[process], drain_s=4)
 
 
-def state(stored=(), dead=()):
-    return event("state", 101, stored=stored, dead=dead)
+def state(stored=(), dead=(), **reports):
+    return event("state", 101, stored=stored, dead=dead, **reports)
 
 
 def ticks(*times):
@@ -48,6 +48,7 @@ def log(message):
 
 DECLARED_DEAD = log("! member declared dead node=b node_id=1 cause=silent")
 DECLARED_DEAD_IN_0_2 = log("! died b node=1 how=silent")
+LEFT_BEHIND = log("! node stopped with jobs that will not run node=a jobs=3")
 ONE = {"limit": ["one", 1]}
 IN_ORDER = accepted("1", 1, in_order=True) + accepted("2", 1.5, in_order=True)
 CANCELLED = (
@@ -91,6 +92,8 @@ FAULTY = {
     "server does not start": ("aborted", event("aborted", 3, reason="web1 exited")),
     "stopped node is declared dead": ("alarm", stop(1, "b") + fault(1, "c") + DECLARED_DEAD),
     "stopped node is declared dead by 0.2.0": ("alarm", stop(1, "b") + fault(1, "c") + DECLARED_DEAD_IN_0_2),
+    "loss is reported without a cause": ("alarm", LEFT_BEHIND),
+    "status shows a loss without a cause": ("alarm", state(losses=["b"])),
     "unknown warning": ("alarm", log("! something happened")),
 }
 
@@ -123,11 +126,11 @@ SOUND = {
 
 @pytest.fixture
 def verdict_of(tmp_path):
-    def verdict_of(events, known=(), output=""):
+    def verdict_of(events, known=(), output="", loss=False):
         frame = event("begin", 0) + accepted(task="other") + run(task="other") + event("load_ended", 100) + state()
         (tmp_path / "events.jsonl").write_text("".join(json.dumps(entry) + "\n" for entry in frame + events))
         (tmp_path / "web1.out").write_text(output)
-        return judge("test", replace(SCENARIOS["steady"], known=known, prompt="job"), "host", tmp_path)
+        return judge("test", replace(SCENARIOS["steady"], known=known, prompt="job", loss=loss), tmp_path)
 
     return verdict_of
 
@@ -152,6 +155,17 @@ def test_traceback_in_the_server_output_is_reported_as_a_violation(verdict_of):
     ]
 
 
+def test_unavoidable_loss_must_be_reported(verdict_of):
+    assert [finding.kind for finding in verdict_of(stop(1), loss=True).findings] == ["unreported"]
+    assert verdict_of(stop(1) + LEFT_BEHIND, loss=True).status == "PASS"
+
+
+def test_lost_shard_must_appear_in_the_log_the_status_and_the_counter(verdict_of):
+    assert [finding.kind for finding in verdict_of(fault(1, "b"), loss=True).findings] == ["unreported"] * 3
+    reports = log("! shard lost node=b") + state(losses=["b"], lost_shards=1)
+    assert verdict_of(fault(1, "b") + reports, loss=True).status == "PASS"
+
+
 def test_known_failure_does_not_hide_other_violations(verdict_of):
     known = (Known("lost", "a reason", r"^job 1 "),)
     assert verdict_of(accepted("1"), known).status == "KNOWN"
@@ -164,7 +178,7 @@ def test_known_failure_does_not_hide_other_violations(verdict_of):
 
 def test_scenario_that_recorded_no_events_fails(tmp_path):
     (tmp_path / "events.jsonl").touch()
-    assert judge("test", SCENARIOS["steady"], "host", tmp_path).status == "FAIL"
+    assert judge("test", SCENARIOS["steady"], tmp_path).status == "FAIL"
 
 
 def test_event_reader_returns_a_line_only_when_the_line_is_complete(tmp_path):

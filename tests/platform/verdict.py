@@ -7,7 +7,6 @@ from pathlib import Path
 from .checks import check
 from .findings import Expectations, Finding
 from .history import EventReader, History
-from .scenarios.known import ON_PODS
 
 EXAMPLES_COUNT = 4
 
@@ -48,7 +47,7 @@ class Verdict:
         return "\n".join(lines)
 
 
-def judge(title, scenario, platform, logs):
+def judge(title, scenario, logs):
     """Check the event file and the output of the servers in the folder `logs`."""
     output = {file.stem: file.read_text(errors="replace") for file in logs.glob("*.out")}
     history = History(EventReader(logs / "events.jsonl").read(), output)
@@ -56,9 +55,8 @@ def judge(title, scenario, platform, logs):
     findings = check(history, Expectations(scenario.gap_s, scenario.warnings, scenario.prompt, scenario.loss))
     if not (history["aborted"] or (history["state"] and history.accepted)):
         findings.append(Finding("aborted", "the run accepted no jobs or did not reach its end", began))
-    known = scenario.known + (ON_PODS if platform == "pods" else ())
     groups = defaultdict(list)
     for finding in findings:
-        groups[next((problem for problem in known if problem.covers(finding, history)), None)].append(finding)
+        groups[next((problem for problem in scenario.known if problem.covers(finding, history)), None)].append(finding)
     unexplained = groups.pop(None, [])
     return Verdict(title, findings=unexplained, known=dict(groups), accepted=len(history.accepted), began=began)

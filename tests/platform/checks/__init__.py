@@ -1,6 +1,6 @@
 """The checker. A check is a function of a `History` and `Expectations` that yields findings."""
 
-from . import alarms, delivery, limits, requests, schedules
+from . import alarms, delivery, limits, losses, requests, schedules
 
 CHECKS = (
     delivery.lost_jobs,
@@ -8,6 +8,7 @@ CHECKS = (
     delivery.dead_letters,
     delivery.forbidden_runs,
     delivery.lost_checkpoints,
+    losses.loss_reports,
     limits.concurrency,
     limits.rates,
     limits.order,

@@ -3,6 +3,7 @@
 import re
 
 from ..findings import Finding
+from .losses import REPORTS
 
 ALWAYS_TRUE = (
     # The application causes these on purpose.
@@ -43,6 +44,8 @@ def _is_true(event, history, expectations):
         return history.was_faulted(died[1])
     if re.match(r"! (job (lost|failed) task=|(lost|failed) )broadcast ", event.message):
         return event.at > history.time_of("fault")  # one of its targets was declared dead
+    if event.message.startswith(REPORTS):
+        return expectations.loss
     if "is still running in a thread" in event.message:  # on a busy machine, a thread can outlast the short drain
         return history.was_stopped(event.process)
     if event.message.startswith(("! rejoining cluster", "! reborn")):

@@ -1,45 +1,27 @@
 """Some instances freeze, starve, run out of disk or memory, or disappear, while others keep running."""
 
 import contextlib
+import re
 import time
 from functools import partial
 
-from ..findings import Known
-from .known import queue_is_split, state_is_lost
+from ..rig.waiting import Aborted
+from .known import state_is_lost
 from .scenario import manifest, roll, scenario, stateful, web
 
 on_pods = partial(scenario, platforms=("pods",))
 DISK_MIB = 24
+POISON_S = 300.0
+"""The time for three deaths, if the job also has to wait for other suspects."""
 
 ANY_TASK = r"\w+"
 LOCAL_TASKS = "plain|threaded|isolated|parent|versioned|unversioned"
 """The tasks whose jobs stay on the node that enqueues them. All others need the owner, so they wait for a failover."""
 
-IN_DELAYED_QUEUE = "delayed|distant|flaky|broken|unique|identified|limited|keyed|rated|ordered|paused|step|total"
-SLOW_DETECTION = tuple(
-    Known(
-        kind,
-        "an enqueue waits for a lost pod until it is declared dead, which can take longer than the accept timeout",
-        r"\bNotAccepted\b",
-        when=lambda finding, history: -1 < finding.at - history.time_of("fault") < 25,
-    )
-    for kind in ("error", "dead-letter", "alarm")
-)
-SIBLING = "the backups of the first pod's jobs, and of the delayed queue, stay in that pod"
-SAME_POD = (
-    *state_is_lost(SIBLING, IN_DELAYED_QUEUE),
-    Known("lost", SIBLING, when=lambda finding, history: history.was_faulted(finding.process)),
-)
-NO_ZONES = state_is_lost("replicas are placed without zones, so the two lost pods can hold every copy")
-CRASH_LOOP = "a job that kills its pod restarts at once on the next pod, until all are dead"
-POISONED = (
-    Known("dead-letter", CRASH_LOOP, "Poisoned"),
-    Known("alarm", CRASH_LOOP, "Poisoned"),
-)
-ALL_PODS_DIE = POISONED + state_is_lost(CRASH_LOOP, when=lambda finding, history: history.was_faulted(finding.process))
+BOTH_COPIES = state_is_lost("two pods hold both copies of the delayed queue, and both are destroyed")
 
 
-@scenario("frozen", web(3), prompt=LOCAL_TASKS, known=queue_is_split("the owner's only backup can be in the same pod"))
+@scenario("frozen", web(3), prompt=LOCAL_TASKS)
 def frozen(cluster):
     """The owner's instance is suspended for long enough to be declared dead, and then continues."""
     instance, duration_s = cluster.owner(), 12
@@ -84,13 +66,13 @@ def others(cluster, instance):
     return [other for other in cluster.live() if other is not instance]
 
 
-@on_pods("lose-one", web(1, 2, machine="only"), gap_s=30, prompt=LOCAL_TASKS, known=SAME_POD + SLOW_DETECTION)
+@on_pods("lose-one", web(1, 2, machine="only"), gap_s=30, prompt=LOCAL_TASKS)
 def lose_one(cluster):
     """The owner's pod disappears. It started first, so it has the two oldest nodes, and all pods share one zone."""
     lose_and_replace(cluster, [cluster.owner()])
 
 
-@on_pods("lose-half", web(2), gap_s=30, prompt=ANY_TASK, known=SLOW_DETECTION)
+@on_pods("lose-half", web(2), gap_s=30, prompt=ANY_TASK)
 def lose_half(cluster):
     """One of two machines disappears."""
     lose_and_replace(cluster, others(cluster, cluster.owner()))
@@ -102,8 +84,8 @@ def two_machines(cluster):
         cluster.start(2, machine=machine)
 
 
-@on_pods("lose-two", two_machines, gap_s=30, prompt=LOCAL_TASKS, known=NO_ZONES + SLOW_DETECTION)
-@on_pods("lose-two-stores", manifest(2), gap_s=30, prompt=LOCAL_TASKS, known=NO_ZONES + SLOW_DETECTION)
+@on_pods("lose-two", two_machines, gap_s=30, prompt=LOCAL_TASKS)
+@on_pods("lose-two-stores", manifest(2), gap_s=30, prompt=LOCAL_TASKS)
 def lose_two(cluster):
     """The owner's machine disappears with its two pods. Their replacements start on another machine."""
     machine = cluster.owner().options["machine"]
@@ -111,6 +93,13 @@ def lose_two(cluster):
     cluster.lose(lost)
     time.sleep(10)
     cluster.wait_ready([cluster.launch(pod.role, **pod.options | {"machine": "spare"}) for pod in lost])
+
+
+@on_pods("lose-all-copies", web(2, 1), gap_s=30, prompt=LOCAL_TASKS, loss=True, known=BOTH_COPIES)
+def lose_all_copies(cluster):
+    """The two oldest of three pods disappear. The third has to report the loss, and to keep working."""
+    cluster.lose(cluster.live()[:2])
+    time.sleep(15)
 
 
 def workers_with_volumes(cluster):
@@ -136,14 +125,23 @@ def old_journal(cluster):
     time.sleep(8)
 
 
-@on_pods("oom", manifest(3), gap_s=60, known=POISONED, warnings=(r" task=hog id=",))
-@on_pods("oom-no-volumes", web(3), gap_s=60, known=ALL_PODS_DIE, warnings=(r" task=hog id=",))
-@on_pods("oom-volumes", stateful, gap_s=60, known=POISONED, warnings=(r" task=hog id=",))
+def is_poisoned(cluster):
+    return any(re.search(r" task=hog .*Poisoned", event.message) for event in cluster.events("log"))
+
+
+with_hog = partial(on_pods, gap_s=60, warnings=(r" task=hog id=", r"^! job will retry .* error=NodeDied"))
+
+
+@with_hog("oom", manifest(3))
+@with_hog("oom-no-volumes", web(3))
+@with_hog("oom-volumes", stateful)
 def out_of_memory(cluster):
-    """One job gets every pod killed that runs it. A killed pod is replaced after three seconds."""
+    """One job kills every pod that runs it, until it is a dead letter. A killed pod is replaced after three seconds."""
     cluster.ask("send_hog")
-    restarts, deadline = [], time.monotonic() + 20
-    while restarts or time.monotonic() < deadline:
+    restarts, deadline = [], time.monotonic() + POISON_S
+    while restarts or not is_poisoned(cluster):
+        if time.monotonic() > deadline:
+            raise Aborted(f"waited {POISON_S:.0f} s for the job to become a dead letter")
         full = {event.process.rpartition("-")[0] for event in cluster.events("out_of_memory")}
         for instance in cluster.live():
             if instance.name in full:

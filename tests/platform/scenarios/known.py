@@ -1,63 +1,29 @@
-"""Known failures that several scenarios share. Delete each one when its cause has been fixed."""
+"""Known failures that several scenarios share."""
 
 from ..findings import Known
 
-MERGE_S = 3
-"""The first pods are ready, and the load begins, up to this long before their clusters have merged."""
-
-
-def before_the_first_merge(finding, history):
-    return finding.at < history.time_of("begin", 0.0) + MERGE_S
-
-
-ON_PODS = tuple(
-    Known(
-        kind,
-        "the first pods each start a cluster of their own until the service name resolves",
-        when=before_the_first_merge,
-    )
-    for kind in ("doubled", "limit")
-)
-"""Known failures that apply to every run on pods."""
+REPLY_S = 1.0
+"""A job that was accepted just before a fault can be recorded this much later."""
+OUTAGE_S = 20.0
+"""The time from the start of an outage until a new delayed queue has started its cron schedules."""
 
 
 def before_the_loss(finding, history):
     """Return whether a finding is about a job accepted before the fault, or by a process that was later stopped."""
-    return finding.at < history.time_of("fault", 0.0) or history.was_stopped(finding.process)
+    is_before_a_fault = any(finding.at < fault.at + REPLY_S for fault in history["fault"])
+    return is_before_a_fault or history.was_stopped(finding.process)
 
 
-def state_is_lost(cause, tasks=r"\w+", when=before_the_loss):
-    """Return the consequences of losing every replica of the delayed queue, and of the jobs of `tasks`."""
+def during_the_outage(finding, history):
+    return -REPLY_S < finding.at - history.time_of("act") < OUTAGE_S
+
+
+def state_is_lost(cause):
+    """Return the consequences of losing every replica of the delayed queue and of the nodes' own jobs."""
     return (
-        Known("lost", cause, rf"^({tasks}) ", when),
+        Known("lost", cause, when=before_the_loss),
         Known("missed", cause, r"^planned stopped running"),
+        Known("missed", cause, r"^minutely did not run", during_the_outage),
         Known("error", cause, r"^(read_result|cancel): JobNotFound"),
         Known("repeated", cause, r"^(unique|identified) .* was done"),
-    )
-
-
-def work_is_duplicated(cause):
-    """Return the consequences of several clusters that work from copies of the same state after a fault."""
-
-    def after_the_fault(finding, history):
-        return finding.at > history.time_of("fault")
-
-    return tuple(Known(kind, cause, when=after_the_fault) for kind in ("repeated", "doubled", "limit", "rate", "order"))
-
-
-def queue_is_split(cause):
-    """Return the consequences of a second, empty delayed queue that starts while the first one is unreachable."""
-
-    def after_the_fault(finding, history):
-        return finding.at > history.time_of("fault")
-
-    return (
-        *[Known(kind, cause, when=after_the_fault) for kind in ("doubled", "limit", "rate", "order")],
-        Known("repeated", cause, r"^(unique|identified) .* was done", after_the_fault),
-        Known("error", cause, r"^(read_result|cancel): JobNotFound", after_the_fault),
-        # Without a backup to take over, the next owner starts three seconds later, which can exceed accept_timeout.
-        *[
-            Known(kind, cause, r"NotAccepted.*the owner of the delayed queue")
-            for kind in ("error", "dead-letter", "alarm")
-        ],
     )

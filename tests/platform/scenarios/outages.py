@@ -3,18 +3,16 @@
 import time
 from functools import partial
 
-from .known import state_is_lost, work_is_duplicated
+from .known import state_is_lost
 from .scenario import launch_stores, manifest, scenario, stateful, web
 
 outage = partial(scenario, platforms=("pods",), gap_s=90)
 
 NO_VOLUME = state_is_lost("no pod has a volume, so nothing keeps the jobs while no pod runs")
-NO_WAIT = state_is_lost("the last pod trusts a journal that vanishes with it, and does not wait for a successor")
-ALONE = "restarted pods each work alone from their journals while the service name is out of date"
 
 
 @outage("recreate", manifest(3))
-@outage("recreate-no-volumes", web(3), known=NO_VOLUME)
+@outage("recreate-no-volumes", web(3), loss=True, known=NO_VOLUME)
 def recreate(cluster):
     """All web pods stop, then new ones start."""
     cluster.stop(cluster.live("web"))
@@ -29,7 +27,8 @@ def zero(cluster):
     cluster.start(2)
 
 
-@outage("single-evicted", web(1), without=("send_export",), known=NO_WAIT)
+# The wait for a successor ends with the drain, so this scenario needs the default drain_timeout.
+@outage("single-evicted", web(1), without=("send_export",), drain_s=25)
 def single_evicted(cluster):
     """The only pod is evicted, and its replacement starts eight seconds later."""
     cluster.terminate(cluster.live())
@@ -46,7 +45,7 @@ def stateful_restart(cluster):
 
 
 @outage("stateful-crash", stateful)
-@outage("stateful-crash-stale-dns", stateful, dns_delay_s=15, known=work_is_duplicated(ALONE))
+@outage("stateful-crash-stale-dns", stateful, dns_delay_s=15)
 def stateful_crash(cluster):
     """All machines disappear, and the pods return with their volumes, at new addresses."""
     cluster.lose(cluster.live())

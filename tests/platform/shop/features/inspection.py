@@ -23,5 +23,8 @@ async def record_state(node, key):
         "state",
         stored=[[job.name, job.params.get("key")] for job in stored],
         dead=[[job.name, job.params.get("key", job.params.get("flow")), str(job.error)] for job in dead],
+        # The previous release reports no losses.
+        losses=[loss.node for loss in getattr(await node.status(), "losses", ())],
+        lost_shards=getattr(await node.stats(), "lost_shards", 0),
     )
     return True
