@@ -243,6 +243,10 @@ class Queue:
 
     def deploy(self, task: str, definition: Definition) -> None:
         self.tasks[task], self.changed_at = definition, self.now
+        # A rate limit that a deploy removes forgets its starts, even if a later deploy adds it again.
+        pools = [self.pools(Job(name, key, "")) for name in self.tasks for key in (1, 2)]
+        rates = {pool for limits in pools for pool, limit in limits.items() if limit.interval_ms}
+        self.rate_starts = [start for start in self.rate_starts if start[0] in rates]
         for job in self.in_state(*WAITING, "dead"):
             if job.task == task and job.attempt:
                 self._give_way(job)
