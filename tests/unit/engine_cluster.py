@@ -18,6 +18,7 @@ from random import Random
 from typing import TypeVar
 
 from zhero.codec.matching import earlier_unique_keys, matches, read_param, unique_key
+from zhero.codec.restores import decode_part
 from zhero.codec.schedules import SCHEDULES
 from zhero.codec.splicing import VALUES
 from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
@@ -118,6 +119,7 @@ class Peer:
             earlier_keys_of=earlier_unique_keys,
             values=VALUES,
             schedules=SCHEDULES,
+            decode_part=decode_part,
         )
         self.events: list[EngineEvent] = []
         self.replies: dict[int, Answer] = {}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..core.schema import entries, gossip, messages, requests
+from ..core.schema import entries, exports, gossip, messages, requests
 
 TYPE_IDS: dict[type, int] = {
     requests.ClientRequest: 1,
@@ -74,6 +74,12 @@ TYPE_IDS: dict[type, int] = {
     requests.Leave: 44,
     requests.PauseJobs: 45,
     requests.SaveCheckpoint: 46,
+    exports.BeginExport: 50,
+    exports.CheckExport: 51,
+    exports.ReadExport: 52,
+    exports.StageRestore: 53,
+    exports.CommitRestore: 54,
+    exports.FindRestore: 55,
     # answers
     requests.Refused: 64,
     requests.Accepted: 65,
@@ -84,6 +90,9 @@ TYPE_IDS: dict[type, int] = {
     requests.Stats: 70,
     requests.ClusterStatus: 71,
     requests.LeaveResult: 72,
+    exports.ExportState: 77,
+    exports.ExportPage: 78,
+    exports.RestoreState: 95,
     # entries
     entries.Put: 96,
     entries.Due: 97,

@@ -11,6 +11,7 @@ from random import Random
 
 from .api.admission import Admission
 from .api.calls import Calls
+from .api.exports import Exports
 from .api.inspection import Inspection
 from .api.tasks import TaskTables
 from .api.transfers import Transfers
@@ -45,6 +46,7 @@ from .replication.primary import Replicator
 from .replication.roles import Role
 from .schema.effects import Outbox
 from .schema.events import Rejoined
+from .schema.exports import DecodePart
 from .schema.members import Incarnation, MemberInfo
 from .schema.schedule_records import ScheduleCodec
 
@@ -67,6 +69,7 @@ class Components:
         keys: KeyFunctions,
         values: ValueCodec,
         schedules: ScheduleCodec,
+        decode_part: DecodePart,
     ) -> None:
         self._limits = limits
         outbox = self.outbox = Outbox()
@@ -158,11 +161,14 @@ class Components:
             self._may_be_outdated,
             self.task_tables.refresh,
             self.starts.stop,
+            Exports(member_list, shards, self._has_settled),
+            decode_part,
+            lambda: placement.imports.is_idle,
         )
         self.transfers: Transfers = Transfers(member_list, shards, self.ownership, waiters, outbox, self.calls.reroute)
         self.flows = WorkflowRunner(
             *(member_list, shards, waiters, limits, values),
-            lambda: not placement.imports.shards(),
+            self._has_complete_workflows,
             self.calls.jobs.cancel_now,
         )
         self.eviction = Eviction(shards, limits, outbox)
@@ -212,6 +218,20 @@ class Components:
             self.inspection,
             outbox,
         )
+
+    def _has_settled(self) -> bool:
+        """Return whether this node is a member on which no takeover, handoff or recovery is in progress."""
+        is_member = self.membership.is_member and self.majority.has_lease and not self._may_be_outdated()
+        placement = self.placement
+        return is_member and self.recovery.is_idle and placement.takeover.is_idle and not placement.offers.pending
+
+    def _has_complete_workflows(self) -> bool:
+        """Return whether no takeover and no restore is adding jobs, so that no workflow lacks some of its steps."""
+        delayed = self.shards.delayed
+        is_restoring = (
+            delayed is not None and delayed.shard.restores.indexed and delayed.shard.restores.committed_rows()
+        )
+        return self.placement.imports.is_idle and not is_restoring
 
     # --- membership changes -------------------------------------------------------------------------------------------
 

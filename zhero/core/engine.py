@@ -52,6 +52,7 @@ from .replication.summaries import summarize
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.events import ReportIgnored
+from .schema.exports import DecodePart, decodes_no_part
 from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult
@@ -87,6 +88,7 @@ class Engine:
         earlier_keys_of: EarlierKeysOf = no_earlier_keys,
         values: ValueCodec = NO_VALUE_CODEC,
         schedules: ScheduleCodec = NO_SCHEDULE_CODEC,
+        decode_part: DecodePart = decodes_no_part,
     ) -> None:
         """Create the engine.
 
@@ -101,6 +103,7 @@ class Engine:
             earlier_keys_of: Yields the keys that the job had before its task got parameters with default values.
             values: Passes the results of workflow steps to later steps.
             schedules: Reads and writes the records of runtime schedules.
+            decode_part: Decodes the parts of an export that is being imported.
         """
         self.limits = limits
         components = self._components = Components(
@@ -116,6 +119,7 @@ class Engine:
             keys=KeyFunctions(key_of, earlier_keys_of),
             values=values,
             schedules=schedules,
+            decode_part=decode_part,
         )
         self._router = MessageRouter(components, limits)
         self._pending_work = components.outbox.pending_work

@@ -102,7 +102,7 @@ class Recovery:
                 if segment.is_damaged:
                     # The replica is not stored in any segment yet.
                     replica.unjournaled_chunks = list(export_all(shard))
-                    for source in _imported_sources(segment):
+                    for source in imported_sources(segment):
                         # Seed 900411: without this record, the source was taken over again and a job had two primaries.
                         # Mark the move as partial, because data may be lost here and other replicas are still needed.
                         self._assignments.moves.destinations[source], self._assignments.moves.partial[source] = (
@@ -219,7 +219,7 @@ class Recovery:
         return self._wait_end_ms(self._joined_at_ms)
 
 
-def _imported_sources(segment: StoredSegment) -> list[ShardId]:
+def imported_sources(segment: StoredSegment) -> list[ShardId]:
     """Return the ids of all shards that were merged into the stored shard `segment`."""
     return [*segment.imported, *[entry.source for entry in segment.entries if isinstance(entry, Imported)]]
 
@@ -249,7 +249,7 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     if segment.is_damaged:
         shard.last_index = 0
         # A job may be missing because of the damage, and not because it has finished. So the shard claims no entry.
-        shard.lineage.known = dict.fromkeys([*map(log_id_of, _imported_sources(segment)), *shard.lineage.known], 0)
+        shard.lineage.known = dict.fromkeys([*map(log_id_of, imported_sources(segment)), *shard.lineage.known], 0)
     shard.finished.clear()
     shard.moved_jobs.clear()
     return shard

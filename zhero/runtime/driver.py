@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 from ..cluster.cluster import Cluster
 from ..cluster.identity import new_id
 from ..codec.matching import earlier_unique_keys, matches, read_param, unique_key
+from ..codec.restores import decode_part
 from ..codec.schedules import SCHEDULES
 from ..codec.splicing import VALUES
 from ..core.engine import Engine
@@ -232,6 +233,7 @@ class Driver:
             earlier_keys_of=earlier_unique_keys,
             values=VALUES,
             schedules=SCHEDULES,
+            decode_part=decode_part,
         )
         self._engine.set_duration_source(self._executor.run_times)
         self._engine.set_stack_source(self._executor.stack)

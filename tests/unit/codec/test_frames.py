@@ -53,6 +53,18 @@ from zhero.core.schema.entries import (
     Unassigned,
     WorkerRejoined,
 )
+from zhero.core.schema.exports import (
+    BeginExport,
+    CheckExport,
+    CommitRestore,
+    ExportPage,
+    ExportState,
+    FindRestore,
+    MemberSnapshot,
+    ReadExport,
+    RestoreState,
+    StageRestore,
+)
 from zhero.core.schema.gossip import (
     GetTaskTable,
     Heartbeat,
@@ -113,6 +125,7 @@ from zhero.core.schema.records import (
     Chunk,
     JobProgress,
     JobRecord,
+    RestoreReceipt,
     ScheduleState,
     StoredResult,
     UniqueWindow,
@@ -270,6 +283,7 @@ CHUNK = Chunk(
             LimitPause(Version(3, 38), False, 1_800_000_030_000, 1_800_000_000_200, "send_email", b"\x80"),
         )
     ],
+    restores=[RestoreReceipt(1_800_000_000_300, JobId(12), JobId(13))],
 )
 
 CALLS: list[Call] = [
@@ -300,6 +314,12 @@ CALLS: list[Call] = [
     GetStats(True, "send_email"),
     GetStatus(),
     Leave(5_000),
+    BeginExport(JOB, True),
+    CheckExport(JOB),
+    ReadExport(JOB, PEER, 3),
+    StageRestore(JOB, JobId(13), 2, b"\x91\x90", 500),
+    CommitRestore(JOB, JobId(13), 3, 500),
+    FindRestore(JOB),
     PauseJobs("send_email", b"\x81\xa1n\x07", 60_000, True, {"n": "7"}),
 ]
 LOSS = ShardLoss(ShardId("delayed", PEER, 2), PEER, "web-2", 12, 1_800_000_000_000, awaits_journal=True)
@@ -330,6 +350,9 @@ ANSWERS: list[Answer] = [
         losses=[LOSS],
     ),
     LeaveResult(1),
+    ExportState([MemberSnapshot(ME, "web-1", True, [ME, PEER], ["own", "delayed"], 500)], ["web-2"]),
+    ExportPage(CHUNK, "delayed", True, [PAUSE], ["web-2"]),
+    RestoreState(JobId(13), 2),
 ]
 MESSAGES: list[Message] = [
     AbandonRequest(3),

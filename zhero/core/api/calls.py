@@ -22,6 +22,7 @@ from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from ..replication.roles import Role
 from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.exports import CommitRestore, DecodePart, FindRestore, StageRestore
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.requests import (
@@ -45,15 +46,18 @@ from ..schema.timestamps import earliest
 from .admission import Admission
 from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls
-from .gather import CLUSTER_QUERIES, Gather
+from .exports import Exports, refuse_old_members
+from .gather import CLUSTER_QUERIES, EXPORT_QUERIES, Gather
 from .inspection import Inspection
 from .job_calls import JobCalls
 from .listing import PagedAnswers
 from .replies import Replies
+from .restores import Restores
 from .routing import Routing
 from .schedule_calls import ScheduleCalls
 
-_OWNER_CALLS = (Enqueue, StopTask, StartTask, PauseJobs)
+_RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)
+_OWNER_CALLS = (Enqueue, StopTask, StartTask, PauseJobs, *_RESTORE_CALLS)
 _ALIAS_CALLS = (AwaitResult, CancelJob, RetryDeadLetter, DiscardDeadLetter)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
 _FAST_PATH_CALLS = (Enqueue, AwaitResult)
@@ -88,7 +92,12 @@ class Calls:
         may_be_outdated: Callable[[], bool],
         on_paused: Callable[[int], None],
         stop: Callable[[JobId], None],
+        exports: Exports,
+        decode_part: DecodePart,
+        has_all_jobs: Callable[[], bool],
     ) -> None:
+        self._member_list = member_list
+        self._exports = exports
         self._shards = shards
         self._membership = membership
         self._ownership = ownership
@@ -119,6 +128,7 @@ class Calls:
             replication,
             scheduler,
             inspection,
+            exports,
             shards,
             limit_pauses,
             routing,
@@ -128,6 +138,9 @@ class Calls:
             limits,
             outbox,
             on_paused,
+        )
+        self._restores = Restores(
+            member_list, shards, admission, replies, decode_part, has_all_jobs, cluster.set_pauses
         )
         # The first step for a call from this process or a client. It may forward the call to other members.
         self._entry_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {
@@ -141,6 +154,8 @@ class Calls:
             StartTask: schedules.route,
             PauseJobs: cluster.pause,
             **dict.fromkeys(CLUSTER_QUERIES, cluster.query),
+            **dict.fromkeys(EXPORT_QUERIES, cluster.query_export),
+            **dict.fromkeys(_RESTORE_CALLS, self._route_restore),
         }
         # The second step, on the member that is the owner or the job's primary.
         self._local_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {
@@ -153,6 +168,7 @@ class Calls:
             StopTask: schedules.stop_task,
             StartTask: schedules.start_task,
             PauseJobs: cluster.resume_limits,
+            **dict.fromkeys(_RESTORE_CALLS, self._restores.handle),
         }
 
     def handle_call(self, caller: Caller, call: Call, now_ms: int) -> None:
@@ -166,6 +182,13 @@ class Calls:
             self._defer(caller, call)
         else:
             self._entry_handlers[type(call)](caller, call, now_ms)
+
+    def _route_restore(self, caller: Caller, call: Call, now_ms: int) -> None:
+        refused = refuse_old_members(self._member_list)
+        if refused is None:
+            self.routing.route(caller, call, now_ms, to_owner=True)
+        else:
+            self._replies.send(caller, refused)
 
     def _must_defer(self, call: Call) -> bool:
         """Return whether the call must be postponed, because this node is still joining or its shard is suspended."""
@@ -187,6 +210,8 @@ class Calls:
         if isinstance(call, Enqueue):
             count += len(call.jobs)
             size += sum([len(params) for _, params in call.jobs])
+        elif isinstance(call, StageRestore):
+            size += len(call.part)
         if len(getattr(call, "task", "")) > NAME_MAX_LENGTH:
             self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, getattr(call, "task", "")[:NAME_MAX_LENGTH]))
         elif count > limits.jobs_max or size > limits.jobs_max_bytes or len(self._deferred) >= limits.waiters_max_count:
@@ -295,13 +320,18 @@ class Calls:
         self._cluster.process_pending(now_ms)
 
     def tick(self, now_ms: int) -> None:
-        """Time out the enqueue calls that wait for replication, and send the next pages of job listings."""
+        """Time out the enqueue calls that wait for replication, and continue job listings and restores."""
         self._pages.tick(now_ms)
         self._replies.tick(now_ms)
+        self._exports.tick(now_ms)
+        self._restores.tick(now_ms)
 
     def deadline_ms(self) -> int | None:
-        accepting = self._replies.deadlines_ms()
-        return earliest(self.routing.deadline_ms(), self._gather.deadline_ms(), self._pages.deadline_ms(), *accepting)
+        others: list[int | None] = [*self._replies.deadlines_ms()]
+        delayed = self._shards.delayed
+        if self._exports.by_id or (delayed is not None and delayed.shard.restores.indexed):
+            others += [self._exports.deadline_ms(), self._restores.deadline_ms()]
+        return earliest(self.routing.deadline_ms(), self._gather.deadline_ms(), self._pages.deadline_ms(), *others)
 
     @property
     def owes_answers(self) -> bool:

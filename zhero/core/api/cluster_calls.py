@@ -15,6 +15,7 @@ from ..membership.membership import Membership
 from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from ..schema.effects import Caller, Outbox
+from ..schema.exports import BeginExport, CheckExport, ReadExport
 from ..schema.members import Incarnation
 from ..schema.payloads import NO_PARAMS
 from ..schema.requests import (
@@ -36,6 +37,8 @@ from ..schema.requests import (
     estimate_answer_bytes,
 )
 from ..schema.validation import is_valid_pause
+from ..schema.values import Pause
+from .exports import Exports, refuse_old_members
 from .gather import Gather
 from .inspection import Inspection
 from .listing import PagedAnswers, Pages, paginate
@@ -58,6 +61,7 @@ class ClusterCalls:
         replication: Replicator,
         scheduler: Scheduler,
         inspection: Inspection,
+        exports: Exports,
         shards: LocalShards,
         limit_pauses: LimitPauses,
         routing: Routing,
@@ -89,6 +93,9 @@ class ClusterCalls:
                 if call.key
                 else inspection.find(call, scheduler.next_occurrence(call.job))
             ),
+            BeginExport: exports.begin,
+            CheckExport: exports.check,
+            ReadExport: exports.read,
             CountJobs: lambda call, now_ms: inspection.count(self._upcoming_count()),
             GetStats: lambda call, now_ms: inspection.stats(call, now_ms),
             GetStatus: lambda call, now_ms: inspection.status(
@@ -107,10 +114,18 @@ class ClusterCalls:
                 self._list(caller, call, now_ms)
             return
         own = self._own_answer(call, now_ms)
-        if self._member_list.others:
+        if self._member_list.others or isinstance(call, ReadExport):
             self._gather.start(caller, call, own, now_ms)
         else:
             self._replies.send(caller, own)
+
+    def query_export(self, caller: Caller, call: Call, now_ms: int) -> None:
+        """Send a call of an export to the members, unless one of them could not decode it."""
+        refused = refuse_old_members(self._member_list)
+        if refused is None:
+            self.query(caller, call, now_ms)
+        else:
+            self._replies.send(caller, refused)
 
     def _list(self, caller: Caller, call: ListJobs, now_ms: int) -> None:
         ref: int | None = None
@@ -169,16 +184,20 @@ class ClusterCalls:
             else:
                 self._replies.send(caller, ActionResult(False))
         else:
-            pauses.merge([update, *redacted], now_ms)
-            self._on_paused(now_ms)
-            for member in self._member_list.others:
-                self._membership.send_task_table(member.incarnation)
+            self.set_pauses([update, *redacted], now_ms)
             if self._member_list.others:
                 # Messages arrive in order, so a member that answers this query has received the pause.
                 self._pausing[caller] = None
                 self.query(caller, CountJobs(), now_ms)
             else:
                 self._replies.send(caller, ActionResult(True))
+
+    def set_pauses(self, updates: list[Pause], now_ms: int) -> None:
+        """Apply pause rules on this node, and send them to the other members."""
+        self._member_list.pauses.merge(updates, now_ms)
+        self._on_paused(now_ms)
+        for member in self._member_list.others:
+            self._membership.send_task_table(member.incarnation)
 
     def _may_have_paused_limits(self, task: str) -> bool:
         owner = None if self._ownership.owner is None else self._member_list.get(self._ownership.owner)

@@ -16,8 +16,9 @@ from ..lazy_dataclass import dataclass
 from ..limits import Profile
 from ..membership.member_list import MemberList
 from ..schema.effects import Caller, Outbox
+from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, ReadExport
 from ..schema.ids import JobId
-from ..schema.members import Incarnation
+from ..schema.members import Incarnation, MemberState
 from ..schema.requests import (
     Answer,
     Call,
@@ -38,7 +39,8 @@ from ..schema.requests import (
 from ..schema.timestamps import earliest
 from ..schema.values import JobInfo, JobState
 
-CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus)
+EXPORT_QUERIES = (BeginExport, CheckExport, ReadExport)
+CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus, *EXPORT_QUERIES)
 """The types of calls that are sent to every member of the cluster, and whose answers are merged."""
 QUERIES_MAX_COUNT = 10_000
 
@@ -96,6 +98,11 @@ class Gather:
             The request id of the query, or 0 if it is already complete.
         """
         others = {member.incarnation: member.info.name for member in self._member_list.others}
+        if isinstance(call, ReadExport):
+            others = {incarnation: name for incarnation, name in others.items() if incarnation == call.member}
+            departed = self._member_list.departed.get(call.member)
+            if departed is not None:
+                others[call.member] = departed.info.name
         query = _Query(caller, call, now_ms + self._profile.answer_ms, others.copy(), [])
         query.add(own, more)
         if more:
@@ -111,7 +118,7 @@ class Gather:
             return 0
         self._ref += 1
         self._queries[self._ref] = query
-        for incarnation in others:
+        for incarnation in filter(self._member_list.__contains__, others):
             self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call))
         return self._ref
 
@@ -142,11 +149,18 @@ class Gather:
         """Complete the queries that have all their answers, or have timed out."""
         for ref, query in list(self._queries.items()):
             for incarnation in [incarnation for incarnation in query.awaiting if incarnation not in self._member_list]:
-                query.unreachable.append(query.awaiting.pop(incarnation))
+                name = query.awaiting.pop(incarnation)
+                # A member that has left has handed off its jobs, and an export starts again to find them.
+                if not (isinstance(query.call, EXPORT_QUERIES) and self._has_left(incarnation)):
+                    query.unreachable.append(name)
             if not query.awaiting or now_ms >= query.until_ms:
                 del self._queries[ref]
                 query.unreachable += query.awaiting.values()
                 self._finish(query)
+
+    def _has_left(self, incarnation: Incarnation) -> bool:
+        departed = self._member_list.departed.get(incarnation)
+        return departed is not None and departed.state is MemberState.LEFT
 
     def _finish(self, query: _Query) -> None:
         self._complete.append((query.caller, _merge_answers(query)))
@@ -176,6 +190,12 @@ def _merge_answers(query: _Query) -> Answer:
         refused = next(answer for answer in answers if isinstance(answer, Refused))
         note = f" ({', '.join(unreachable)} did not answer)" if unreachable else ""
         return Refused(refused.reason, refused.detail + note)
+    if isinstance(query.call, BeginExport | CheckExport):
+        states = [answer for answer in answers if isinstance(answer, ExportState)]
+        return ExportState([snapshot for state in states for snapshot in state.snapshots], unreachable)
+    if isinstance(query.call, ReadExport):
+        pages = [answer for answer in answers if isinstance(answer, ExportPage) and answer.chunk is not None]
+        return pages[0] if pages else ExportPage(None, unreachable=unreachable)
     if isinstance(query.call, CountJobs):
         return JobCounts(_sum([item.queues for item in answers if isinstance(item, JobCounts)]), unreachable)
     if isinstance(query.call, GetStats):

@@ -167,7 +167,7 @@ class Inspection:
         for shard in self._all_shards():
             for state, queue in QUEUE_BY_STATE.items():
                 queues[queue.value] += shard.count(state)
-            queues[Queue.DELAYED.value] -= len(shard.runtime_schedules.inactive_rows())
+            queues[Queue.DELAYED.value] -= len(shard.hidden_rows())
         queues[Queue.DELAYED.value] += upcoming_count
         return JobCounts(queues)
 

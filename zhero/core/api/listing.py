@@ -201,7 +201,7 @@ def _states_of(queue: str) -> list[JobState]:
 def _candidate_jobs(call: ListJobs, shard: Shard) -> list[JobId]:
     has_queue_filter = call.queue and not call.dead
     jobs = shard.in_states(_states_of(call.queue)) if has_queue_filter else shard.all_jobs(dead=call.dead)
-    if inactive := shard.runtime_schedules.inactive_rows():
-        jobs = [job for job in jobs if job not in inactive]
+    if hidden := shard.hidden_rows():
+        jobs = [job for job in jobs if job not in hidden]
     completed = shard.steps.completed  # Completed workflow steps are still stored, but count as finished.
     return [job for job in jobs if job not in completed] if completed else jobs

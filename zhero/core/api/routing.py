@@ -20,6 +20,7 @@ from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.member_list import MemberList
 from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.exports import StageRestore
 from ..schema.ids import JobId, parse_job_id
 from ..schema.members import Incarnation, MemberState
 from ..schema.payloads import carried_size
@@ -349,4 +350,4 @@ class Routing:
 def _estimate_call_bytes(call: Call) -> int:
     if isinstance(call, Enqueue):
         return 150 + carried_size(call.carried) + sum(len(params) + 25 for _, params in call.jobs)
-    return 64
+    return 150 + len(call.part) if isinstance(call, StageRestore) else 64

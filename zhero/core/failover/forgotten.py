@@ -15,6 +15,7 @@ from dataclasses import replace
 from ..jobs.snapshot import export_jobs
 from ..replication.log import ShardLog
 from ..schema.entries import Imported, Moved
+from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
 from ..schema.records import Chunk, JobRecord
@@ -22,7 +23,7 @@ from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState
 
 _HELD_STATES = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED, JobState.RUNNING)
-_NO_PRIMARY = Incarnation(NodeId(bytes(16)), 0, 0)
+NO_PRIMARY = Incarnation(NodeId(bytes(16)), 0, 0)
 """A DOUBTFUL job names the primary whose return ends the doubt. For a held job, that is a node that never returns."""
 
 
@@ -45,11 +46,11 @@ def with_held_jobs(chunk: Chunk, occurrences: Container[JobId]) -> Chunk:
     """
 
     def is_held(job: JobId, header: Header) -> bool:
-        return job not in occurrences and header.task != SCHEDULE_TASK
+        return job not in occurrences and header.task not in (SCHEDULE_TASK, RESTORE_TASK)
 
     chunk = chunk.with_records(is_held)
     records = [
-        replace(record, state=JobState.DOUBTFUL, worker=None, target=_NO_PRIMARY)
+        replace(record, state=JobState.DOUBTFUL, worker=None, target=NO_PRIMARY)
         if is_held(record.job, record.header) and _could_start(record)
         else record
         for record in chunk.records

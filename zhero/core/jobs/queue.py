@@ -27,6 +27,7 @@ from itertools import groupby
 
 from ..limits import Limits
 from ..schema.constraints import TAKE_TASK_PREFIX, RateLimiterState, UniqueKey
+from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
 from ..schema.policies import Policies, TaskPolicy, limits_of, priority_of
@@ -646,6 +647,8 @@ class JobQueue(JobStore):
             self._limiter.reload_states(
                 [(item.name, item.value) for items in (chunk.limiter_states, chunk.limit_histories) for item in items]
             )
+        if chunk.restores:
+            self.restores.merge(chunk.restores)
         self.keyed.update(chunk.keyed)
         self.results.merge(chunk.results, chunk.keyed_ids, chunk.tombstones)
         self._prune_if_needed()
@@ -656,6 +659,8 @@ class JobQueue(JobStore):
         self.bytes += record.size
         if record.header.task == SCHEDULE_TASK:
             self.runtime_schedules.add(record)
+        elif record.header.task == RESTORE_TASK:
+            self.restores.add_row(record)
         self.unique.add(record)
         self._withdraw_blocked(record)
         self.steps.update(record)

@@ -86,6 +86,7 @@ def export_schedules(shard: Shard) -> Chunk:
         limiter_states=shard.limiter_states.export(),
         limit_histories=list(shard.limiter_states.histories.values()),
         known_logs=list(shard.lineage.known.items()),
+        restores=shard.restores.receipts,
     )
 
 

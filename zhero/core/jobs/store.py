@@ -40,6 +40,7 @@ from .headers import HeaderTable
 from .limiter import Limiter
 from .limiter_states import LimiterStates
 from .lineage import Lineage
+from .restores import RestoreTable
 from .result_store import TOMBSTONE_MIN_MS, ResultStore
 from .schedule_index import ScheduleIndex, sensitive_in_schedule
 from .schedules import ScheduleTable
@@ -100,6 +101,7 @@ class JobStore:
         self._progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
         self.steps = StepIndex()
         self.runtime_schedules = ScheduleIndex(self._records)
+        self.restores = RestoreTable(self._records)
         self.finished: list[FinishedJob | FinishedBatch] = []  # since the engine last read this list
         self.bytes: int = 0  # total payload size of all live jobs
         self.assigned_counts: dict[Incarnation, int] = {}  # worker -> number of assigned jobs; zero counts are omitted
@@ -451,6 +453,10 @@ class JobStore:
         if failed is None:
             return None
         return Outcome(Status.CANCELLED, failure=None if failed.outcome is None else failed.outcome.failure)
+
+    def hidden_rows(self) -> set[JobId]:
+        """Return the entries of the job table that are not jobs to a user, and that listings and counts leave out."""
+        return self.runtime_schedules.inactive_rows().union(self.restores.rows())
 
     def finished_step_count(self) -> int:
         """Count the workflow steps that will not run again but are still stored in the shard.

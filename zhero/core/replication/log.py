@@ -100,6 +100,7 @@ class ShardLog:
         "buffered_reports",
         "chosen_replica_counts",
         "commit_waiters",
+        "export_snapshots",
         "has_chosen_backups",
         "id",
         "is_strict",
@@ -130,6 +131,7 @@ class ShardLog:
         self.is_strict = shard.limits.majority
         self.unsent_entries: list[Entry] = []  # not yet sent to the backups
         self.snapshots: list[Snapshot] = []  # the snapshots that are being sent to backups
+        self.export_snapshots: list[Snapshot] = []  # the snapshots that `zhero export` is reading
         self.on_append: Callable[[int, Entry], None] | None = None
         self.journaled_index: int | None = None  # index of the last entry in the journal; None without a journal
         self.unjournaled_entries: list[Entry] = []  # not yet passed to the journal
@@ -188,6 +190,8 @@ class ShardLog:
         if type(entry) is Put or type(entry) is Revived or type(entry) is ScheduleAdvanced:
             entry.log_id = self._log_id
         for snapshot in self.snapshots:
+            snapshot.preserve_before(entry)
+        for snapshot in self.export_snapshots:
             snapshot.preserve_before(entry)
         if self._open_put is not None and type(entry) is Put and self._merge_put(self._open_put, entry):
             return

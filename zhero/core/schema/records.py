@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container
 from dataclasses import field, replace
+from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX
@@ -259,6 +260,14 @@ class BroadcastRecord:
     finished: list[tuple[Incarnation, Outcome]]
 
 
+class RestoreReceipt(NamedTuple):
+    """The record that a cluster has imported an export (see `api/restores.py`). `at_ms` is on the wall clock."""
+
+    at_ms: int
+    export: JobId
+    upload: JobId
+
+
 @dataclass(slots=True)
 class Chunk:
     """A part of a shard's state, in the form that is sent to other members and stored on disk.
@@ -284,6 +293,7 @@ class Chunk:
         progress: Newer checkpoints and attempt counts for jobs that the receiving shard already has. Set only in an
             `Imported` log entry.
         limit_histories: The last start and the last pause of the limits in `limiter_states`.
+        restores: The exports that the cluster has imported.
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -304,6 +314,7 @@ class Chunk:
     known_logs: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
     progress: list[JobProgress] = field(default_factory=list[JobProgress])
     limit_histories: list[LimitHistory] = field(default_factory=list[LimitHistory])
+    restores: list[RestoreReceipt] = field(default_factory=list[RestoreReceipt])
 
     @property
     def jobs(self) -> list[JobId]:
@@ -313,7 +324,7 @@ class Chunk:
     def copy_schedules_from(self, other: Chunk) -> None:
         """Copy the schedules, the list of their unfinished jobs, and the rate limiter states from the chunk `other`."""
         self.schedules, self.occurrences, self.limiter_states = other.schedules, other.occurrences, other.limiter_states
-        self.known_logs, self.limit_histories = other.known_logs, other.limit_histories
+        self.known_logs, self.limit_histories, self.restores = other.known_logs, other.limit_histories, other.restores
 
     def all_job_ids(self) -> list[JobId]:
         """Return the ids of all jobs in the chunk, possibly with duplicates. Ids in `tombstones` are not included."""

@@ -13,7 +13,19 @@ from dataclasses import field
 from enum import Enum
 
 from ..lazy_dataclass import dataclass
+from ..limits import LINK_FRAME_BYTES
 from .constraints import UniqueRule
+from .exports import (
+    BeginExport,
+    CheckExport,
+    CommitRestore,
+    ExportPage,
+    ExportState,
+    FindRestore,
+    ReadExport,
+    RestoreState,
+    StageRestore,
+)
 from .ids import NO_JOB, JobId
 from .losses import ShardLoss
 from .members import MemberInfo, MemberState
@@ -245,6 +257,12 @@ Call = (
     | GetStats
     | GetStatus
     | Leave
+    | BeginExport
+    | CheckExport
+    | ReadExport
+    | StageRestore
+    | CommitRestore
+    | FindRestore
 )
 
 # --- answers ------------------------------------------------------------------------------------------------------
@@ -494,7 +512,20 @@ class LeaveResult:
     lost: int
 
 
-Answer = Refused | Accepted | ActionResult | JobResult | JobList | JobCounts | Stats | ClusterStatus | LeaveResult
+Answer = (
+    Refused
+    | Accepted
+    | ActionResult
+    | JobResult
+    | JobList
+    | JobCounts
+    | Stats
+    | ClusterStatus
+    | LeaveResult
+    | ExportState
+    | ExportPage
+    | RestoreState
+)
 
 # --- messages that carry calls and answers ----------------------------------------------------------------------------
 
@@ -584,6 +615,8 @@ def estimate_answer_bytes(answer: Answer) -> int:
         return 100 * len(answer.tasks) + 200 + sum(250 * len(member.tasks) + 200 for member in answer.members)
     if isinstance(answer, JobResult):
         return len(answer.outcome.result) + 500
+    if isinstance(answer, ExportPage):
+        return LINK_FRAME_BYTES  # A page has a frame of its own.
     return 1_000
 
 

@@ -56,6 +56,7 @@ from .entries import (
     StepCompleted,
 )
 from .events import PeerMisbehaved
+from .exports import RESTORE_TASK, RestorePart
 from .gossip import Heartbeat
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate
@@ -314,6 +315,38 @@ def is_valid_chunk(chunk: Chunk) -> bool:
         and all(are_valid_numbers(number) for _, _, number in chunk.occurrences)
         and all(_is_timestamp(item.at_ms) and 0 <= item.ttl_ms <= DURATION_MAX_MS for item in chunk.results)
         and all(_is_timestamp(at_ms) for table in (chunk.keyed_ids, chunk.tombstones) for _, at_ms in table)
+    )
+
+
+def is_valid_restore_part(part: RestorePart) -> bool:
+    """Return whether the owner can add a part of an export to its shard."""
+    pauses = (*part.pauses, *map(Pause, part.paused_tasks))
+    return all(map(is_valid_pause, pauses)) and all(map(_is_restorable, part.chunks))
+
+
+def _is_restorable(chunk: Chunk) -> bool:
+    """Return whether a chunk has only unassigned jobs, dead letters and schedules, and all of them are valid."""
+    records, dead = chunk.records, chunk.dead
+    ids = [*chunk.jobs, *[item.job for item in dead]]
+    tasks = {header.task for header in (*chunk.headers, *[item.header for item in (*records, *dead)])}
+    permitted = Chunk(
+        *(chunk.headers, chunk.ready, chunk.delayed, records, dead),
+        schedules=chunk.schedules,
+        occurrences=chunk.occurrences,
+        epoch=chunk.epoch,
+    )
+    return (
+        chunk == permitted
+        and is_valid_chunk(chunk)
+        and len(set(ids)) == len(ids)
+        and all(ids)
+        and all(_is_name(task) and task != RESTORE_TASK for task in (*tasks, *[item.task for item in chunk.schedules]))
+        and not any(header.is_unshared for header in chunk.headers)
+        and not any(item.worker or item.is_transferring or item.cancel_requested for item in records)
+        and all(item.due_at_ms for item in records if item.state is JobState.DELAYED)
+        and all(item.outcome is not None for item in records if item.state is JobState.COMPLETED)
+        and all(item.state is JobState.DEAD and item.outcome is not None for item in dead)
+        and all(len(item.checkpoint) <= CHECKPOINT_MAX_BYTES for item in (*records, *dead))
     )
 
 

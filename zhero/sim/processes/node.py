@@ -16,6 +16,7 @@ from random import Random
 from typing import Protocol
 
 from ...codec.matching import matches, read_param, unique_key
+from ...codec.restores import decode_part
 from ...codec.schedules import SCHEDULES
 from ...codec.splicing import VALUES
 from ...core.engine import Engine
@@ -201,6 +202,7 @@ class SimNode:
             key_of=unique_key,
             values=VALUES,
             schedules=SCHEDULES,
+            decode_part=decode_part,
         )
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)

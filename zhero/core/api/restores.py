@@ -1,0 +1,195 @@
+"""The owner's part of `zhero import`, which adds all jobs of an export to the delayed shard, or none.
+
+1. The caller sends the export in parts. The owner stores each part in a row (see `jobs/restores.py`), where it has no
+   effect. The rows of a caller that has given up expire.
+2. `CommitRestore` checks that all rows are present and that the jobs fit, and appends one log entry with a receipt.
+3. The owner replaces one row per loop iteration with the jobs in that row.
+
+Every replica and journal that has the receipt also has the rows, because they come earlier in the log. Whichever node
+becomes the owner therefore finishes step 3, without the caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from ..dispatch.occurrences import drop_silently
+from ..failover.schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
+from ..jobs.lineage import log_id_of
+from ..jobs.restores import PartKey
+from ..jobs.shard import Shard
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards, ShardLog
+from ..replication.roles import Role
+from ..schema.effects import Caller
+from ..schema.entries import Imported, Put
+from ..schema.exports import (
+    RESTORE_TASK,
+    CommitRestore,
+    DecodePart,
+    FindRestore,
+    RestorePart,
+    RestoreState,
+    StageRestore,
+)
+from ..schema.ids import JobId, keyed_id
+from ..schema.records import Chunk, RestoreReceipt, ScheduleState
+from ..schema.requests import Refusal, Refused
+from ..schema.validation import is_valid_restore_part
+from ..schema.values import Header, Pause
+from ..schema.workflows import NEVER_MS
+from .admission import Admission
+from .exports import refuse_old_members
+from .replies import Replies
+
+STAGED_TTL_MS = 60_000
+"""How long after its last part an upload that is not committed is removed."""
+PART_INTERVAL_MS = 2
+"""The pause between two parts of step 3, in which the application has the event loop."""
+EXPIRY_INTERVAL_MS = 1_000
+
+
+class Restores:
+    """Handles the calls of a restore, and adds the committed parts to the delayed shard. Only the owner does either.
+
+    Args:
+        has_all_jobs: Returns whether this node has finished merging in the jobs that it took over from other nodes.
+        set_pauses: Applies pause rules on this node, and sends them to the other members.
+    """
+
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        admission: Admission,
+        replies: Replies,
+        decode: DecodePart,
+        has_all_jobs: Callable[[], bool],
+        set_pauses: Callable[[list[Pause], int], None],
+    ) -> None:
+        self._member_list = member_list
+        self._shards = shards
+        self._admission = admission
+        self._replies = replies
+        self._decode = decode
+        self._has_all_jobs = has_all_jobs
+        self._set_pauses = set_pauses
+        self._next_at_ms = 0
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def handle(self, caller: Caller, call: StageRestore | CommitRestore | FindRestore, now_ms: int) -> None:
+        """Handle a call of a restore. Each call can be repeated, and changes nothing once the export is imported."""
+        log = self._shards.delayed
+        assert log is not None
+        table = log.shard.restores
+        refused = refuse_old_members(self._member_list)
+        if not self._has_all_jobs():  # The rows of an upload may be in the part of a replica that is not merged yet.
+            refused = Refused(Refusal.NOT_ACCEPTED, "a failover is in progress")
+        if refused is None and not isinstance(call, FindRestore) and not table.upload_of(call.export):
+            refused = (
+                self._stage(log, call, now_ms) if isinstance(call, StageRestore) else self._commit(log, call, now_ms)
+            )
+            if refused is not None:
+                drop_silently(log, [job for job, key in table.rows().items() if key.upload == call.upload])
+        if refused is not None:
+            self._replies.send(caller, refused)
+            return
+        remaining_count = sum(key.export == call.export for key in table.committed_rows().values())
+        self._replies.send_when_replicated(log, caller, RestoreState(table.upload_of(call.export), remaining_count))
+
+    def _stage(self, log: ShardLog, call: StageRestore, now_ms: int) -> Refused | None:
+        key = PartKey(call.export, call.upload, call.number)
+        row = keyed_id(RESTORE_TASK, key.text)
+        if row in log.shard:
+            return None
+        part = self._decode(call.part)
+        if part is None or not is_valid_restore_part(part) or not (call.export and call.upload) or call.number < 0:
+            return Refused(Refusal.PARAMS_INVALID, f"part {call.number} of the export is invalid")
+        if call.number == 0:  # Free the capacity that an interrupted attempt still uses.
+            drop_silently(log, [job for job, other in log.shard.restores.rows().items() if other.export == call.export])
+        refused = self._admission.check_capacity(call.job_count, len(call.part), log)
+        if refused is None:
+            header = Header(RESTORE_TASK, announce=False, result_ttl_ms=0, key=key.text)
+            log.append(Put(header, [(row, call.part)], now_ms, NEVER_MS))
+        return refused
+
+    def _commit(self, log: ShardLog, call: CommitRestore, now_ms: int) -> Refused | None:
+        staged_count = sum(key[:2] == (call.export, call.upload) for key in log.shard.restores.rows().values())
+        if not 0 < staged_count == call.part_count:
+            return Refused(Refusal.UNKNOWN_JOB, "the upload has expired, or another upload has replaced it")
+        # The jobs take no more bytes than the rows that they replace.
+        refused = self._admission.check_capacity(call.job_count, 0, log)
+        if refused is None:
+            receipt = RestoreReceipt(self._member_list.pauses.wall_clock_ms(now_ms), call.export, call.upload)
+            log.append(Imported(log.id, Chunk(restores=[receipt])))
+            self._next_at_ms = now_ms
+        return refused
+
+    # --- staged parts -------------------------------------------------------------------------------------------------
+
+    def deadline_ms(self) -> int | None:
+        """Return when `tick` must examine the rows next, or None if it has nothing to do."""
+        log = self._shards.delayed
+        has_work = log is not None and log.role is Role.SERVING and log.shard.restores.indexed and self._has_all_jobs()
+        return self._next_at_ms if has_work else None
+
+    def tick(self, now_ms: int) -> None:
+        """Add the next committed part to the shard. If there is none, remove the uploads that have expired."""
+        log, at_ms = self._shards.delayed, self.deadline_ms()
+        if log is None or at_ms is None or now_ms < at_ms:
+            return
+        committed = log.shard.restores.committed_rows()
+        if committed:
+            self._apply_row(log, min(committed, key=committed.__getitem__), now_ms)
+        else:
+            drop_silently(log, _expired_rows(log.shard, now_ms))
+        self._next_at_ms = now_ms + (PART_INTERVAL_MS if committed else EXPIRY_INTERVAL_MS)
+
+    def _apply_row(self, log: ShardLog, row: JobId, now_ms: int) -> None:
+        pauses = self._member_list.pauses
+        part = self._decode(log.shard.record_of(row).params)
+        if part is None or not is_valid_restore_part(part):  # Only a faulty peer can have stored such a row.
+            part = RestorePart([])
+        if part.pauses or part.paused_tasks:
+            pauses.merge(part.pauses, now_ms)
+            new = [pauses.make_update(task, Pause(task).where, 0, now_ms, lifted=False) for task in part.paused_tasks]
+            self._set_pauses(new, now_ms)
+        for chunk in part.chunks:
+            self._add_chunk(log, chunk.shifted(-pauses.wall_clock_offset_ms))
+        # The row goes last. If the next owner has only some of these entries, it applies the row again.
+        drop_silently(log, [row])
+
+    def _add_chunk(self, log: ShardLog, chunk: Chunk) -> None:
+        ids = [*chunk.jobs, *[record.job for record in chunk.dead]]
+        known = {job for local in self._shards for job in local.shard.known_jobs(ids)}
+        new = chunk.filtered(lambda job: job not in known, ())
+        live = new.jobs
+        prepare_schedule_import(log, chunk, new, set(live))
+        _keep_earlier_due_times(log.shard, chunk.schedules, new)
+        # The jobs count as enqueued by this entry. Their ids are remembered like custom ids, so that another export of
+        # the same jobs does not run them again.
+        origin = log_id_of(log.id), log.last_index + 1
+        new.keyed, new.known_logs = live, [origin]
+        new.origins = [(job, *origin) for job in ids if job not in known]
+        log.append(Imported(log.id, new))
+        drop_duplicate_occurrences(log, chunk.schedules)
+
+
+def _expired_rows(shard: Shard, now_ms: int) -> list[JobId]:
+    rows = shard.restores.rows()
+    active = {key.upload for job, key in rows.items() if now_ms < shard.record_of(job).enqueued_at_ms + STAGED_TTL_MS}
+    return [job for job, key in rows.items() if key.upload not in active]
+
+
+def _keep_earlier_due_times(shard: Shard, restored: list[ScheduleState], new: Chunk) -> None:
+    """Change the merged schedules in `new`, so that no interval ends later than it does in the export."""
+    # A new cluster starts each interval when it starts itself, which a merge would take for a more recent run.
+    merged = {schedule.task: schedule for schedule in new.schedules}
+    for schedule in restored:
+        current = merged.get(schedule.task) or shard.schedules[schedule.task]
+        due_at_ms = max(1, schedule.due_at_ms - schedule.frequency_ms + current.frequency_ms)
+        if not (schedule.is_cron or current.is_cron) and due_at_ms < current.due_at_ms:
+            merged[schedule.task] = replace(current, due_at_ms=due_at_ms)
+    new.schedules = list(merged.values())

@@ -1,0 +1,171 @@
+"""The calls and records of `zhero export` and `zhero import`.
+
+The code calls the import of an export file a *restore*, because "import" already names the merge of two shards.
+`api/exports.py` and `api/restores.py` describe the two protocols.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import field
+
+from ..lazy_dataclass import dataclass
+from .ids import JobId
+from .members import Incarnation, ShardName
+from .records import Chunk
+from .values import Pause
+
+EXPORT_PROTOCOL = 3
+"""The protocol version that all members need for an export or a restore."""
+RESTORE_TASK = "zhero restore"
+"""The task name of the rows in which the delayed shard stores the parts of a restore. No worker runs such a row."""
+
+# --- export -----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class BeginExport:
+    """A call that makes every member take a snapshot of its shards. The answer is `ExportState`.
+
+    Attributes:
+        export: A random id, by which the later calls refer to the snapshots.
+        with_finished: Whether the snapshots also list the ids of finished jobs, as `Chunk.tombstones`.
+    """
+
+    export: JobId
+    with_finished: bool = False
+
+
+@dataclass(slots=True)
+class CheckExport:
+    """A call that asks every member whether a job has moved to it since its snapshot. The answer is `ExportState`."""
+
+    export: JobId
+
+
+@dataclass(slots=True)
+class ReadExport:
+    """A call that reads one page of a member's snapshot. Read the pages in order, from 0. The last may be repeated."""
+
+    export: JobId
+    member: Incarnation
+    number: int
+
+
+@dataclass(slots=True)
+class MemberSnapshot:
+    """The state of one member's snapshot.
+
+    Attributes:
+        is_usable: False if the member has no snapshot, or if a job may have moved to the member since the snapshot.
+        members: The members that this member knows, including itself.
+        shards: The shards in the snapshot.
+        job_count: The number of jobs and dead letters in the snapshot.
+    """
+
+    member: Incarnation
+    name: str
+    is_usable: bool
+    members: list[Incarnation]
+    shards: list[ShardName]
+    job_count: int
+
+
+@dataclass(slots=True)
+class ExportState:
+    """The answer to `BeginExport` and `CheckExport`."""
+
+    snapshots: list[MemberSnapshot]
+    unreachable: list[str] = field(default_factory=list[str])
+
+
+@dataclass(slots=True)
+class ExportPage:
+    """The answer to `ReadExport`.
+
+    Attributes:
+        chunk: A part of the shard `shard`, with timestamps on the wall clock. None if the member has no such page.
+        pauses: On the last page, the active pause rules.
+    """
+
+    chunk: Chunk | None
+    shard: ShardName = "own"
+    is_last: bool = False
+    pauses: list[Pause] = field(default_factory=list[Pause])
+    unreachable: list[str] = field(default_factory=list[str])
+
+
+# --- restore ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class RestorePart:
+    """A part of an export, which the owner adds to the delayed shard in one loop iteration.
+
+    Attributes:
+        chunks: Jobs, dead letters and schedules, with timestamps on the wall clock. Each chunk becomes one log entry.
+        pauses: The pause rules from the export. A newer rule in the cluster takes precedence.
+        paused_tasks: The tasks to pause now.
+    """
+
+    chunks: list[Chunk]
+    pauses: list[Pause] = field(default_factory=list[Pause])
+    paused_tasks: list[str] = field(default_factory=list[str])
+
+
+DecodePart = Callable[[bytes], RestorePart | None]
+"""A function that decodes a `RestorePart`, or returns None for invalid bytes. The core cannot decode records itself."""
+
+
+def decodes_no_part(data: bytes) -> RestorePart | None:
+    """Return None. This is the default `DecodePart` of an engine, which then refuses every restore."""
+    return None
+
+
+@dataclass(slots=True)
+class StageRestore:
+    """A call that stores one part of an export, without effect on any job. The answer is `RestoreState`.
+
+    Attributes:
+        export: The id in the export file.
+        upload: A random id of this attempt to restore the export.
+        number: The position of the part, from 0.
+        part: The encoded `RestorePart`.
+        job_count: The number of unfinished jobs in all parts.
+    """
+
+    export: JobId
+    upload: JobId
+    number: int
+    part: bytes
+    job_count: int
+
+
+@dataclass(slots=True)
+class CommitRestore:
+    """A call that makes all staged parts of an upload take effect. The answer is `RestoreState`."""
+
+    export: JobId
+    upload: JobId
+    part_count: int
+    job_count: int
+
+
+@dataclass(slots=True)
+class FindRestore:
+    """A call that asks whether the cluster has imported an export. The answer is `RestoreState`."""
+
+    export: JobId
+
+
+@dataclass(slots=True)
+class RestoreState:
+    """The answer to the calls of a restore.
+
+    Attributes:
+        upload: The upload of the export that was committed, or `NO_JOB` if there is none.
+        remaining_count: The number of committed parts that the owner has not added to the shard yet.
+    """
+
+    upload: JobId
+    remaining_count: int = 0
