@@ -28,6 +28,7 @@ from .errors import (
     DataDirInvalid,
     DataDirLocked,
     Discard,
+    ExportInvalid,
     JobCancelled,
     JobCrashed,
     JobDiscarded,
@@ -69,6 +70,7 @@ from .tasks.schedule_api import Plan
 from .tasks.task import Task
 from .tasks.unique import Unique
 from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
+from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView
 from .views.outcomes import MemberOutcome, Outcomes
 
@@ -95,6 +97,8 @@ __all__ = [
     "JobFilter",
     "JobView",
     "JobViews",
+    "ExportSummary",
+    "ImportSummary",
     "Limit",
     "MemberEvent",
     "MemberOutcome",
@@ -133,6 +137,7 @@ __all__ = [
     "JobDiscarded",
     "JobFailed",
     "JobLost",
+    "ExportInvalid",
     "JobNotFound",
     "JobTimedOut",
     "NodeError",

@@ -179,6 +179,18 @@ class ConfigError(ZheroError):
     """A setting is invalid. The message names the setting, where its value came from, and what is expected."""
 
 
+class ExportInvalid(ZheroError):
+    """An export file is damaged, truncated or in an unknown format. Nothing was imported.
+
+    Attributes:
+        line: The number of the first invalid line, counted from 1.
+    """
+
+    def __init__(self, message: str, *, line: int = 0) -> None:
+        super().__init__(message)
+        self.line = line
+
+
 class Bug(ZheroError):
     """An internal invariant of zhero is broken. Please report this error with its full message."""
 

@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
+from os import PathLike
+from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from .codec.values import encode
@@ -44,6 +46,7 @@ from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_even
 from .tasks.options import time_left_ms
 from .tasks.schedule_api import ScheduleApi
 from .tasks.task import Task
+from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
 from .views.refusals import error_from_refusal
 
@@ -469,6 +472,47 @@ class Hub(ScheduleApi):
         """
         return ClusterView.of(await self._request(GetStatus(), ClusterStatus))
 
+    # --- backup and restore ---------------------------------------------------------------------------------------
+
+    async def export_jobs(self, file: str | PathLike[str]) -> ExportSummary:
+        """Write the cluster's jobs, dead letters, schedules and pauses to a file, as `zhero export` does.
+
+        Args:
+            file: The file to create or replace. It contains sensitive values, and gets the mode 600.
+
+        Returns:
+            The number of exported items of each kind.
+
+        Raises:
+            NotReached: A member did not reply. The file is unchanged.
+            ParamsInvalid: A member runs zhero 0.2.0 or earlier.
+            OSError: The file cannot be written.
+        """
+        from .exports.operations import export_to_file  # Imported late, because few programs need it.
+
+        return await export_to_file(self.ask, Path(file))
+
+    async def import_jobs(self, file: str | PathLike[str], *, paused: bool = False) -> ImportSummary:
+        """Add all of an export to the cluster or nothing, as `zhero import` does. Repeating an import adds nothing.
+
+        Args:
+            file: A file that `export_jobs` or `zhero export` has written.
+            paused: Whether to pause the imported tasks, so that no job starts until you resume them.
+
+        Returns:
+            What was added, skipped and paused.
+
+        Raises:
+            ExportInvalid: The file is damaged or truncated.
+            QueueFull: The cluster has no capacity for the jobs.
+            NotReached: The cluster did not reply. Repeat the import.
+            ParamsInvalid: A member runs zhero 0.2.0 or earlier.
+            OSError: The file cannot be read.
+        """
+        from .exports.operations import import_from_file  # Imported late, because few programs need it.
+
+        return await import_from_file(self.ask, Path(file), paused=paused)
+
     # --- blocking versions --------------------------------------------------------------------------------------------
 
     enqueue_sync = _make_sync(enqueue)
@@ -494,6 +538,8 @@ class Hub(ScheduleApi):
     remove_plan_sync = _make_sync(ScheduleApi.remove_plan)
     stats_sync = _make_sync(stats)
     status_sync = _make_sync(status)
+    export_jobs_sync = _make_sync(export_jobs)
+    import_jobs_sync = _make_sync(import_jobs)
 
     # --- private ------------------------------------------------------------------------------------------------------
 

@@ -40,10 +40,10 @@ def write_atomically(file: Path, text: str) -> None:
         raise
 
 
-def try_lock(descriptor: int) -> bool:
+def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
     """Lock an open file until it is closed. Return False if another process holds the lock.
 
-    On systems without `flock`, always return True.
+    Several processes can hold a shared lock. On systems without `flock`, always return True.
 
     Raises:
         OSError: Locking failed for another reason.
@@ -51,7 +51,7 @@ def try_lock(descriptor: int) -> bool:
     if fcntl is None:
         return True
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except OSError as error:
         if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
             raise

@@ -53,6 +53,8 @@ WAL_CHECKPOINT_PAGES = 1_000
 PAGE_BYTES = 4_096
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 """The Linux file that contains a random id, which changes at every reboot."""
+QUARANTINE_PREFIX = "damaged-"
+"""The start of the name of a directory to which damaged files were moved."""
 _FILES = (DATABASE_FILE, f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm")
 _ADVICE = {
     sqlite3.SQLITE_FULL: "free some disk space",
@@ -302,7 +304,7 @@ class Journal:
         self._tables = Tables(DATABASE_FILE, self.damage)
 
     def _quarantine_dir(self, now_ms: int) -> Path:
-        return self.folder / f"damaged-{now_ms}"
+        return self.folder / f"{QUARANTINE_PREFIX}{now_ms}"
 
     def _undo_quarantine(self, quarantine_dir: Path) -> None:
         """Move the damaged journal files back to their original place, because a new journal could not be created."""

@@ -1,0 +1,151 @@
+"""Tests of the export file. `version_1.jsonl` has every field of the format; users keep such files for years."""
+
+from __future__ import annotations
+
+import json
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from zhero.core.failover.forgotten import NO_PRIMARY
+from zhero.core.schema.constraints import LimitSpec, UniqueKey
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation
+from zhero.core.schema.records import JobRecord, ScheduleState
+from zhero.core.schema.values import Failure, Header, JobState, Outcome, Pause, Status
+from zhero.core.schema.workflows import StepInput, StepSpec
+from zhero.errors import ExportInvalid
+from zhero.exports import file_format
+from zhero.exports.contents import Contents, ExportedJob, ExportedSchedule, no_progress
+from zhero.exports.file_format import export_lines, parse_export, read_export, write_export
+
+AT_MS = 1_800_000_000_000
+GOLDEN = Path(__file__).with_name("version_1.jsonl")
+FAILED = Outcome(Status.FAILED, b"", Failure("ValueError", "no such user: Jürgen\n", "Traceback ..."))
+HEADER = Header(
+    *("send", "any", -5, False, 1_000, 2, True, ("token",), "order-7", "mail:send", (("traceparent", "00-01"),)),
+    limits=(LimitSpec("send(to)", 3, "to", b"\xa0", True, 10, 60_000, 2),),
+    unique=UniqueKey(b"\x07" * 16, 60_000, True, 99),
+    step=StepSpec(
+        JobId(9), 3, (1, 2), (StepInput("to", (1, 2), True, "partial"),), "to", True, False, 5, 10, False, True
+    ),
+    definition="mail:send",
+    inherits_priority=True,
+)
+CLEANUP = Header("clean", step=StepSpec(JobId(9), 4, is_cleanup=True, needs_failure=True))
+RECORDS = [
+    JobRecord(JobId(1), Header("plain"), bytes(range(256)), AT_MS, JobState.READY),
+    JobRecord(JobId(2), CLEANUP, b"\x80", AT_MS + 1, JobState.DOUBTFUL, 1, target=NO_PRIMARY),
+    JobRecord(
+        *(JobId(3), HEADER, b"\x80", AT_MS, JobState.DELAYED, 2, 1),
+        due_at_ms=AT_MS + 2,
+        outcome=FAILED,
+        crash_count=1,
+        checkpoint=b"\x28",
+        superseded_by=JobId(8),
+        aliases=(7).to_bytes(16),
+    ),
+    JobRecord(JobId(4), HEADER, b"\x80", AT_MS + 3, JobState.COMPLETED, outcome=Outcome(Status.SUCCEEDED, b"\x01")),
+    JobRecord(
+        *(JobId(5), Header("flush", "all"), b"\x80", AT_MS, JobState.DEAD, 1, 1),
+        target=Incarnation(NodeId(b"\xff" * 16), AT_MS, 1),
+        outcome=FAILED,
+        keyed=True,
+        ended_at_ms=AT_MS + 4,
+    ),
+    JobRecord(JobId(6), Header("runPlan", key="nightly"), b"\x80", AT_MS, JobState.DELAYED, due_at_ms=AT_MS + 5),
+]
+SCHEDULE = ScheduleState("plain", 1_000, True, 12, AT_MS, JobId(1), True, "0 9 * * mon UTC", True)
+CONTENTS = Contents(
+    created_at_ms=AT_MS,
+    id=JobId(0xABC),
+    epoch=3,
+    jobs={record.job: ExportedJob(record, (2**62, 40)) for record in RECORDS},
+    schedules={"plain": ExportedSchedule(SCHEDULE, ((JobId(1), 12),), 2**62)},
+    pauses=[Pause("send", b"\x81\xa1n\x07", AT_MS, AT_MS + 60_000)],
+)
+LINES = list(export_lines(CONTENTS, no_progress))
+
+
+def error_of(lines: list[bytes]) -> ExportInvalid:
+    with pytest.raises(ExportInvalid) as raised:
+        parse_export(lines, "jobs.jsonl", no_progress)
+    assert str(raised.value).startswith(f"jobs.jsonl, line {raised.value.line}: ")
+    return raised.value
+
+
+def edited(number: int, **changes: object) -> list[bytes]:
+    """Return the file with other values in one line, and without that line's checksum."""
+    fields = {**json.loads(LINES[number - 1]), **changes}
+    del fields["crc32"]
+    return [*LINES[: number - 1], json.dumps(fields).encode() + b"\n", *LINES[number:]]
+
+
+def test_version_1_is_written_and_read_unchanged() -> None:
+    assert b"".join(LINES) == GOLDEN.read_bytes()
+    assert read_export(GOLDEN, no_progress) == CONTENTS
+
+
+def test_truncation_at_any_byte_is_reported_with_its_line() -> None:
+    data = b"".join(LINES)
+    for size in range(0, len(data) - 1, 7):
+        is_line_complete = data[size : size + 1] == b"\n"
+        assert error_of(data[:size].splitlines(keepends=True)).line == data.count(b"\n", 0, size) + 1 + is_line_complete
+
+
+@pytest.mark.parametrize("number", range(1, len(LINES) + 1))
+def test_change_of_any_byte_is_reported_with_its_line(number: int) -> None:
+    line = LINES[number - 1]
+    for offset in range(len(line) - 1):
+        damaged = line[:offset] + bytes([line[offset] ^ 1]) + line[offset + 1 :]
+        assert error_of([*LINES[: number - 1], damaged, *LINES[number:]]).line == number
+
+
+@pytest.mark.parametrize(
+    ("lines", "number", "reason"),
+    [
+        ([*LINES[:3], *LINES[4:]], len(LINES) - 1, "lines were added or removed"),
+        ([*LINES[:4], *LINES[3:]], 5, "same id"),
+        ([*LINES, *LINES], len(LINES) + 1, "already ended"),
+        (LINES[1:], 1, "not the header"),
+        (edited(1, version=2), 1, "reads version 1: upgrade"),
+        (edited(4, due_at_ms=-1), 4, "out of range"),
+        (edited(4, due_at_ms="soon"), 4, "due_at_ms: expected int, not str"),
+        (edited(4, state="waiting"), 4, "does not fit the state"),
+        (edited(4, params="no base64"), 4, "params"),
+        (edited(4, due=1), 4, "unknown field 'due'"),
+        (edited(4, options={}), 4, "'task' is missing"),
+    ],
+)
+def test_invalid_file_is_reported_with_its_line(lines: list[bytes], number: int, reason: str) -> None:
+    error = error_of(lines)
+    assert error.line == number
+    assert reason in str(error)
+
+
+def test_line_without_a_checksum_can_be_edited() -> None:
+    contents = parse_export(edited(4, options={"task": "renamed"}), "jobs.jsonl", no_progress)
+    assert contents.jobs[JobId(1)].record.header.task == "renamed"
+
+
+def test_existing_file_is_replaced_by_a_private_one(tmp_path: Path) -> None:
+    file = tmp_path / "jobs.jsonl"
+    file.touch(0o644)
+    write_export(file, CONTENTS, no_progress)
+    assert stat.S_IMODE(file.stat().st_mode) == 0o600
+    assert file.read_bytes() == GOLDEN.read_bytes()
+
+
+def test_failed_write_keeps_the_previous_export(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fill_disk(*args: object) -> Iterator[bytes]:
+        yield LINES[0]
+        raise OSError(28, "No space left on device")
+
+    file = tmp_path / "jobs.jsonl"
+    file.write_text("previous")
+    monkeypatch.setattr(file_format, "export_lines", fill_disk)
+    with pytest.raises(OSError, match="No space left"):
+        write_export(file, CONTENTS, no_progress)
+    assert {item: item.read_text() for item in tmp_path.iterdir()} == {file: "previous"}

@@ -1,0 +1,131 @@
+"""Tests of the export of a running cluster, while jobs run, move and fail over."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.engine_cluster import Cluster, T, form_cluster
+from zhero.core.api import exports
+from zhero.core.schema.constraints import LimitSpec
+from zhero.core.schema.exports import BeginExport, CheckExport, ExportState, ReadExport
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.requests import Call, Leave, PauseJobs, Refusal, Refused
+from zhero.core.schema.values import JobState, TaskSpec
+from zhero.errors import NotReached
+
+from .clusters import export, other_than_owner, owner_of
+
+CALL = TaskSpec("call")
+
+
+def cluster_with_jobs() -> tuple[Cluster, set[JobId]]:
+    """Return a cluster in which every shard has paused jobs, and the ids of these jobs."""
+    cluster = form_cluster("a", "b", "c", specs=(CALL,))
+    cluster.peers["a"].ask_and_wait(PauseJobs("call"))
+    jobs = {
+        job for peer in cluster.peers.values() for delay_ms in (0, 900_000) for job in peer.put("call", 20, delay_ms)
+    }
+    cluster.run(100)
+    return cluster, jobs
+
+
+def test_export_has_the_jobs_of_all_shards_and_the_pauses() -> None:
+    cluster, jobs = cluster_with_jobs()
+    contents = export(other_than_owner(cluster))
+    assert contents.jobs.keys() == jobs
+    assert [pause.task for pause in contents.pauses] == ["call"]
+
+
+def test_export_shows_the_jobs_as_they_were_when_it_began() -> None:
+    cluster, jobs = cluster_with_jobs()
+    peer = cluster.peers["a"]
+
+    def resume(call: Call) -> None:
+        if isinstance(call, ReadExport) and call.number == 1:
+            peer.ask_and_wait(PauseJobs("call", is_lifted=True))
+            cluster.run(500)
+
+    contents = export(peer, resume)
+    assert len(cluster.runs_of(jobs)) == len(jobs) // 2
+    assert contents.jobs.keys() == jobs
+    assert all(job.origin is not None for job in contents.jobs.values())
+
+
+@pytest.mark.parametrize("step", range(1, 12))
+@pytest.mark.parametrize("leaver", ["owner", "member"])
+def test_member_that_leaves_during_the_export_costs_no_job(leaver: str, step: int) -> None:
+    cluster, jobs = cluster_with_jobs()
+    asked = other_than_owner(cluster)
+    (member,) = [peer for peer in cluster.peers.values() if peer is not asked and not peer.is_owner]
+    leaving, calls = owner_of(cluster) if leaver == "owner" else member, list[Call]()
+
+    def leave(call: Call) -> None:
+        calls.append(call)
+        if len(calls) == step:
+            leaving.ask(Leave(5_000))
+
+    assert export(asked, leave).jobs.keys() == jobs
+
+
+def test_job_that_moves_between_two_snapshots_makes_them_unusable() -> None:
+    cluster, jobs = cluster_with_jobs()
+    owner = owner_of(cluster)
+    owner.ask_and_wait(BeginExport(JobId(1)))
+    for peer in cluster.peers.values():  # A new limit moves the ready jobs to the owner.
+        peer.define(T, TaskSpec("call", limits=(LimitSpec("call()", running=1),)))
+    cluster.run(1_000)
+    state = owner.ask_and_wait(CheckExport(JobId(1)))
+    assert isinstance(state, ExportState)
+    assert [snapshot.name for snapshot in state.snapshots if not snapshot.is_usable] == [owner.name]
+    assert export(owner).jobs.keys() == jobs
+
+
+@pytest.mark.parametrize("failing_at", [BeginExport, CheckExport, ReadExport])
+@pytest.mark.parametrize("fault", ["blocked", "vanished"])
+def test_export_fails_if_a_member_does_not_answer(failing_at: type[Call], fault: str) -> None:
+    cluster, _ = cluster_with_jobs()
+    silent = other_than_owner(cluster)
+
+    def fail(call: Call) -> None:
+        if isinstance(call, failing_at) and fault == "vanished":
+            silent.running = False
+        elif isinstance(call, failing_at):
+            silent.blocked_since_ms = silent.blocked_since_ms or cluster.now_ms
+
+    with pytest.raises(NotReached, match=f"no reply from {silent.name}"):
+        export(owner_of(cluster), fail)
+
+
+def test_export_after_a_death_waits_for_the_takeover() -> None:
+    cluster, jobs = cluster_with_jobs()
+    asked = other_than_owner(cluster)
+    cluster.kill(owner_of(cluster).name)
+    cluster.until(lambda: len(asked.member_names) == 2)
+    assert export(asked).jobs.keys() == jobs
+
+
+def test_running_job_is_exported_as_ready_and_an_at_most_once_job_as_doubtful() -> None:
+    cluster = form_cluster("a", "b", run_duration_ms=60_000)
+    peer = cluster.peers["a"]
+    (plain,), (once,), (broadcast,) = peer.put("t"), peer.put("once"), peer.put("all")
+    cluster.run(100)
+    assert len(cluster.started_runs) == 4
+    states = {job: item.record.state for job, item in export(peer).jobs.items()}
+    assert states == {plain: JobState.READY, once: JobState.DOUBTFUL, broadcast: JobState.READY}
+
+
+def test_abandoned_snapshot_is_dropped() -> None:
+    cluster, _ = cluster_with_jobs()
+    peer = cluster.peers["a"]
+    peer.ask_and_wait(BeginExport(JobId(1)))
+    assert peer.engine.shards.own.export_snapshots
+    cluster.run(exports.IDLE_MS + 1)
+    assert not any(log.export_snapshots for item in cluster.peers.values() for log in item.engine.shards)
+
+
+def test_export_is_refused_until_the_release_of_a_new_member_is_known() -> None:
+    cluster = form_cluster("a")
+    peer = cluster.peers["a"]
+    cluster.start("b", "a").next_heartbeat_ms += 5_000
+    cluster.until(lambda: len(peer.member_names) == 2)
+    assert peer.ask_and_wait(BeginExport(JobId(1))) == Refused(Refusal.NOT_ACCEPTED, "b has only just joined")

@@ -1,0 +1,318 @@
+"""The export file: JSON Lines, with a header, one line for each item, and a last line that counts the lines.
+
+`docs/backup.md` documents the format. The field names of the classes below, and of the classes that they contain, are
+part of it. `tests/unit/exports/version_1.jsonl` guards them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import tempfile
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from operator import attrgetter
+from pathlib import Path
+from typing import Any, Literal, cast
+from zlib import crc32
+
+from ..core.failover.forgotten import NO_PRIMARY
+from ..core.schema.exports import RestorePart
+from ..core.schema.ids import NO_JOB, JobId
+from ..core.schema.members import Incarnation
+from ..core.schema.payloads import NO_PARAMS
+from ..core.schema.records import Chunk, JobRecord, ScheduleState
+from ..core.schema.validation import is_valid_restore_part
+from ..core.schema.values import Header, JobState, Outcome, Pause
+from ..errors import ExportInvalid
+from ..runtime.journal.data_dir import sync_directory
+from .contents import Contents, ExportedJob, ExportedSchedule, Origin, Progress, is_dynamic_schedule
+from .json_values import converter_for
+
+FORMAT, VERSION = "zhero-export", 1
+BATCH_COUNT = 500
+"""The number of lines that are validated together, and between two progress reports."""
+_CHECKSUM_KEY = b',"crc32":'
+
+State = Literal["ready", "delayed", "doubtful", "waiting", "completed", "dead"]
+
+
+@dataclass(slots=True)
+class _HeaderLine:
+    format: str
+    version: int
+    id: JobId
+    created_at_ms: int
+    epoch: int = 0
+
+
+@dataclass(slots=True)
+class _JobLine:
+    id: JobId
+    state: State
+    options: Header
+    params: bytes
+    enqueued_at_ms: int
+    due_at_ms: int = 0
+    attempt: int = 0
+    tries: int = 0
+    crash_count: int = 0
+    checkpoint: bytes = b""
+    outcome: Outcome | None = None
+    ended_at_ms: int = 0
+    has_custom_id: bool = False
+    member: Incarnation | None = None
+    superseded_by: JobId = NO_JOB
+    aliases: bytes = b""
+    origin: Origin | None = None
+
+
+@dataclass(slots=True)
+class _ScheduleLine:
+    task: str
+    frequency_ms: int
+    number: int
+    due_at_ms: int
+    fixed_rate: bool = False
+    cron: str = ""
+    is_new: bool = False
+    is_stopped: bool = False
+    running: JobId = NO_JOB
+    runs: tuple[tuple[JobId, int], ...] = ()
+    log: int = 0
+
+
+@dataclass(slots=True)
+class _PauseLine:
+    task: str
+    at_ms: int
+    where: bytes = NO_PARAMS
+    until_ms: int = 0
+
+
+@dataclass(slots=True)
+class _EndLine:
+    lines: int
+
+
+_LINE_TYPES: dict[str, type] = {
+    "header": _HeaderLine,
+    "job": _JobLine,
+    "dead_letter": _JobLine,
+    "dynamic_schedule": _JobLine,
+    "schedule": _ScheduleLine,
+    "pause": _PauseLine,
+    "end": _EndLine,
+}
+
+# --- writing ----------------------------------------------------------------------------------------------------------
+
+
+def write_export(file: Path, contents: Contents, progress: Progress) -> None:
+    """Create or replace `file`, with mode 0600. If this function fails, the file is unchanged.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
+    if file.exists() and not file.is_file():
+        raise OSError(f"can't write the export to {file}: it is not a regular file")
+    try:
+        descriptor, temporary = tempfile.mkstemp(".partial", f".{file.name}.", file.parent)
+        try:
+            with open(descriptor, "wb") as stream:
+                stream.writelines(export_lines(contents, progress))
+                stream.flush()
+                os.fsync(descriptor)
+            os.replace(temporary, file)
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(temporary)
+        sync_directory(file.parent)
+    except OSError as error:
+        raise OSError(f"can't write the export to {file}: {error.strerror or error}") from error
+
+
+def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
+    """Yield the lines of an export file."""
+    header = _HeaderLine(FORMAT, VERSION, contents.id, contents.created_at_ms, contents.epoch)
+    yield _encode("header", header)
+    for pause in contents.pauses:
+        yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms))
+    for state, runs, log in contents.schedules.values():
+        timing = state.task, state.frequency_ms, state.number, state.due_at_ms, state.fixed_rate, state.cron
+        yield _encode("schedule", _ScheduleLine(*timing, state.is_new, state.stopped, state.running, runs, log))
+    jobs = sorted(contents.jobs.values(), key=attrgetter("order"))
+    for count, job in enumerate(jobs, 1):
+        yield _encode(_line_type(job.record), _job_line(job))
+        if not count % BATCH_COUNT:
+            progress("writing", count, len(jobs))
+    yield _encode("end", _EndLine(2 + len(contents.pauses) + len(contents.schedules) + len(jobs)))
+
+
+def _line_type(record: JobRecord) -> str:
+    if record.state is JobState.DEAD:
+        return "dead_letter"
+    return "dynamic_schedule" if is_dynamic_schedule(record) else "job"
+
+
+def _job_line(job: ExportedJob) -> _JobLine:
+    record = job.record
+    return _JobLine(
+        *(record.job, cast("State", record.state.value), record.header, record.params, record.enqueued_at_ms),
+        due_at_ms=record.due_at_ms,
+        attempt=record.attempt,
+        tries=record.tries,
+        crash_count=record.crash_count,
+        checkpoint=record.checkpoint,
+        outcome=record.outcome,
+        ended_at_ms=record.ended_at_ms,
+        has_custom_id=record.keyed,
+        member=record.target if record.state is JobState.DEAD else None,
+        superseded_by=record.superseded_by,
+        aliases=record.aliases,
+        origin=job.origin,
+    )
+
+
+def _encode(kind: str, line: object) -> bytes:
+    fields = {"type": kind, **converter_for(_LINE_TYPES[kind]).dump(line)}
+    body = json.dumps(fields, separators=(",", ":")).encode()[:-1]
+    return b"%s%s%d}\n" % (body, _CHECKSUM_KEY, crc32(body))
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+def read_export(file: Path, progress: Progress) -> Contents:
+    """Read and validate a whole export file.
+
+    Raises:
+        ExportInvalid: A line is damaged, or the file is incomplete.
+        OSError: The file cannot be read.
+    """
+    with file.open("rb") as stream:
+        return parse_export(stream, str(file), progress)
+
+
+def parse_export(lines: Iterable[bytes], name: str, progress: Progress) -> Contents:
+    """Parse and validate the lines of the export file `name`. See `read_export`."""
+    reader = _Reader(name)
+    for number, text in enumerate(lines, 1):
+        reader.add(number, text)
+        if not number % BATCH_COUNT:
+            reader.validate_jobs()
+            progress("checking", number, 0)
+    return reader.finish()
+
+
+class _Reader:
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._contents: Contents | None = None
+        self._number = 0
+        self._has_ended = False
+        self._unchecked: list[tuple[int, JobRecord]] = []  # each with its line number
+        self._headers: dict[Header, Header] = {}  # Equal options share one object, as they do in a shard.
+
+    def _error(self, number: int, reason: str) -> ExportInvalid:
+        return ExportInvalid(f"{self._name}, line {number}: {reason}; nothing was imported", line=number)
+
+    def add(self, number: int, text: bytes) -> None:
+        self._number = number
+        if self._has_ended:
+            raise self._error(number, "the export has already ended on the previous line")
+        try:
+            self._add_line(_decode(text, is_first=self._contents is None))
+        except ValueError as error:
+            self.validate_jobs()  # Report the first damaged line.
+            raise self._error(number, str(error)) from None
+
+    def _add_line(self, line: object) -> None:
+        contents = self._contents
+        if contents is None:
+            assert isinstance(line, _HeaderLine)
+            self._contents = Contents(line.created_at_ms, line.id, line.epoch)
+            _require(bool(line.id) and is_valid_restore_part(RestorePart([Chunk(epoch=line.epoch)])))
+        elif isinstance(line, _JobLine):
+            _require(line.id not in contents.jobs, "an earlier line has the same id")
+            record = self._record(line)
+            contents.jobs[line.id] = ExportedJob(record, line.origin)
+            self._unchecked.append((self._number, record))
+        elif isinstance(line, _ScheduleLine):
+            timing = line.task, line.frequency_ms, line.fixed_rate, line.number, line.due_at_ms
+            state = ScheduleState(*timing, line.running, line.is_stopped, line.cron, line.is_new)
+            occurrences = [(job, line.task, number) for job, number in line.runs]
+            _require(line.task not in contents.schedules, "an earlier line has a schedule of the same task")
+            _require(is_valid_restore_part(RestorePart([Chunk(schedules=[state], occurrences=occurrences)])))
+            contents.schedules[line.task] = ExportedSchedule(state, line.runs, line.log)
+        elif isinstance(line, _PauseLine):
+            contents.pauses.append(Pause(line.task, line.where, line.at_ms, line.until_ms))
+            _require(is_valid_restore_part(RestorePart([], contents.pauses[-1:])))
+        elif isinstance(line, _EndLine):
+            _require(line.lines == self._number, f"lines were added or removed: the export had {line.lines}")
+            self._has_ended = True
+        else:
+            raise ValueError("a second header: import each export from a file of its own")
+
+    def _record(self, line: _JobLine) -> JobRecord:
+        state, header = JobState(line.state), line.options
+        _require(line.member is None or state is JobState.DEAD, "only a dead letter can have a member")
+        return JobRecord(
+            line.id,
+            header if header.is_unshared else self._headers.setdefault(header, header),
+            *(line.params, line.enqueued_at_ms, state, line.attempt, line.tries),
+            due_at_ms=line.due_at_ms,
+            target=NO_PRIMARY if state is JobState.DOUBTFUL else line.member,
+            outcome=line.outcome,
+            keyed=line.has_custom_id,
+            crash_count=line.crash_count,
+            ended_at_ms=line.ended_at_ms,
+            checkpoint=line.checkpoint,
+            superseded_by=line.superseded_by,
+            aliases=line.aliases,
+        )
+
+    def validate_jobs(self) -> None:
+        """Apply the owner's checks to the jobs that were read since the last call."""
+        unchecked, self._unchecked = self._unchecked, []
+        if not _are_valid([record for _, record in unchecked]):
+            number = next(number for number, record in unchecked if not _are_valid([record]))
+            raise self._error(number, "a value is out of range, or does not fit the state of the job")
+
+    def finish(self) -> Contents:
+        self.validate_jobs()
+        if self._contents is None or not self._has_ended:
+            raise self._error(self._number + 1, "the file is truncated: the line that ends an export is missing")
+        return self._contents
+
+
+def _require(condition: bool, reason: str = "a value is out of range") -> None:
+    if not condition:
+        raise ValueError(reason)
+
+
+def _are_valid(records: list[JobRecord]) -> bool:
+    dead = [record for record in records if record.state is JobState.DEAD]
+    live = [record for record in records if record.state is not JobState.DEAD]
+    return is_valid_restore_part(RestorePart([Chunk(records=live, dead=dead)]))
+
+
+def _decode(text: bytes, *, is_first: bool) -> object:
+    try:
+        raw = json.loads(text)
+    except (ValueError, RecursionError):
+        raise ValueError("not valid JSON" if text.endswith(b"\n") else "the line is truncated") from None
+    _require(type(raw) is dict, "not a JSON object")
+    fields = cast("dict[str, Any]", raw)
+    kind = fields.pop("type", None)
+    if is_first:
+        _require(kind == "header" and fields.get("format") == FORMAT, "not the header of a zhero export")
+        version = fields.get("version")
+        is_newer = type(version) is int and version > VERSION
+        _require(not is_newer, f"the format has version {version}, but this zhero reads version {VERSION}: upgrade")
+        _require(version == VERSION, "the version of the format is invalid")
+    if "crc32" in fields:  # A line that was edited on purpose has no checksum.
+        _require(fields.pop("crc32") == crc32(text[: text.rfind(_CHECKSUM_KEY)]), "the checksum does not match")
+    _require(type(kind) is str and kind in _LINE_TYPES, "unknown type of line")
+    return converter_for(_LINE_TYPES[cast("str", kind)]).load(fields)

@@ -1,0 +1,123 @@
+"""Reading the journals of stopped nodes, without changing or creating any file in their directories."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sqlite3
+import tempfile
+from collections.abc import Generator, Iterable
+from pathlib import Path
+
+from ...cluster.private_files import try_lock
+from ...codec.encodings import WireError
+from ...core.lazy_dataclass import dataclass
+from ...core.schema.ids import NodeId
+from ...core.schema.journal import JournalContents, consistent_subset
+from ...errors import DataDirInvalid, DataDirLocked
+from .data_dir import DATABASE_FILE, LOCK_FILE, RENAMED_DATABASE_FILE
+from .journal import QUARANTINE_PREFIX, system_boot_id
+from .tables import VERSION, Tables, is_damage
+from .wal import find_wal_damage
+
+
+@dataclass(slots=True)
+class StoredJournal:
+    """The journal of one node.
+
+    Attributes:
+        cluster: The name of the cluster; empty if it is unreadable.
+        damage: Descriptions of the damage. If there is any, `contents` has only what could still be read.
+    """
+
+    folder: Path
+    node: NodeId
+    cluster: str
+    contents: JournalContents
+    damage: list[str]
+
+
+def find_journals(roots: Iterable[Path]) -> list[Path]:
+    """Return the directories in or below `roots` that have a journal.
+
+    Raises:
+        DataDirInvalid: One of `roots` has no journal, or a directory cannot be read.
+    """
+
+    def refuse(error: OSError) -> None:
+        if Path(error.filename).name != "lost+found":  # Only root may read this directory of a volume.
+            raise DataDirInvalid(f"can't read {error.filename}: {error.strerror}")
+
+    folders: dict[Path, None] = {}
+    for root in roots:
+        found: list[Path] = []
+        for folder, children, files in os.walk(root, onerror=refuse):
+            children[:] = sorted(name for name in children if not name.startswith(QUARANTINE_PREFIX))
+            if DATABASE_FILE in files or RENAMED_DATABASE_FILE in files:
+                found.append(Path(folder).resolve())
+        if not found:
+            raise DataDirInvalid(f"there is no journal ({DATABASE_FILE}) in or below {root}")
+        folders.update(dict.fromkeys(found))
+    return list(folders)
+
+
+def read_journal(folder: Path) -> StoredJournal:
+    """Read the journal in `folder`.
+
+    Raises:
+        DataDirLocked: A node is using the journal.
+        DataDirInvalid: The journal cannot be read, or has a newer format.
+    """
+    # SQLite writes to a database even to read it, if a crash has left a write-ahead log. So read a private copy.
+    try:
+        with tempfile.TemporaryDirectory(prefix="zhero-journal-") as scratch:
+            copy, wal = Path(scratch, DATABASE_FILE), f"{DATABASE_FILE}-wal"
+            with _locked(folder):
+                is_renamed = not (folder / DATABASE_FILE).exists()
+                shutil.copyfile(folder / (RENAMED_DATABASE_FILE if is_renamed else DATABASE_FILE), copy)
+                if (folder / wal).exists():
+                    shutil.copyfile(folder / wal, copy.with_name(wal))
+            journal = _read_copy(folder, copy)
+    except (sqlite3.Error, OSError) as error:
+        raise DataDirInvalid(f"can't read the journal in {folder}: {error}") from error
+    for segment in journal.contents.segments if journal.damage else ():
+        segment.contents, segment.is_damaged = consistent_subset(segment.contents), True
+    return journal
+
+
+@contextlib.contextmanager
+def _locked(folder: Path) -> Generator[None]:
+    if not (folder / LOCK_FILE).exists():
+        yield
+        return
+    with (folder / LOCK_FILE).open("rb") as lock:
+        if not try_lock(lock.fileno(), is_shared=True):
+            raise DataDirLocked(f"a node is using the journal in {folder}: stop it, or leave out --data-dir")
+        yield
+
+
+def _read_copy(folder: Path, file: Path) -> StoredJournal:
+    journal = StoredJournal(folder, NodeId(b""), "", JournalContents(), [])
+    tables, wal = Tables(DATABASE_FILE, journal.damage), file.with_name(f"{DATABASE_FILE}-wal")
+    if not file.stat().st_size and wal.exists() and wal.stat().st_size:
+        journal.damage.append(f"{file.name} is empty, but {wal.name} is not")
+    with contextlib.closing(sqlite3.connect(file, isolation_level=None)) as db:
+        try:
+            db.execute("PRAGMA locking_mode = EXCLUSIVE")
+            (version,) = db.execute("PRAGMA user_version").fetchone()
+            if version > VERSION:
+                raise DataDirInvalid(f"a newer zhero wrote the journal in {folder}: use that version to read it")
+            if not version and not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
+                journal.damage += find_wal_damage(wal)
+                return journal
+            journal.damage += [text for (text,) in tables.rows(db, "PRAGMA quick_check(10)") if text != "ok"]
+            meta = tables.read_meta(db)
+            journal.damage += find_wal_damage(wal, may_be_torn=meta.get("unsynced", b"") not in (b"", system_boot_id()))
+            journal.node, journal.cluster = NodeId(meta.get("node", b"")), meta.get("cluster", b"").decode()
+            journal.contents = tables.read(db, meta, version)
+        except (sqlite3.Error, WireError, ValueError) as error:
+            if isinstance(error, sqlite3.Error) and not is_damage(error):
+                raise
+            journal.damage.append(str(error))
+    return journal
