@@ -22,7 +22,16 @@ from ..tasks.job import NO_OPTIONS, enqueue_from_shell
 from ..views.models import ClusterView, JobView, JobViews
 from ..views.outcomes import Outcomes
 from ..views.redaction import safe_repr
-from .output import format_duration, format_time, print_notice, printable_lines, show_fields, show_json, show_table
+from .output import (
+    format_duration,
+    format_time,
+    pluralize,
+    print_notice,
+    printable_lines,
+    show_fields,
+    show_json,
+    show_table,
+)
 from .parser import DEFAULT_LIST_COUNT
 from .pauses import format_pause as shown_pause
 from .pauses import pause, resume
@@ -95,7 +104,7 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
         print(f"cluster {client.cluster}: {', '.join(summary(view))}")
         _warn_unresponsive(view.silent)
     if view.degraded:
-        print_notice(f"{_pluralize(view.degraded, 'job')} under-replicated (fewer backups than configured)")
+        print_notice(f"{pluralize(view.degraded, 'job')} under-replicated (fewer backups than configured)")
     for folder, jobs in _orphaned_journals(args, view):
         print_notice(f"no node uses the journal in {folder}: start one more node to recover {jobs} from it")
     for member in view.members:
@@ -110,7 +119,7 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
             "connections to its ports, or correct its `bind` or `advertise` setting"
         )
     for loss in view.losses:
-        jobs = "an unknown number of jobs" if loss.jobs is None else _pluralize(loss.jobs, "job")
+        jobs = "an unknown number of jobs" if loss.jobs is None else pluralize(loss.jobs, "job")
         print_notice(f"{loss.node} died at {loss.at:%Y-%m-%d %H:%M:%S} UTC with {jobs}: {loss.explanation}")
     for task in view.missing:
         print_notice(
@@ -136,7 +145,7 @@ def _orphaned_journals(args: argparse.Namespace, view: ClusterView) -> Iterator[
 
             journal = inspect_journal(folder)
             if journal.is_needed(alive):
-                yield folder, _pluralize(journal.jobs, "job") if journal.jobs else "jobs"
+                yield folder, pluralize(journal.jobs, "job") if journal.jobs else "jobs"
 
 
 def summary(view: ClusterView) -> Iterator[str]:
@@ -144,7 +153,7 @@ def summary(view: ClusterView) -> Iterator[str]:
     if view.pauses:
         yield f"PAUSED {', '.join(map(shown_pause, view.pauses))}"
     active = [member for member in view.members if member.standing in ("alive", "suspect")]
-    yield _pluralize(len(active), "member")
+    yield pluralize(len(active), "member")
     queues = view.queues
     counts = {
         "running": queues["processing"],
@@ -154,15 +163,11 @@ def summary(view: ClusterView) -> Iterator[str]:
     }
     nonzero = [(label, count) for label, count in counts.items() if count]
     for number, (label, count) in enumerate(nonzero):
-        yield f"{_pluralize(count, 'job') if not number else count} {label}"
+        yield f"{pluralize(count, 'job') if not number else count} {label}"
     for limit, count in view.limited.items():
         yield f"the limit {limit} blocks {count} of the waiting jobs"
     if not nonzero:
         yield "no jobs"
-
-
-def _pluralize(count: int, noun: str) -> str:
-    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def _show_details(client: Client, view: ClusterView) -> None:
@@ -230,7 +235,12 @@ def _yes_no(flag: bool) -> str:
 
 
 async def jobs(client: Client, args: argparse.Namespace) -> bool:
-    page = await client.all_jobs(args.name, text=args.text, limit=_limit(args))
+    show_jobs(await client.all_jobs(args.name, text=args.text, limit=list_limit(args)), args)
+    return True
+
+
+def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
+    """Print a list of unfinished jobs."""
     if args.json:
         show_json(list(page.values()))
     else:
@@ -252,10 +262,9 @@ async def jobs(client: Client, args: argparse.Namespace) -> bool:
         )
         _note_more_pages(page)
     _warn_unresponsive(page.silent)
-    return True
 
 
-def _limit(args: argparse.Namespace) -> int | None:
+def list_limit(args: argparse.Namespace) -> int | None:
     """Return the maximum number of jobs to list, or None for no limit.
 
     With `--json` there is no limit by default, because a program that reads the output expects all jobs.
@@ -276,7 +285,12 @@ def _queue_label(job: JobView) -> str | None:
 
 
 async def failed(client: Client, args: argparse.Namespace) -> bool:
-    page = await client.failed_jobs(args.name, text=args.text, limit=_limit(args))
+    show_failed(await client.failed_jobs(args.name, text=args.text, limit=list_limit(args)), args)
+    return True
+
+
+def show_failed(page: JobViews, args: argparse.Namespace) -> None:
+    """Print a list of dead letters."""
     if args.json:
         show_json(list(page.values()))
     else:
@@ -297,7 +311,6 @@ async def failed(client: Client, args: argparse.Namespace) -> bool:
         )
         _note_more_pages(page)
     _warn_unresponsive(page.silent)
-    return True
 
 
 def _format_params(job: JobView) -> str:
@@ -409,11 +422,11 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
 
 async def retry(client: Client, args: argparse.Namespace) -> bool:
     if args.held:
-        print(f"{_pluralize(await for_each_held_job(client, client.retry), 'held job')} will run")
+        print(f"{pluralize(await for_each_held_job(client, client.retry), 'held job')} will run")
         return True
     if args.all is not None:
         print(
-            f"{_pluralize(await for_each_dead_letter(client, args.all, client.retry), 'job')} of {args.all} will "
+            f"{pluralize(await for_each_dead_letter(client, args.all, client.retry), 'job')} of {args.all} will "
             "run again"
         )
         return True
@@ -423,11 +436,11 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:
     if args.held:
-        print(f"{_pluralize(await for_each_held_job(client, client.discard), 'held job')} discarded")
+        print(f"{pluralize(await for_each_held_job(client, client.discard), 'held job')} discarded")
         return True
     if args.all is not None:
         print(
-            f"{_pluralize(await for_each_dead_letter(client, args.all, client.discard), 'job')} of {args.all} discarded"
+            f"{pluralize(await for_each_dead_letter(client, args.all, client.discard), 'job')} of {args.all} discarded"
         )
         return True
     return _report_if_failed(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")

@@ -97,6 +97,10 @@ def _run_command(args: argparse.Namespace, parser: argparse.ArgumentParser) -> b
         return True
     if args.command == "doctor":
         return doctor(args)
+    if args.command in ("export", "import") or getattr(args, "data_dir", None) or getattr(args, "salvage", False):
+        from .exports import run_export_command  # Imported late: most commands need no database.
+
+        return run_export_command(args)
     return asyncio.run(_run_client_command(args))
 
 

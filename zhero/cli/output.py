@@ -86,6 +86,11 @@ def print_notice(text: str) -> None:
     print(f"zhero: {printable(redact_keys(text))}", file=sys.stderr)
 
 
+def pluralize(count: int, noun: str) -> str:
+    """Format a count with its noun, such as "2 jobs"."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
 def format_duration(ms: int) -> str:
     """Format a duration in the largest unit that fits, such as "1.5h"."""
     for unit, size_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):

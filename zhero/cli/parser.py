@@ -111,6 +111,7 @@ def build_parser(version: str) -> Parser:
         )
         help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
         query_command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
+        _add_journal_options(query_command)
     for query_command in (status, schedules, jobs, failed, job, members, stats):
         query_command.add_argument("--json", action="store_true", help=_JSON_HELP)
         _add_connection_options(query_command)
@@ -154,6 +155,15 @@ def build_parser(version: str) -> Parser:
         command.add_argument("name", metavar="NAME", help="name of the task")
         _add_params(command, "select only jobs that were enqueued with this argument")
         _add_connection_options(command)
+
+    export = add("export", "write all jobs, dead letters, schedules and pauses to a file", "zhero export jobs.jsonl")
+    export.add_argument("file", metavar="FILE", help="file to write, readable only by you; - for standard output")
+    _add_journal_options(export)
+    _add_connection_options(export)
+    restore = add("import", "add the contents of an export to the cluster, once", "zhero import jobs.jsonl --paused")
+    restore.add_argument("file", metavar="FILE", help="file from `zhero export`; - for standard input")
+    restore.add_argument("--paused", action="store_true", help="pause the imported tasks, so that no job starts")
+    _add_connection_options(restore)
 
     _add_generate(add("generate", "create the file of a new task, and a test for it", "zhero generate say_hello"))
     keygen = add("keygen", "generate a secret that all nodes of a cluster share", "zhero keygen zhero.secret")
@@ -202,6 +212,18 @@ def _add_connection_options(command: argparse.ArgumentParser) -> None:
         metavar="ENDPOINT",
         help="node to connect to, such as tcp://127.0.0.1:7040; default: a node that runs on this host",
     )
+
+
+def _add_journal_options(command: argparse.ArgumentParser) -> None:
+    """Add the options with which a command reads the journals of a stopped cluster."""
+    command.add_argument(
+        "--data-dir",
+        action="append",
+        type=Path,
+        metavar="DIR",
+        help="read the journals in or below this folder instead of a running cluster; can be repeated",
+    )
+    command.add_argument("--salvage", action="store_true", help="use the readable part of a damaged journal")
 
 
 def _add_cluster(command: argparse.ArgumentParser) -> None:

@@ -1,0 +1,122 @@
+"""The commands `zhero export` and `zhero import`, and the option `--data-dir` of the commands that read journals."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import time
+from pathlib import Path
+
+from ..client import Client
+from ..errors import ConfigError
+from ..exports.contents import Contents, Progress, no_progress
+from ..exports.file_format import export_lines, parse_export, read_export, write_export
+from ..exports.from_cluster import contents_of_cluster
+from ..exports.from_journals import StoppedCluster, read_stopped_cluster
+from ..exports.listing import list_jobs
+from ..exports.restore import restore
+from ..views.exports import ExportSummary, ImportSummary
+from .commands import list_limit, show_failed, show_jobs
+from .output import pluralize, print_notice
+
+STANDARD_STREAM = "-"
+PROGRESS_INTERVAL_S = 1.0
+_CONNECTION_OPTIONS = ("join", "secret_file", "key_file", "allow", "insecure")
+
+
+class _ProgressLines:
+    """Prints the progress on stderr: when a stage begins, and then once per `PROGRESS_INTERVAL_S`."""
+
+    def __init__(self) -> None:
+        self._stage = ""
+        self._next_at_s = 0.0
+
+    def __call__(self, stage: str, done: int, total: int) -> None:
+        if stage != self._stage or time.monotonic() >= self._next_at_s:
+            self._stage, self._next_at_s = stage, time.monotonic() + PROGRESS_INTERVAL_S
+            print_notice(f"{stage}: {min(100, 100 * done // total)} %" if total else f"{stage}: {done}")
+
+
+def run_export_command(args: argparse.Namespace) -> bool:
+    """Run `zhero export`, `zhero import`, or a listing with `--data-dir`."""
+    if args.command == "export":
+        _export(args)
+    elif args.command == "import":
+        _import(args)
+    else:
+        cluster = _read_journals(args, _ProgressLines() if sys.stderr.isatty() else no_progress)
+        is_dead = args.command == "failed"
+        (show_failed if is_dead else show_jobs)(
+            list_jobs(cluster, args.name, args.text, list_limit(args), dead=is_dead), args
+        )
+        for warning in cluster.warnings:
+            print_notice(warning)
+    return True
+
+
+def _read_journals(args: argparse.Namespace, progress: Progress) -> StoppedCluster:
+    if not args.data_dir:
+        raise ConfigError("--salvage applies only to journals: add --data-dir")
+    for name in _CONNECTION_OPTIONS:
+        if getattr(args, name) is not None:
+            raise ConfigError(f"--data-dir reads journals and connects to no node: remove --{name.replace('_', '-')}")
+    return read_stopped_cluster(args.data_dir, args.cluster, progress, salvage=args.salvage)
+
+
+def _client(args: argparse.Namespace) -> Client:
+    return Client(args.cluster, **{name: getattr(args, name) for name in _CONNECTION_OPTIONS})
+
+
+def _export(args: argparse.Namespace) -> None:
+    async def download() -> Contents:
+        async with _client(args) as client:
+            return await contents_of_cluster(client.ask, progress)
+
+    progress = _ProgressLines()
+    if args.file == STANDARD_STREAM and sys.stdout.isatty():
+        raise ConfigError("an export contains sensitive values, so it is not printed on a terminal: name a file")
+    contents = _read_journals(args, progress).contents() if args.data_dir or args.salvage else asyncio.run(download())
+    if args.file == STANDARD_STREAM:
+        try:
+            sys.stdout.buffer.writelines(export_lines(contents, progress))
+            sys.stdout.buffer.flush()
+        except BrokenPipeError:  # Other commands end quietly, but a partial export must not look like a success.
+            raise OSError("the pipe was closed before the export was complete") from None
+    else:
+        write_export(Path(args.file), contents, progress)
+    summary = contents.summary()
+    print(f"exported {_describe(summary)}", file=sys.stderr if args.file == STANDARD_STREAM else sys.stdout)
+    for warning in summary.warnings:
+        print_notice(warning)
+
+
+def _import(args: argparse.Namespace) -> None:
+    async def upload() -> ImportSummary:
+        async with _client(args) as client:
+            return await restore(client.ask, contents, progress, paused=args.paused)
+
+    progress = _ProgressLines()
+    if args.file == STANDARD_STREAM:
+        contents = parse_export(sys.stdin.buffer, "standard input", progress)
+    else:
+        contents = read_export(Path(args.file), progress)
+    summary = asyncio.run(upload())
+    if summary.is_repeated:
+        print(f"the cluster has already imported this export: nothing was added{' or paused' if args.paused else ''}")
+        return
+    print(f"imported {_describe(summary.added)}")
+    if summary.skipped:
+        print(f"skipped {pluralize(summary.skipped, 'job')} that the cluster already has or has finished")
+    if summary.paused:
+        print(f"paused {', '.join(summary.paused)}: start each with `zhero resume NAME`")
+    if summary.added.held:
+        held = pluralize(summary.added.held, "job")
+        print_notice(f"{held} may have run already: decide with `zhero retry --held` or `zhero discard --held`")
+    for warning in summary.added.warnings:
+        print_notice(warning)
+
+
+def _describe(summary: ExportSummary) -> str:
+    jobs, dead = pluralize(summary.jobs, "job"), pluralize(summary.dead_letters, "dead letter")
+    return f"{jobs}, {dead}, {pluralize(summary.schedules, 'schedule')} and {pluralize(summary.pauses, 'pause')}"
