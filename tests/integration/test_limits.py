@@ -19,12 +19,16 @@ CLUSTER = "limits-test"
 TIMEOUT_S = 60.0
 
 PROGRAM = """
-import json, sys, time
+import json, os, sys, time
 import zhero
 
 @zhero.task(max_running=3)
-def work(seconds: float, log: str) -> None:
+def work(seconds: float, log: str, wait_for: int = 1) -> None:
     begun = time.monotonic()
+    with open(log + ".starts", "a") as file:
+        file.write(".")
+    while os.path.getsize(log + ".starts") < wait_for:
+        time.sleep(0.01)
     time.sleep(seconds)
     with open(log, "a") as file:
         file.write(json.dumps([begun, time.monotonic()]) + "\\n")
@@ -89,8 +93,9 @@ def test_max_running_setting_limits_all_tasks_together() -> None:
 
 def test_concurrency_limit_holds_across_three_processes(tmp_path: Path) -> None:
     log = tmp_path / "runs"
+    params = {"seconds": 0.02, "log": str(log), "wait_for": 3}  # the first three runs overlap even on a busy machine
     with nodes(tmp_path, 3) as started, zhero.Client(cluster=CLUSTER) as client:
-        jobs = [client.enqueue_sync("work", {"seconds": 0.02, "log": str(log)}) for _ in range(60)]
+        jobs = [client.enqueue_sync("work", params) for _ in range(60)]
         for job in jobs:
             job.result_sync(TIMEOUT_S)
         assert all(process.poll() is None for process in started)
