@@ -66,6 +66,7 @@ class InDoubtJobs:
         self._shards = shards
         self._returned_at_ms: dict[NodeId, int] = {}
         self._check_at_ms = 0
+        self._checked_state = 0, 0  # the member list's hash and the number of jobs in doubt at the last check
         self.is_idle = True  # no returned primary is being waited for
 
     def process_pending(self, now_ms: int) -> None:
@@ -77,10 +78,13 @@ class InDoubtJobs:
         if not logs:
             self._returned_at_ms.clear()
             self.is_idle = True
-        elif now_ms < self._check_at_ms:
-            self.is_idle = False
+            return
+        state = self._member_list.view_hash, sum(log.shard.count(JobState.DOUBTFUL) for log in logs)
+        if now_ms < self._check_at_ms:
+            # Only a change needs another check. Otherwise each check could cause the next one, without end.
+            self.is_idle = self.is_idle and state == self._checked_state
         else:
-            self._check_at_ms = now_ms + CHECK_INTERVAL_MS
+            self._check_at_ms, self._checked_state = now_ms + CHECK_INTERVAL_MS, state
             self._check_returned_nodes(logs, now_ms)
             self.is_idle = not self._returned_at_ms
 

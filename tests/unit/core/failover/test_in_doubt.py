@@ -6,8 +6,9 @@ from dataclasses import replace
 from functools import partial
 
 from tests.unit.engine_cluster import ONCE, Cluster, Peer, form_cluster
-from zhero.core.failover.in_doubt import HANDOFF_WAIT_MS
+from zhero.core.failover.in_doubt import HANDOFF_WAIT_MS, InDoubtJobs
 from zhero.core.limits import Limits
+from zhero.core.membership.member_list import MemberList
 from zhero.core.schema.events import JobFinished, JobsInDoubt
 from zhero.core.schema.gossip import MemberUpdates
 from zhero.core.schema.ids import JobId
@@ -151,3 +152,13 @@ def test_job_that_its_primary_finished_long_ago_is_not_reported_as_lost() -> Non
     cluster.heal()
     cluster.until(lambda: successor.engine.shards.find_job(job) is None, 90_000)
     assert not [event for event in successor.events_of(JobFinished) if event.job == job]
+
+
+def test_unchanged_jobs_in_doubt_need_no_further_check() -> None:
+    cluster = form_cluster("a", "b", "c")
+    successor, _ = taken_over(cluster, 2)
+    members = MemberList(successor.engine.me)
+    in_doubt = InDoubtJobs(members, successor.engine.shards)
+    for _ in range(2):  # One step of the engine can call the component several times.
+        in_doubt.process_pending(successor.clock_ms)
+    assert in_doubt.deadline_ms() is None
