@@ -301,11 +301,15 @@ class OccurrenceChecker:
         return f"the cron job due at {skipped_ms} was skipped after the job due at {series.number}"
 
     def _cluster_was_available(self, due_us: int) -> bool:
-        """Return whether the cluster could start a job due at `due_us`: a node was up, and no live node was stalled."""
+        """Return whether the cluster could start a job due at `due_us`: a node was up, and no live node was stalled.
+
+        A node that is stopping does not count, because it starts no scheduled runs while it waits for a successor.
+        """
         processes = self._fault_history.processes
         return all(process.loop.ran_between(due_us, due_us) for process in processes if not process.has_exited) and any(
             process.started_at_us + _SLACK_US <= due_us
             and (not process.has_exited or due_us + _START_DELAY_MAX_US < process.exited_at_us)
+            and (not process.observed.is_leaving or due_us < process.observed.leaving_since_us)
             for process in processes
         )
 

@@ -23,6 +23,7 @@ class ObservedState:
         changed_at_us: The last time that the definitions changed, or that the capacity changed to or from zero.
         capacity: The number of jobs that the executor accepts.
         is_leaving: Whether the node was asked to shut down.
+        leaving_since_us: The time of the first such request.
         has_left: Whether the node has reported that its shutdown is complete.
         left_at_us: The time of that report.
         abandoned_count: The number of jobs that the node could not hand off.
@@ -36,6 +37,7 @@ class ObservedState:
         self.changed_at_us = 0
         self.capacity = 0
         self.is_leaving = False
+        self.leaving_since_us = 0
         self.has_left = False
         self.left_at_us = 0
         self.abandoned_count = 0
@@ -56,6 +58,7 @@ class ObservedState:
             self.capacity = step.argument
         for _, call in step.calls:
             if isinstance(call, Leave):
+                self.leaving_since_us = self.leaving_since_us or step.at_us
                 # Use a slightly earlier deadline, because the node measures the time on its own clock.
                 self.is_leaving, self._leave_deadline_us = True, step.at_us + 980 * call.within_ms - 1000
         for effect in step.effects:
