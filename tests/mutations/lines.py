@@ -136,7 +136,7 @@ LINES: dict[str, LineMutation] = {
         "P2", "failover.placement", "self.rejoin.verify(log, now_ms)", "pass", "late"
     ),
     "the runs of a rejoined worker are started again": LineMutation(
-        "P2", "failover.workers", "    if current is None:", "    if True:"
+        "P2", "failover.workers", "    if current is not None:", "    if False:"
     ),
     # --- P3: no job starts early ---
     "a takeover uses the wrong clock offset": LineMutation(

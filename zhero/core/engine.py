@@ -199,7 +199,7 @@ class Engine:
         self._inspection.minutes.advance(now_ms)
         slots = self._member_list.local.slots if self._assignments.accepts_jobs else 0
         local = self._member_list.local
-        local.shards = summarize(self._shards, self._member_list)
+        local.shards = summarize(self._shards)
         local.is_taking_over = self._pending_work.cluster and not self._placement.takeover.is_idle
         return self._membership.make_heartbeat(now_ms, slots, self._replicas.full_percent())
 

@@ -148,6 +148,8 @@ MEMBERS_MAX_COUNT = 2_000
 TOMBSTONE_MS = 24 * 3600 * 1000
 """How long members remember the incarnation of a node that has died or left."""
 
+SUMMARY_BACKUPS_MAX_COUNT = 8
+"""The maximum number of backups that a heartbeat lists for one shard. Old and new backups can overlap."""
 LOSS_TTL_MS = 24 * 3600 * 1000
 """How long the cluster's status shows a lost shard."""
 LOSSES_MAX_COUNT = 100

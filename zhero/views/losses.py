@@ -44,6 +44,8 @@ class LossView:
                 "no live node has a replica of the delayed queue (delayed, limited and unique jobs, workflows and "
                 "dynamic schedules), so that queue starts empty"
             )
+        if self.jobs == 0:
+            what += "; the shard was empty at the last heartbeat, so this affects only jobs that were accepted since"
         if self.awaits_journal:
             return f"{what}; the jobs continue when a dead node returns with its durable disk"
         return f"{what}; the jobs are lost unless the node returns with its memory or its journal"

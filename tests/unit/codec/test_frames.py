@@ -371,7 +371,7 @@ MESSAGES: list[Message] = [
         250,
         True,
         1_800_000_000_500,
-        shards=(ShardSummary(ShardId("own", ME, 1), 5, True, False),),
+        shards=(ShardSummary(ShardId("own", ME, 1), 5, (PEER.node,)),),
     ),
     Ping(5),
     Pong(5),

@@ -1,7 +1,6 @@
 """When and where a job runs again after its worker has died. `jobs/crashes.py` has the rules and defines *suspect*.
 
-Any such job may kill its next worker too, and with it the worker's host: a container that exhausts its memory is killed
-as a whole. The job therefore goes to the host whose loss costs least.
+Any such job may kill its next worker too. The job therefore goes to the worker whose loss costs least (`risks.py`).
 
 Suspects start one at a time, so that a further death shows which of them is guilty, and so that several guilty jobs
 cannot kill all hosts at once. They are transferred to the delayed shard, so that the owner can decide this alone.
@@ -24,6 +23,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState
 from ..schema.pending_work import PendingWork
 from ..schema.records import JobRecord
+from .risks import Risk, assess_risks
 
 POLL_MS = 250
 """How often the primary checks whether a held job can start."""
@@ -37,14 +37,6 @@ The wait must end, because the first suspect may run forever, or may wait for th
 """
 PATIENCE_FACTOR = 4
 """How long a suspect that is due waits for a safer worker than those that are free."""
-
-
-class _Risk(NamedTuple):
-    """The reasons against giving a job to a worker, most important first."""
-
-    may_be_dead: bool
-    has_last_copy: bool
-    has_delayed_shard: bool
 
 
 class _Trial(NamedTuple):
@@ -76,14 +68,14 @@ class Reruns:
         self._delay_ms = shards.own.shard.limits.crash_delay_ms
         self._trials: dict[JobId, _Trial] = {}
         self._scan_at_ms = 0
-        self._quiet_until_ms = 0
-        self._risks: dict[Incarnation, _Risk] = {}
+        self._crashed_at_ms: int | None = None  # when a suspect last killed its worker
+        self._risks: dict[Incarnation, Risk] = {}
         self._risks_at_ms = -1
         self.poll_at_ms: int | None = None  # None if no job is held, and no suspect is running
 
     def handle_suspect_crashed(self, now_ms: int) -> None:
-        """Start no suspect until the worker that has just died while running one has had time to restart."""
-        self._quiet_until_ms = now_ms + self._delay_ms
+        """Start no further suspect until the worker that has just died is replaced, or has had time to restart."""
+        self._crashed_at_ms = now_ms
 
     def place(self, shard: Shard, record: JobRecord, default: Member, now_ms: int) -> Member | None:
         """Return the worker for a job that was just taken from the ready queues, or hold the job and return None.
@@ -149,8 +141,10 @@ class Reruns:
 
     def _apart_from_trials(self, workers: list[Member], now_ms: int) -> list[Member]:
         """Return the workers on which a further suspect may start now."""
-        if now_ms < self._quiet_until_ms:
-            return []
+        if self._crashed_at_ms is not None:
+            is_replaced = (self._member_list.last_added_at_ms or 0) > self._crashed_at_ms
+            if not is_replaced and now_ms < self._crashed_at_ms + self._delay_ms:
+                return []
         busy: set[Incarnation] = set()
         may_share = True
         for record, since_ms in self._running_trials(now_ms):
@@ -185,34 +179,11 @@ class Reruns:
                 del self._trials[job]
         return running
 
-    def _assess(self, now_ms: int) -> dict[Incarnation, _Risk]:
+    def _assess(self, now_ms: int) -> dict[Incarnation, Risk]:
         """Return the risk of each member."""
         members = self._member_list
         if now_ms == self._risks_at_ms and self._risks.keys() == members.members.keys():
             return self._risks
-        members.local.shards = summarize(self._shards, members)
-        died_at_ms = {
-            departed.info.host: departed.since_ms
-            for departed in members.departed.values()
-            if departed.state is MemberState.DEAD
-        }
-        # If the cluster has only ever had one host, its members die separately, or else no choice would help.
-        is_one_host = len({*died_at_ms, *[member.info.host for member in members]}) == 1
-        last_copies: set[object] = set()
-        delayed: set[object] = set()
-        for member in members:
-            unit = member.incarnation if is_one_host else member.info.host
-            for summary in member.shards:
-                if summary.shard_id.name == "delayed":
-                    delayed.add(unit)
-                survives = summary.is_replicated if is_one_host else summary.is_on_other_host
-                if summary.jobs and not (survives or member.info.durable_disk):
-                    last_copies.add(unit)
-        self._risks_at_ms, self._risks = now_ms, {}
-        for member in members:
-            unit = member.incarnation if is_one_host else member.info.host
-            # A job that is sent to the dead sibling of a dead member would count the same crash twice.
-            is_silent = not is_one_host and member.last_seen_at_ms <= died_at_ms.get(member.info.host, -1)
-            may_be_dead = member is not members.local and (is_silent or member.state is MemberState.SUSPECT)
-            self._risks[member.incarnation] = _Risk(may_be_dead, unit in last_copies, unit in delayed)
+        members.local.shards = summarize(self._shards)
+        self._risks_at_ms, self._risks = now_ms, assess_risks(members, now_ms)
         return self._risks

@@ -1,12 +1,14 @@
 """Detection of lost shards: the primary has died, and no member takes the shard over.
 
-Each heartbeat has the number of jobs in the sender's shards. When a member dies, every node watches its non-empty
-shards until they have a new primary. A shard without one is lost if all of these conditions hold:
+Each heartbeat has the number of jobs in the sender's shards. When a member dies, every node watches its shards until
+they have a new primary. A shard without one is lost if all of these conditions hold:
 
 1. All members have the same member list, so all of them know about the death.
 2. No member has a replica that is waiting for a takeover.
 3. A final query finds no member whose shards include the lost shard's log. Such a member may have taken the shard over,
    while the announcement never reached this node.
+
+A shard that was empty at the last heartbeat is reported too, because its primary may have accepted jobs since then.
 
 The oldest member checks first and sends its report to all members, so that only one node logs the loss. Each younger
 member waits longer, in case the older ones have died or never knew the shard.
@@ -24,6 +26,7 @@ from ..membership.lifecycle import Stage
 from ..membership.member_list import DepartedMember, Member
 from ..schema.events import ShardLost
 from ..schema.gossip import LINEAGE_PROTOCOL
+from ..schema.ids import NodeId
 from ..schema.losses import ShardLoss
 from ..schema.members import Incarnation, MemberState, ShardId, ShardSummary
 from ..schema.messages import QueryAssignments
@@ -53,7 +56,7 @@ class _Watch:
 
     departed: DepartedMember
     jobs: int | None
-    is_replicated: bool
+    backups: tuple[NodeId, ...]
     calm_since_ms: int
 
 
@@ -92,14 +95,16 @@ class LossDetection:
         """Start to watch the shards of a dead member. `delayed` is the id that the delayed shard had until now."""
         if departed.state is not MemberState.DEAD:
             return  # A node that stops gracefully reports itself what it leaves behind.
+        needs_backup = self._context.shards.own.shard.limits.backups > 0
         for summary in departed.shards:
-            if summary.jobs:
-                self._watches[summary.shard_id] = _Watch(departed, summary.jobs, summary.is_replicated, now_ms)
+            # A shard that is still waiting for its first backup accepts no jobs.
+            if summary.jobs or summary.backups or not needs_backup:
+                self._watches[summary.shard_id] = _Watch(departed, summary.jobs, summary.backups, now_ms)
         if departed.protocol is not None and departed.protocol < LINEAGE_PROTOCOL:
             incarnation = departed.info.incarnation
-            self._watches[ShardId("own", incarnation, 1)] = _Watch(departed, None, False, now_ms)
+            self._watches[ShardId("own", incarnation, 1)] = _Watch(departed, None, (), now_ms)
             if delayed is not None and delayed.primary == incarnation:
-                self._watches[delayed] = _Watch(departed, None, False, now_ms)
+                self._watches[delayed] = _Watch(departed, None, (), now_ms)
 
     def process_pending(self, now_ms: int) -> None:
         """Check the watched shards, and mark the lost shards that have returned."""
@@ -118,7 +123,10 @@ class LossDetection:
                 watch.calm_since_ms = now_ms
                 self._queries.cancel(barrier)
             elif now_ms >= watch.calm_since_ms + self._wait_ms() and not self._queries.is_in_progress(barrier):
-                self._queries.start(barrier, partial(self._decide, shard_id), now_ms, logs=[log_id_of(shard_id)])
+                # A member whose event loop is blocked may have the replica, so its reply is needed too.
+                required = [member.incarnation for member in self._members.peers]
+                decide = partial(self._decide, shard_id)
+                self._queries.start(barrier, decide, now_ms, required=required, logs=[log_id_of(shard_id)])
 
     def _is_recovered(self, loss: ShardLoss) -> bool:
         # A node keeps its id only if it keeps its memory or its journal.
@@ -132,7 +140,10 @@ class LossDetection:
         """Return whether a shard has a primary again, or another member has reported its loss."""
         if shard_id in self._losses or self._members.get_by_node(watch.departed.info.incarnation.node) is not None:
             return True
-        current = self._context.moves.resolve(shard_id)
+        moves = self._context.moves
+        if watch.jobs is None:  # The heartbeats of zhero 0.2.0 do not show the term of a shard.
+            shard_id = max([shard_id, *[source for source in moves.destinations if source[:2] == shard_id[:2]]])
+        current = moves.resolve(shard_id)
         successor = self._members.get_by_node(current.primary.node)
         if successor is not None:
             self._credit(successor, current, watch.jobs or 0)
@@ -143,7 +154,7 @@ class LossDetection:
         known = next((summary for summary in successor.shards if summary.shard_id == shard_id), None)
         if jobs and (known is None or known.jobs < jobs):
             others = [summary for summary in successor.shards if summary.shard_id.name != shard_id.name]
-            successor.shards = (*others, ShardSummary(shard_id, jobs, False, False))
+            successor.shards = (*others, ShardSummary(shard_id, jobs, ()))
 
     def _may_decide(self, watch: _Watch, now_ms: int) -> bool:
         members = self._members
@@ -166,8 +177,10 @@ class LossDetection:
         local_logs, _ = self._context.known_to(QueryAssignments(0, shard_id, 0, [log_id_of(shard_id)], []))
         if query.known_logs or local_logs or self._is_resolved(shard_id, watch):
             return
+        if not watch.jobs and any(map(members.get_by_node, watch.backups)):
+            return  # A primary releases the backups of an empty shard when it stops, and its leave message can be lost.
         info, wall_ms = watch.departed.info, members.pauses.wall_clock_ms(now_ms)
-        awaits_journal = info.durable_disk or (watch.is_replicated and self._has_absent_durable_member(watch))
+        awaits_journal = info.durable_disk or self._has_absent_durable_backup(watch)
         loss = ShardLoss(shard_id, info.incarnation, info.name, watch.jobs, wall_ms, awaits_journal)
         self._losses.merge([loss], wall_ms)
         self._losses.reported_count += not awaits_journal
@@ -175,11 +188,7 @@ class LossDetection:
         for member in members.others:
             self._send_losses(member.incarnation)
 
-    def _has_absent_durable_member(self, watch: _Watch) -> bool:
-        """Return whether a member that may have been the shard's backup has died too, and has a durable disk."""
-        return any(
-            other.info.durable_disk
-            and abs(other.since_ms - watch.departed.since_ms) < CALM_WAIT_MAX_MS
-            and self._members.get_by_node(incarnation.node) is None
-            for incarnation, other in self._members.departed.items()
-        )
+    def _has_absent_durable_backup(self, watch: _Watch) -> bool:
+        """Return whether a backup of the shard is gone too, and has its replica on a durable disk."""
+        absent = [node for node in watch.backups if self._members.get_by_node(node) is None]
+        return any(item.node in absent and other.info.durable_disk for item, other in self._members.departed.items())

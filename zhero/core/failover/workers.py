@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 
 from ..dispatch.occurrences import is_superseded
-from ..jobs.crashes import POISON_DEATHS, SUSPECT_DEATHS, is_suspect, poison_outcome, rerun_delay_ms, suspect_outcome
+from ..jobs.crashes import (
+    POISON_DEATHS,
+    SUSPECT_DEATHS,
+    can_kill,
+    is_suspect,
+    poison_outcome,
+    rerun_delay_ms,
+    suspect_outcome,
+)
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import Adopted, DeadLettered, Done, Imported, Orphaned, RetryAt, Unassigned, WorkerRejoined
@@ -90,10 +98,12 @@ def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, onl
             context.dispositions.handle_reports(log, worker, [report], now_ms)
     for worker in sorted(_pinned_members(log.shard) | log.shard.assigned_counts.keys()):
         if worker not in context.members and only_node in (None, worker.node):
-            release_worker(context, log, worker, now_ms)
+            release_worker(context, log, worker, now_ms, is_progress_unknown=True)
 
 
-def release_worker(context: FailoverContext, log: ShardLog, worker: Incarnation, now_ms: int) -> None:
+def release_worker(
+    context: FailoverContext, log: ShardLog, worker: Incarnation, now_ms: int, *, is_progress_unknown: bool = False
+) -> None:
     """Requeue the jobs of a departed worker. If its process has rejoined, the process keeps them instead."""
     current = context.members.current_incarnation(worker)
     if current is not None:
@@ -102,7 +112,15 @@ def release_worker(context: FailoverContext, log: ShardLog, worker: Incarnation,
     final_state, dispatcher = context.members.final_state(worker), context.dispatcher
     if final_state is MemberState.DEAD and any(record.worker == worker for record in log.shard.assigned_suspects()):
         dispatcher.reruns.handle_suspect_crashed(now_ms)
-    for event in requeue_jobs_of(log, worker, now_ms, final_state=final_state, unsent=dispatcher.unsent_jobs):
+    events = requeue_jobs_of(
+        log,
+        worker,
+        now_ms,
+        final_state=final_state,
+        unsent=dispatcher.unsent_jobs,
+        is_progress_unknown=is_progress_unknown,
+    )
+    for event in events:
         context.outbox.emit(event)
 
 
@@ -172,12 +190,14 @@ def requeue_jobs_of(
     *,
     final_state: MemberState | None,
     unsent: Container[JobId] = (),
+    is_progress_unknown: bool = False,
 ) -> list[JobRetried]:
     """Requeue the jobs of a member that has died or left. Jobs that cannot run again are finished instead.
 
     Args:
         final_state: DEAD or LEFT, or None if that is not known. Only a death counts against a job.
         unsent: The assigned jobs that were never sent to the member.
+        is_progress_unknown: Whether this node has just become the primary, and so does not know which jobs had started.
 
     Returns:
         An event for each job that must wait before it runs again (see `jobs/crashes.py`).
@@ -187,7 +207,8 @@ def requeue_jobs_of(
         child_records = [shard.record_of(child) for child, member in children.pending.items() if member == incarnation]
         # A broadcast that reaches a member as it leaves has not failed.
         outcomes = [
-            _SKIPPED if final_state is MemberState.LEFT and not record.attempt else _LOST for record in child_records
+            _SKIPPED if final_state is MemberState.LEFT and _is_unstarted(record, is_progress_unknown) else _LOST
+            for record in child_records
         ]
         if child_records:
             log.append(Done([record.job for record in child_records], outcomes, now_ms))
@@ -204,7 +225,7 @@ def requeue_jobs_of(
     suspects = [record.job for record in assigned if is_suspect(record)]
     for record in assigned:
         # The job need not be RUNNING: a job that blocks the event loop kills its worker before the start is reported.
-        may_have_killed = final_state is MemberState.DEAD and record.job not in unsent
+        may_have_killed = final_state is MemberState.DEAD and record.job not in unsent and can_kill(record.header)
         if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
             log.append(Done([record.job], [_LOST], now_ms))
         elif record.cancel_requested:
@@ -219,6 +240,13 @@ def requeue_jobs_of(
         log.append(Orphaned(requeued, killed))
     records = [shard.record_of(job) for job in killed]
     return [_delay_suspect(log, record, now_ms) for record in records if record.crash_count >= SUSPECT_DEATHS]
+
+
+def _is_unstarted(record: JobRecord, is_progress_unknown: bool) -> bool:
+    """Return whether a job had never started when its worker left gracefully."""
+    # A leaving worker reports every job that it has started, so this assignment was still on its way.
+    is_in_transit = record.attempt == 1 and record.state is JobState.ASSIGNED and not is_progress_unknown
+    return is_in_transit or not record.attempt
 
 
 def _delay_suspect(log: ShardLog, record: JobRecord, now_ms: int) -> JobRetried:

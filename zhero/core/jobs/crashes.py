@@ -15,12 +15,19 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from ..schema.records import JobRecord
-from ..schema.values import Failure, Outcome, Status
+from ..schema.schedules import SCHEDULE_TASK
+from ..schema.values import Failure, Header, Outcome, Status
+from ..schema.workflows import WORKFLOW_TASK
 
 SUSPECT_DEATHS = 2
 POISON_DEATHS = 3
 DOUBLINGS_MAX_COUNT = 6
 NODE_DIED = "NodeDied"
+
+
+def can_kill(header: Header) -> bool:
+    """Return whether a job runs a task of the application. The built-in jobs of schedules and workflows do not."""
+    return header.task not in (SCHEDULE_TASK, WORKFLOW_TASK)
 
 
 def is_suspect(record: JobRecord) -> bool:

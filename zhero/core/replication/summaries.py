@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from ..membership.member_list import MemberList
+from ..limits import SUMMARY_BACKUPS_MAX_COUNT
 from ..schema.members import ShardSummary
 from .log import LocalShards, ShardLog
 
 
-def summarize(shards: LocalShards, members: MemberList) -> tuple[ShardSummary, ...]:
+def summarize(shards: LocalShards) -> tuple[ShardSummary, ...]:
     """Return a summary of each shard whose primary is this node."""
-    return tuple(_summarize(log, members) for log in shards.logs)
+    return tuple(map(_summarize, shards.logs))
 
 
-def _summarize(log: ShardLog, members: MemberList) -> ShardSummary:
-    in_sync = [members.get(incarnation) for incarnation, backup in log.backups.items() if backup.acked_index >= 0]
-    hosts = {member.info.host for member in in_sync if member is not None}
+def _summarize(log: ShardLog) -> ShardSummary:
     jobs = len(log.shard) + len(log.shard.dead) - log.shard.runtime_schedules.inactive_count
-    return ShardSummary(log.id, jobs, bool(hosts), bool(hosts - {members.local.info.host}))
+    backups = [incarnation.node for incarnation, backup in log.backups.items() if backup.acked_index >= 0]
+    return ShardSummary(log.id, jobs, tuple(backups[:SUMMARY_BACKUPS_MAX_COUNT]))

@@ -139,11 +139,9 @@ class ShardSummary(NamedTuple):
 
     Attributes:
         jobs: The number of unfinished jobs, dead letters and dynamic schedules.
-        is_replicated: Whether another member has an in-sync replica.
-        is_on_other_host: Whether a member on another host has an in-sync replica.
+        backups: The ids of the nodes that have an in-sync replica.
     """
 
     shard_id: ShardId
     jobs: int
-    is_replicated: bool
-    is_on_other_host: bool
+    backups: tuple[NodeId, ...]

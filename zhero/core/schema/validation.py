@@ -32,6 +32,7 @@ from ..limits import (
     RUNNING_MAX_COUNT,
     SENSITIVE_MAX_COUNT,
     STEPS_MAX_COUNT,
+    SUMMARY_BACKUPS_MAX_COUNT,
     UNIQUE_BY_MAX_COUNT,
     UNIQUE_DEFAULTS_MAX_BYTES,
     UNIQUE_KEY_MAX_BYTES,
@@ -117,7 +118,9 @@ def is_valid_member_update(update: MemberUpdate) -> bool:
 
 def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
     """Return whether all numbers in the heartbeat are in range."""
-    return len(heartbeat.shards) <= 2 and are_valid_numbers(
+    if len(heartbeat.shards) > 2 or any(len(item.backups) > SUMMARY_BACKUPS_MAX_COUNT for item in heartbeat.shards):
+        return False
+    return are_valid_numbers(
         *[summary.jobs for summary in heartbeat.shards],
         heartbeat.number,
         heartbeat.join_number,

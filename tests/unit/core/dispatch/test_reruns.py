@@ -14,7 +14,7 @@ from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.entries import CheckpointSaved
 from zhero.core.schema.events import JobFinished, JobRetried
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import FindJob, GetStats, JobList, Stats
+from zhero.core.schema.requests import CancelJob, FindJob, GetStats, JobList, Stats
 from zhero.core.schema.values import JobState, TaskSpec
 
 DELAY_MS = 6_000
@@ -192,7 +192,7 @@ def test_several_guilty_jobs_never_kill_two_nodes_at_once() -> None:
     pods.run_until_deaths(5)
     pods.run(1_000)
     assert pods.poisoned() == ["hog"] * 3
-    assert min(pods.gaps_ms()[1:]) >= DELAY_MS
+    assert min(pods.gaps_ms()[1:]) >= RESTART_MS
 
 
 def test_innocent_job_survives_on_a_single_node() -> None:
@@ -257,3 +257,57 @@ def test_job_that_saves_checkpoints_is_delayed_but_never_poisoned() -> None:
         pods.run_until_deaths(count)
     assert min(pods.gaps_ms()[1:]) >= DELAY_MS
     assert not pods.poisoned()
+
+
+@pytest.mark.parametrize("names", ["abc", "cab", "bca"])
+def test_first_rerun_avoids_the_last_copy_of_the_delayed_queue(names: str) -> None:
+    cluster = form_cluster(*names, run_duration_ms=RUN_MS)
+    (owner,) = [peer for peer in cluster.peers.values() if peer.is_owner]
+    others = [peer for peer in cluster.peers.values() if peer is not owner]
+    owner.put("t", 20, delay_ms=3_600_000)
+    assert owner.engine.shards.delayed is not None
+    (safe,) = [peer for peer in others if peer.incarnation not in owner.engine.shards.delayed.backups]
+    for peer in others:
+        peer.do(partial(peer.engine.set_capacity, 0))
+    cluster.run(1_000)
+    jobs = safe.put("t", 3)
+    cluster.run(100)
+    for peer in others:
+        peer.do(partial(peer.engine.set_capacity, 4))
+    cluster.run(1_000)
+    cluster.kill(owner.name)
+    cluster.run(1_000)
+    assert cluster.runs_by_peer(jobs) == {owner.name: 3, safe.name: 3}
+
+
+def test_suspect_keeps_its_position_in_a_strict_order() -> None:
+    pods = Pods(3, replace(HOG, limits=(LimitSpec("hog()", 1, in_order=True),)))
+    pods.define_hog()
+    first, second = pods.live[0].put("hog", 2)
+    pods.run_until_deaths(4)
+    assert [started.run.job for started in pods.cluster.runs_of([first, second])][:4] == [first] * 3 + [second]
+
+
+def test_waiting_suspect_leaves_its_permit_to_other_jobs() -> None:
+    limits = (LimitSpec("shared", running=1),)
+    pods = Pods(4, replace(HOG, limits=limits))
+    pods.replaces = False
+    for peer in pods.live:
+        peer.define(T, pods.hog, TaskSpec("other", limits=limits))
+    pods.cluster.run(100)
+    pods.live[0].put("hog")
+    pods.run_until_deaths(2)
+    pods.run(1_000)
+    jobs = pods.live[0].put("other")
+    pods.run(1_000)
+    assert (len(pods.cluster.runs_of(jobs)), len(pods.deaths_ms)) == (1, 2)
+
+
+def test_waiting_suspect_can_be_cancelled() -> None:
+    pods = Pods(4)
+    pods.define_hog()
+    (job,) = make_suspects(pods, "hog")
+    pods.run(1_000)
+    pods.live[0].ask_and_wait(CancelJob(job))
+    pods.run(6 * DELAY_MS)
+    assert (len(pods.deaths_ms), pods.live[0].outcomes([job])) == (2, {"cancelled": 1})

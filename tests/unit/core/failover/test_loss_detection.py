@@ -9,12 +9,18 @@ from itertools import permutations
 import pytest
 
 from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
+from zhero.core import components
+from zhero.core.failover import loss_detection
 from zhero.core.limits import LOSS_TTL_MS, LOSSES_MAX_COUNT, Limits
 from zhero.core.membership.losses import LossList
-from zhero.core.schema.events import ShardLost
+from zhero.core.membership.membership import Membership
+from zhero.core.replication.log import ShardLog
+from zhero.core.schema.events import PeerDied, ShardLost
+from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.losses import ShardLoss
 from zhero.core.schema.members import Incarnation, ShardId
+from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import ClusterStatus, GetStats, GetStatus, Leave, Stats
 from zhero.views.log import format_event
 
@@ -68,7 +74,7 @@ def test_delayed_queue_that_dies_with_its_backup_is_reported() -> None:
         cluster.kill(peer.name)
     cluster.kill(owner.name)
     cluster.run(20_000)
-    assert reports(cluster) == [(owner.name, "delayed", 5)]
+    assert [report for report in reports(cluster) if report[2]] == [(owner.name, "delayed", 5)]
 
 
 def test_loss_is_reported_if_the_oldest_member_dies_before_it_reports() -> None:
@@ -80,7 +86,7 @@ def test_loss_is_reported_if_the_oldest_member_dies_before_it_reports() -> None:
     cluster.run(1_000)
     cluster.kill(oldest)
     cluster.run(20_000)
-    assert reports(cluster) == [(youngest, "own", 2)]
+    assert [report for report in reports(cluster) if report[0] == youngest] == [(youngest, "own", 2)]
 
 
 def test_jobs_that_were_just_taken_over_count_for_their_new_primary() -> None:
@@ -99,10 +105,71 @@ def test_jobs_that_were_just_taken_over_count_for_their_new_primary() -> None:
 
 
 @pytest.mark.parametrize("count", [0, 3])
-def test_shard_that_is_empty_or_replicated_is_not_reported(count: int) -> None:
-    cluster = idle_cluster("abc", None if count else NO_BACKUPS)
+def test_replicated_shard_is_not_reported(count: int) -> None:
+    cluster = idle_cluster("abc")
     lose(cluster, next(name for name, peer in cluster.peers.items() if peer.is_owner), count)
     assert reports(cluster) == []
+
+
+@pytest.mark.parametrize("backups", [0, 1])
+def test_jobs_that_were_accepted_after_the_last_heartbeat_are_reported(backups: int) -> None:
+    cluster = idle_cluster("abcd", Limits(backups=backups))
+    cluster.run(1_000)
+    primary = next(peer for peer in cluster.peers.values() if not peer.is_owner)
+    primary.put("t", 3)
+    for peer in cluster.peers.values():
+        if peer is primary or peer.incarnation in primary.engine.shards.own.backups:
+            cluster.kill(peer.name)
+    cluster.run(30_000)
+    assert (primary.name, "own", 0) in reports(cluster)
+
+
+def test_graceful_stop_whose_leave_message_is_lost_is_not_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = idle_cluster("abc")
+    cluster.run(1_000)
+    leaver = next(peer for peer in cluster.peers.values() if not peer.is_owner)
+    monkeypatch.setattr(Membership, "leave", lambda membership: None)
+    leaver.ask_and_wait(Leave(5_000))
+    cluster.kill(leaver.name)
+    cluster.run(30_000)
+    assert any(peer.events_of(PeerDied) for peer in cluster.peers.values())
+    assert reports(cluster) == []
+
+
+def test_replica_on_a_blocked_backup_is_not_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loss_detection, "CALM_WAIT_MAX_MS", 1_000)
+    cluster = idle_cluster("abc")
+    primary = next(peer for peer in cluster.peers.values() if not peer.is_owner)
+    (job,) = primary.put("t")
+    cluster.run(1_000)
+    (backup,) = [peer for peer in cluster.peers.values() if peer.incarnation in primary.engine.shards.own.backups]
+    backup.blocked_since_ms = cluster.now_ms
+    cluster.kill(primary.name)
+    cluster.run(20_000)
+    backup.blocked_since_ms = None
+    cluster.run(20_000)
+    assert backup.engine.shards.find_job(job) is not None
+    assert reports(cluster) == []
+
+
+@pytest.mark.parametrize(("backups", "expected"), [(1, []), (0, [None])])
+def test_member_of_the_previous_release_is_reported_only_without_a_replica(
+    backups: int, expected: list[None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a member does not publish its shards, so the others do not know their terms."""
+    monkeypatch.setattr(components, "ShardLog", lambda shard, term=3: ShardLog(shard, term))
+    cluster = idle_cluster("abc", Limits(backups=backups))
+    old = next(peer for peer in cluster.peers.values() if not peer.is_owner)
+    make_heartbeat = old.engine.make_heartbeat
+
+    def old_heartbeat(now_ms: int) -> Frame:
+        (heartbeat,) = make_heartbeat(now_ms).messages
+        assert isinstance(heartbeat, Heartbeat)
+        return Frame(old.incarnation, None, [replace(heartbeat, protocol=2, shards=())])
+
+    monkeypatch.setattr(old.engine, "make_heartbeat", old_heartbeat)
+    lose(cluster, old.name)
+    assert [jobs for _, _, jobs in reports(cluster)] == expected
 
 
 def test_graceful_stop_is_not_reported() -> None:
@@ -145,11 +212,12 @@ def test_shard_on_a_durable_disk_waits_for_its_journal() -> None:
 
 def test_report_is_withdrawn_when_a_partition_heals() -> None:
     cluster = idle_cluster("abc", NO_BACKUPS)
-    cluster.peers["c"].put("t", 3)
+    for peer in cluster.peers.values():
+        peer.put("t", 3)
     cluster.run(1_000)
     for name in "ab":
         cluster.cut(name, "c")
-    cluster.until(lambda: bool(reports(cluster)), 60_000)
+    cluster.until(lambda: {name for name, _, _ in reports(cluster)} == {"a", "b", "c"}, 60_000)
     cluster.heal()
     cluster.run(45_000)
     assert [shown_by(peer) for peer in cluster.peers.values()] == [[], [], []]

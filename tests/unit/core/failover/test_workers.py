@@ -1,0 +1,61 @@
+"""The jobs of a worker that departs."""
+
+from __future__ import annotations
+
+import pytest
+
+from zhero.core.failover.workers import requeue_jobs_of
+from zhero.core.jobs.shard import Shard
+from zhero.core.limits import Limits
+from zhero.core.replication.log import ShardLog
+from zhero.core.schema.entries import Assigned, BroadcastStarted, Put
+from zhero.core.schema.ids import JobId, NodeId, child_job_id
+from zhero.core.schema.members import Incarnation, MemberState
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.values import JobState, Status, TaskSpec
+from zhero.core.schema.workflows import WORKFLOW_TASK
+
+PRIMARY, WORKER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
+JOB = JobId(7)
+
+
+def log_with(spec: TaskSpec) -> ShardLog:
+    log = ShardLog(Shard("own", PRIMARY, 1, Limits()))
+    log.append(Put(spec.header(), [(JOB, NO_PARAMS)], 1_000))
+    return log
+
+
+@pytest.mark.parametrize(
+    ("has_started", "is_progress_unknown", "status"),
+    [(False, False, Status.SKIPPED), (True, False, Status.LOST), (False, True, Status.LOST)],
+)
+def test_broadcast_that_was_on_its_way_to_a_leaving_member_is_skipped(
+    has_started: bool, is_progress_unknown: bool, status: Status
+) -> None:
+    log, child = log_with(TaskSpec("all", scope="all")), child_job_id(JOB, WORKER.node)
+    log.append(BroadcastStarted(JOB, [PRIMARY, WORKER], [], 1_000))
+    log.append(Assigned([child], WORKER))
+    if has_started:
+        log.shard.mark_started(child, 1_000)
+    requeue_jobs_of(log, WORKER, 2_000, final_state=MemberState.LEFT, is_progress_unknown=is_progress_unknown)
+    assert log.shard.broadcasts[JOB].finished[WORKER].status is status
+
+
+@pytest.mark.parametrize(
+    ("task", "final_state", "unsent", "state"),
+    [
+        ("t", MemberState.DEAD, (), JobState.DELAYED),
+        ("t", MemberState.DEAD, (JOB,), JobState.READY),
+        ("t", MemberState.LEFT, (), JobState.READY),
+        (WORKFLOW_TASK, MemberState.DEAD, (), JobState.READY),
+    ],
+    ids=["died", "never sent", "left", "built-in"],
+)
+def test_job_waits_only_if_it_may_have_killed_two_workers(
+    task: str, final_state: MemberState, unsent: tuple[JobId, ...], state: JobState
+) -> None:
+    log = log_with(TaskSpec(task))
+    for _ in range(2):
+        log.append(Assigned([JOB], WORKER))
+        requeue_jobs_of(log, WORKER, 2_000, final_state=final_state, unsent=unsent)
+    assert log.shard.state(JOB) is state
