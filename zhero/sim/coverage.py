@@ -179,6 +179,7 @@ FEATURE_SITUATIONS = (
     "accepted change of a runtime schedule",
     "run of a runtime schedule",
     "deploy",
+    "job killed its node",
 )
 """Situations that must occur at least once if `FEATURES_MIN_SEEDS` or more of the simulations use each feature."""
 

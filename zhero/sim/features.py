@@ -20,7 +20,7 @@ from .scenario import Scenario
 from .tasks import MIXED_ENDS, SimTask
 
 Feature = Literal[
-    "cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "absences", "schedules", "join"
+    "cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "absences", "schedules", "join", "killers"
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 

@@ -35,6 +35,7 @@ from .environment.routes import SimRoutes
 from .faults.absences import ABSENCES_MS, AbsencePhase, long_delay_ms
 from .faults.deploys import DEPLOY_EVERY_MS, Deployer
 from .faults.injector import FaultInjector
+from .faults.killers import KillerJob
 from .faults.liveness import LivenessPhase
 from .faults.outages import OutageInjector
 from .features import ALL_FEATURES, Feature, draw_features
@@ -149,6 +150,7 @@ class Simulation:
         self.faults = FaultInjector(self)
         self.outages = OutageInjector(self)
         self.deployer = Deployer(self)
+        self.killer = KillerJob(self) if "killers" in self.features and not scenario.calm else None
         self.generates_load = generates_load
         self._has_callers = generates_load and not scenario.idle
         self._call_interval_ms = options.call_interval_ms * (1 if is_single_node else 2 * scenario.nodes)
@@ -540,6 +542,8 @@ class _AllObservers:
     def on_run(self, node: SimNode, run: Run, report: RunReport | None) -> None:
         if self._cluster_checker is not None:
             self._cluster_checker.on_run(node, run, report)
+        if report is None and self._simulation.killer is not None:
+            self._simulation.killer.on_run_start(node, run)
 
     def on_written(self, node: SimNode, persists: list[Persist]) -> None:
         if self._cluster_checker is not None:

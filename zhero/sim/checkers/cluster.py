@@ -14,7 +14,7 @@ from ...core.api.gather import CLUSTER_QUERIES
 from ...core.limits import Limits
 from ...core.schema.effects import Emit, Persist, Send
 from ...core.schema.entries import Done, Put
-from ...core.schema.events import Degraded, DiskFull, JobRetried, OwnerChanged, TakeoverCompleted
+from ...core.schema.events import Degraded, DiskFull, JobRetried, OwnerChanged, ShardLost, TakeoverCompleted
 from ...core.schema.messages import HandoffChunk, ShardMoved
 from ...core.schema.requests import Accepted, Enqueue, PauseJobs, SaveCheckpoint
 from ...core.schema.schedules import SCHEDULE_TASK
@@ -28,11 +28,13 @@ from .broadcasts import BroadcastChecker
 from .changes import ChangeChecker
 from .checkpoints import CheckpointChecker
 from .copies import JobCopies
+from .crashes import CrashChecker
 from .definitions import DefinitionHistory
 from .disk_history import DiskHistory
 from .fault_history import FaultHistory
 from .job_history import JobHistories
 from .limits import LimitChecker
+from .loss_reports import LossReportChecker
 from .losses import LossChecker
 from .occurrences import OccurrenceChecker
 from .origins import OriginChecker
@@ -84,6 +86,8 @@ class ClusterChecker:
         self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
         self.pause_checker = PauseChecker(fault_history, staleness, coverage)
         self.runtime_schedule_checker = RuntimeScheduleChecker(limit_checker.backups, staleness, coverage)
+        self.crash_checker = CrashChecker(fault_history, limit_checker, coverage)
+        self.loss_report_checker = LossReportChecker(fault_history, coverage)
         self._coverage = coverage
         self._now_us = network.routes.now_us
         self._owner: SimNode | None = None
@@ -106,6 +110,12 @@ class ClusterChecker:
         self._count_moves(node, step)
         self.origin_checker.after_step(node, step)
         self.occurrence_checker.check_due_times(node)
+        self.loss_report_checker.after_step(node, step.at_us)
+        for effect in step.effects:
+            if isinstance(effect, Emit):
+                self.crash_checker.on_event(effect.event)
+                if isinstance(effect.event, ShardLost):
+                    self.loss_report_checker.on_report(node, effect.event, step.at_us)
         if step.method != "define" and not step.is_about_jobs:
             self.change_checker.after_step(node, step)  # An ack can commit a change.
             return
@@ -173,6 +183,7 @@ class ClusterChecker:
         assert history is not None
         self._coverage["workflow step started"] += bool(history.flow)
         self.precondition_checker.on_run_start(history, run, primaries, at_us)
+        self.crash_checker.on_run_start(history, run, at_us)
         self.checkpoint_checker.on_run_start(history, run, at_us)
         self.unique_checker.on_run_start(history, run, at_us)
         if history.task == SCHEDULE_TASK and not history.runs:
@@ -198,6 +209,7 @@ class ClusterChecker:
     def on_exit(self, node: SimNode) -> None:
         """Record the exit of a process."""
         self.fault_history.on_exit(node, self._now_us())
+        self.loss_report_checker.on_exit(node, self._now_us())
         self.copies.on_exit(node, self.fault_history.processes)
 
     def _count_moves(self, node: SimNode, step: TraceStep) -> None:

@@ -89,6 +89,15 @@ class FaultInjector:
         """Stop injecting new faults. Faults that are already active continue until their scheduled end."""
         self._active = False
 
+    @property
+    def is_active(self) -> bool:
+        """Whether new faults are being injected."""
+        return self._active
+
+    def restart_after(self, address: SimAddress, wait_ms: int) -> None:
+        """Start a new process at an address whose process has exited, unless all faults are healed first."""
+        self._call_later_ms(wait_ms, lambda: self._restart(address))
+
     def heal(self) -> None:
         """End all faults: restore the network, resume stalled nodes, and restart the nodes that the cluster needs."""
         self._active = False
@@ -182,7 +191,7 @@ class FaultInjector:
         if self._rng.random() < self._simulation.scenario.restart_probability or is_last:
             rng = self._rng
             wait_ms = rng.choice((rng.randint(1, 100), rng.randint(100, 2_000), rng.randint(2_000, 15_000)))
-            self._call_later_ms(wait_ms, lambda: self._restart(address))
+            self.restart_after(address, wait_ms)
 
     def _restart(self, address: SimAddress) -> None:
         if self._healed:

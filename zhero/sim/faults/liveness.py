@@ -143,6 +143,7 @@ class LivenessPhase:
             )
         elif self._has_majority(simulation.cluster_checker, within_us=self.heal_bound_us()):
             self._check_cluster_finishes(simulation.cluster_checker)
+            self._await_no_violation(simulation.cluster_checker.loss_report_checker.find_unreported)
             self._check_no_leftovers(simulation.cluster_checker.loss_checker.gone_jobs(simulation.live_nodes))
 
     def _has_majority(self, cluster_checker: ClusterChecker, *, within_us: int) -> bool:

@@ -61,6 +61,7 @@ class SimExecutor:
         self._queued: deque[Run] = deque()
         self._running: dict[JobId, Run] = {}
         self._stopping: set[JobId] = set()
+        self._frozen: dict[JobId, Callable[[], None] | None] = {}  # job -> the step of its run that is postponed
         self._started: list[JobId] = []
         self._finished: list[RunReport] = []
         self.unreported: set[JobId] = set()  # jobs whose end was not yet reported when the node left
@@ -120,6 +121,19 @@ class SimExecutor:
         self._fill_slots()
         self._wake()
 
+    def is_running(self, run: Run) -> bool:
+        return self._running.get(run.job) is run
+
+    def freeze(self, job: JobId) -> None:
+        """Keep a running job from saving a checkpoint or finishing by itself, until `thaw` is called."""
+        self._frozen[job] = None
+
+    def thaw(self, job: JobId) -> None:
+        """Let a frozen job continue."""
+        postponed = self._frozen.pop(job, None)
+        if postponed is not None:
+            self._call_later(0, postponed)
+
     def report_again(self, *reports: RunReport) -> None:
         """Queue the given reports of finished jobs for the engine. Tests typically use this to repeat a report."""
         self._finished.extend(reports)
@@ -159,7 +173,9 @@ class SimExecutor:
         """Run a job for `part_us`. Then save a checkpoint and wait for the reply, or finish the run."""
 
         def end_part() -> None:
-            if not checkpoints_left:
+            if run.job in self._frozen and self.is_running(run):
+                self._frozen[run.job] = end_part
+            elif not checkpoints_left:
                 self._finish_run(run, finished)
             elif self._running.get(run.job) is run:
                 state = encode(self._rng.getrandbits(60), "checkpoint")

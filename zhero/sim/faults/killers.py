@@ -1,0 +1,73 @@
+"""A job that kills every process that runs it, as a job that exhausts memory does.
+
+The *killer* is an ordinary job, chosen when it starts. It can be limited, unique, scheduled or a workflow step.
+It kills its process before or after its start is reported. A supervisor restarts the process within `crash_delay`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Protocol
+
+from ...core.jobs.crashes import can_kill
+from ...core.schema.ids import JobId
+from ...core.schema.values import Run
+from ..checkers.cluster import ClusterChecker
+from ..processes.address import SimAddress
+from ..processes.node import SimNode
+from ..workload import SimOptions
+from .injector import FaultInjector
+
+_CHOSEN_AFTER_US = (3_000_000, 7_000_000)
+"""The range of the time from which the next job that starts becomes the killer."""
+
+
+class KillerTarget(Protocol):
+    """The parts of a simulation that a killer job needs."""
+
+    seed: int
+    now_us: int
+    options: SimOptions
+    coverage: Counter[str]
+    addresses: list[SimAddress]
+    faults: FaultInjector
+    cluster_checker: ClusterChecker | None
+
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
+
+
+class KillerJob:
+    """The component that chooses one job, and kills each process that runs it while faults are injected."""
+
+    def __init__(self, simulation: KillerTarget) -> None:
+        self._simulation = simulation
+        self._rng = Random(f"killer of {simulation.seed}")
+        self._from_us = self._rng.randint(*_CHOSEN_AFTER_US)
+        self._job: JobId | None = None
+
+    def on_run_start(self, node: SimNode, run: Run) -> None:
+        """Kill the process soon, if the job is the killer or becomes the killer now."""
+        simulation, header = self._simulation, run.header
+        may_run_again = header.scope == "any" and not header.once and can_kill(header)
+        if self._job is None and may_run_again and run.attempt == 1 and simulation.now_us >= self._from_us:
+            self._job = run.job
+        if run.job == self._job and simulation.faults.is_active:
+            node.executor.freeze(run.job)
+            simulation.call_later(self._rng.choice((0, 300_000)), partial(self._kill, node, run))
+
+    def _kill(self, node: SimNode, run: Run) -> None:
+        simulation = self._simulation
+        if node.has_exited:
+            return
+        if not (simulation.faults.is_active and node.executor.is_running(run)):
+            node.executor.thaw(run.job)
+            return
+        simulation.coverage["job killed its node"] += 1
+        assert simulation.cluster_checker is not None
+        simulation.cluster_checker.crash_checker.on_killed_by(run, node, simulation.now_us)
+        node.crash()
+        (address,) = [address for address in simulation.addresses if address.node is node]
+        simulation.faults.restart_after(address, self._rng.randint(1, simulation.options.limits.crash_delay_ms // 2))
