@@ -255,8 +255,8 @@ LINES: dict[str, LineMutation] = {
     "a member that died during a query is not named": LineMutation(
         "P7",
         "api.gather",
-        "query.unreachable.append(query.awaiting.pop(incarnation))",
-        "query.awaiting.pop(incarnation)",
+        "query.unreachable.append(name)",
+        "pass",
         "deaths",
     ),
     "an unknown job is reported as cancelled": LineMutation(
