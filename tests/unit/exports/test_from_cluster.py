@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import pytest
 
+from tests.unit.core.dispatch.test_flows import FLOW, enqueue_call, step
 from tests.unit.engine_cluster import Cluster, T, form_cluster
 from zhero.core.api import exports
+from zhero.core.jobs import late_jobs
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.exports import BeginExport, CheckExport, ExportState, ReadExport
-from zhero.core.schema.ids import JobId
+from zhero.core.schema.ids import JobId, step_id
 from zhero.core.schema.requests import Call, Leave, PauseJobs, Refusal, Refused
 from zhero.core.schema.values import JobState, TaskSpec
 from zhero.errors import NotReached
 
-from .clusters import export, other_than_owner, owner_of
+from .clusters import export, load, other_than_owner, owner_of, stored_count
 
 CALL = TaskSpec("call")
 
@@ -51,9 +53,51 @@ def test_export_shows_the_jobs_as_they_were_when_it_began() -> None:
     assert all(job.origin is not None for job in contents.jobs.values())
 
 
-@pytest.mark.parametrize("step", range(1, 12))
+def test_jobs_enqueued_between_the_snapshots_and_their_check_are_exported_as_they_were_enqueued() -> None:
+    # Any of them may be the child of a job that finished on a member which had not taken its snapshot yet.
+    cluster = form_cluster("a", "b", specs=(FLOW,))
+    peer, jobs = other_than_owner(cluster), set[JobId]()
+
+    def enqueue(call: Call) -> None:
+        if isinstance(call, CheckExport):
+            flow, flow_call = enqueue_call(cluster, step(1), step(2, 1))
+            peer.ask(flow_call)
+            jobs.update(peer.put("t", 20), peer.put("t", 1, 100), (flow, step_id(flow, 1), step_id(flow, 2)))
+            cluster.run(1_000)
+            assert stored_count(cluster) == 0
+            jobs.update(peer.put("t", 1, 60_000))
+            cluster.run(100)
+        elif isinstance(call, ReadExport):
+            peer.put("t", 1, 60_000)
+
+    contents = export(peer, enqueue)
+    assert contents.jobs.keys() == jobs
+    assert all(job.origin is not None for job in contents.jobs.values())
+    target = form_cluster("x", specs=(FLOW,))
+    load(target.peers["x"], contents)
+    target.run(70_000)
+    assert len(target.started_runs) == len(jobs) - 1  # The job that represents the workflow has no run.
+    assert stored_count(target) == 0
+
+
+def test_export_starts_again_if_too_many_jobs_are_enqueued_before_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(late_jobs, "CHUNKS_MAX_COUNT", 2)
+    cluster, jobs = cluster_with_jobs()
+    peer, checks = cluster.peers["a"], list[Call]()
+
+    def enqueue(call: Call) -> None:
+        if isinstance(call, CheckExport):
+            checks.append(call)
+            for _ in range(5 if len(checks) == 1 else 0):
+                jobs.update(peer.put("call", 20))
+
+    assert export(peer, enqueue).jobs.keys() == jobs
+    assert len(checks) == 2
+
+
+@pytest.mark.parametrize("call_number", range(1, 12))
 @pytest.mark.parametrize("leaver", ["owner", "member"])
-def test_member_that_leaves_during_the_export_costs_no_job(leaver: str, step: int) -> None:
+def test_member_that_leaves_during_the_export_costs_no_job(leaver: str, call_number: int) -> None:
     cluster, jobs = cluster_with_jobs()
     asked = other_than_owner(cluster)
     (member,) = [peer for peer in cluster.peers.values() if peer is not asked and not peer.is_owner]
@@ -61,7 +105,7 @@ def test_member_that_leaves_during_the_export_costs_no_job(leaver: str, step: in
 
     def leave(call: Call) -> None:
         calls.append(call)
-        if len(calls) == step:
+        if len(calls) == call_number:
             leaving.ask(Leave(5_000))
 
     assert export(asked, leave).jobs.keys() == jobs

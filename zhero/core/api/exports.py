@@ -6,7 +6,8 @@
 
 A job that moves is stored at its destination before it leaves its source. It can be missing from both snapshots only if
 it arrived after the destination's snapshot and before the source's. Step 2 detects that, and the caller starts again.
-A job that is in both snapshots has the same id in both.
+A job that is in both snapshots has the same id in both. The jobs that are enqueued between steps 1 and 2 are added to
+the snapshots (see `jobs/late_jobs.py`). The export therefore has every job that existed at one moment between them.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from ..jobs.copy_on_write import Snapshot
+from ..jobs.late_jobs import LateJobs
 from ..jobs.lineage import INDEX_BITS, INDEX_MASK, log_id_of
 from ..lazy_dataclass import dataclass
 from ..membership.member_list import MemberList
@@ -60,13 +62,14 @@ def old_member_refusal(name: str) -> Refused:
 
 
 class _ShardSnapshot(Snapshot):
-    """The snapshot of one shard, which also detects jobs that arrive from other shards."""
+    """The snapshot of one shard, which also collects new jobs and detects jobs that arrive from other shards."""
 
     def __init__(self, log: ShardLog, *, with_finished: bool) -> None:
         super().__init__(log.shard, PAGE_BYTES, ())
         self.log = log
         self.job_count = len(log.shard) + len(log.shard.dead)
         self.has_new_arrivals = False
+        self.late_jobs = LateJobs(log.shard, PAGE_BYTES)
         self._origins = log.shard.lineage.origins.copy()  # A job that finishes loses its origin in the shard.
         self._finished = log.shard.results.jobs() if with_finished else []
         if not self.schedules_chunk.known_logs:
@@ -74,14 +77,21 @@ class _ShardSnapshot(Snapshot):
 
     def preserve_before(self, entry: Entry) -> None:
         super().preserve_before(entry)
+        self.late_jobs.observe(entry)
         if isinstance(entry, Imported) and (entry.chunk.jobs or entry.chunk.dead):
             self.has_new_arrivals = True
+
+    @property
+    def is_complete(self) -> bool:
+        return not (self.is_invalid or self.has_new_arrivals or self.late_jobs.has_overflowed)
 
     def pages(self) -> Iterator[tuple[ShardName, Chunk]]:
         name, origins = self.log.name, self._origins
         for chunk in self.chunks():
             jobs = [job for job in (*chunk.jobs, *[record.job for record in chunk.dead]) if job in origins]
             chunk.origins = [(job, origins[job] >> INDEX_BITS, origins[job] & INDEX_MASK) for job in jobs]
+            yield name, chunk
+        for chunk in self.late_jobs.chunks:
             yield name, chunk
         for first in range(0, len(self._finished), FINISHED_IDS_PER_PAGE):
             yield name, Chunk(tombstones=[(job, 0) for job in self._finished[first : first + FINISHED_IDS_PER_PAGE]])
@@ -127,16 +137,22 @@ class Exports:
                 snapshot.log.export_snapshots.append(snapshot)
             pages = (page for snapshot in snapshots for page in snapshot.pages())
             self.by_id[call.export] = _Export(snapshots, pages, now_ms + IDLE_MS, ExportPage(None))
-        return self.check(CheckExport(call.export), now_ms)
+        return self._state(self.by_id.get(call.export))
 
     def check(self, call: CheckExport, now_ms: int) -> ExportState:
-        """Report whether the snapshots still have every job that has moved to this member."""
-        export, local = self.by_id.get(call.export), self._member_list.local
+        """Stop adding new jobs to the snapshots, and report whether they are complete."""
+        export = self.by_id.get(call.export)
+        for snapshot in () if export is None else export.snapshots:
+            snapshot.late_jobs.close()
+        return self._state(export)
+
+    def _state(self, export: _Export | None) -> ExportState:
+        local = self._member_list.local
         snapshots = [] if export is None else export.snapshots
         is_usable = (
             self._has_all_jobs()
             and [snapshot.log for snapshot in snapshots] == list(self._shards)
-            and not any(snapshot.has_new_arrivals or snapshot.is_invalid for snapshot in snapshots)
+            and all(snapshot.is_complete for snapshot in snapshots)
         )
         members = sorted(member.incarnation for member in self._member_list)
         shards: list[ShardName] = [snapshot.log.name for snapshot in snapshots]

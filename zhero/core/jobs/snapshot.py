@@ -43,7 +43,7 @@ def drain_jobs(shard: Shard, size_bytes: int) -> Iterator[Chunk]:
     """
     builder = ChunkBuilder(shard, size_bytes)
     for job in _iter_waiting(shard):
-        _add_job(shard, builder, job)
+        add_job(shard, builder, job)
         # Free the jobs one by one, so that no single loop iteration has to free a million jobs.
         shard.remove_jobs((job,))
         if builder.is_full:
@@ -92,12 +92,12 @@ def export_schedules(shard: Shard) -> Chunk:
 
 def _add_jobs(shard: Shard, builder: ChunkBuilder, jobs: Iterable[JobId]) -> Iterator[Chunk]:
     for job in jobs:
-        _add_job(shard, builder, job)
+        add_job(shard, builder, job)
         if builder.is_full:
             yield builder.take()
 
 
-def _add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
+def add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
     """Add an unfinished job or a dead letter to `builder`.
 
     The per-member jobs of a broadcast are skipped, because they are added together with their parent job.
