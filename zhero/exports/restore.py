@@ -73,6 +73,7 @@ class _ClusterContents:
         self.pauses: set[Pause] = set()
         self.delayed_dead: list[JobRecord] = []
         self.schedules: set[str] = set()
+        self.unique_at_ms: dict[bytes, int] = {}  # deduplication key -> when its newest job was enqueued
         for page in pages:
             chunk = page.chunk
             assert chunk is not None
@@ -80,6 +81,9 @@ class _ClusterContents:
             self.pauses.update(page.pauses)
             self.schedules.update(schedule.task for schedule in chunk.schedules)
             self.delayed_dead += chunk.dead if page.shard == "delayed" else []
+            for record in chunk.records:
+                if (unique := record.header.unique) is not None and not record.cancel_requested:
+                    self.unique_at_ms[unique.key] = max(record.enqueued_at_ms, self.unique_at_ms.get(unique.key, 0))
             for log_id, index in chunk.known_logs:
                 self.logs[log_id] = max(index, self.logs.get(log_id, 0))
 
@@ -88,10 +92,18 @@ class _ClusterContents:
             job.origin is not None and job.origin[1] <= self.logs.get(job.origin[0], -1)
         )
 
+    def has_newer_duplicate(self, record: JobRecord) -> bool:
+        """Return whether an unfinished unique job of the cluster takes the place of the exported job."""
+        unique = record.header.unique
+        if unique is None or record.state is JobState.DEAD:
+            return False
+        return record.enqueued_at_ms <= self.unique_at_ms.get(unique.key, -1)
+
     def missing_from(self, contents: Contents) -> Contents:
         """Return the part of `contents` that is new to the cluster."""
         # A workflow is added whole or not at all. Otherwise it could get back a step that it has already removed.
-        known = {_group_of(job.record) for job in contents.jobs.values() if self.has_had(job)}
+        jobs = contents.jobs.values()
+        known = {_group_of(job.record) for job in jobs if self.has_had(job) or self.has_newer_duplicate(job.record)}
         return replace(
             contents,
             jobs={job: item for job, item in contents.jobs.items() if _group_of(item.record) not in known},

@@ -14,7 +14,7 @@ from zhero.codec.restores import encode_part
 from zhero.core.api.restores import STAGED_TTL_MS
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.exports import CommitRestore, FindRestore, RestorePart, StageRestore
+from zhero.core.schema.exports import RESTORE_TASK, CommitRestore, FindRestore, RestorePart, StageRestore
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.records import Chunk
@@ -23,6 +23,7 @@ from zhero.core.schema.requests import (
     ClusterStatus,
     CountJobs,
     Enqueue,
+    GetStats,
     GetStatus,
     JobCounts,
     JobList,
@@ -124,6 +125,7 @@ def test_interrupted_import_has_no_effect_and_can_be_repeated(contents: Contents
     assert isinstance(counts, JobCounts)
     assert isinstance(status, ClusterStatus)
     assert not any([*counts.queues.values(), status.pauses, cluster.started_runs, export(peer).jobs])
+    assert RESTORE_TASK not in repr([status, peer.ask_and_wait(GetStats(True))])
     if step % 2:
         cluster.run(STAGED_TTL_MS + 1_000)
         assert stored_count(cluster) == 0

@@ -1,0 +1,96 @@
+"""Tests that workflows and unique jobs survive an import that arrives in many parts."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import pytest
+
+from tests.unit.core.dispatch.test_flows import FLOW, enqueue_call, result_of, step
+from tests.unit.engine_cluster import form_cluster
+from zhero.codec.values import decode, encode
+from zhero.core.schema.constraints import UniqueRule
+from zhero.core.schema.exports import CommitRestore
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.requests import Accepted, Call, Enqueue, PauseJobs
+from zhero.core.schema.values import Disposition, Outcome, Run, Status, TaskSpec
+from zhero.core.schema.workflows import StepInput
+
+from .clusters import earlier_cluster, export, load, other_than_owner, owner_of, stored_count
+
+ELEMENT_COUNT = 40
+SPECS = (FLOW, TaskSpec("split"), TaskSpec("sum"))
+
+
+def work(run: Run) -> tuple[Disposition, Outcome]:
+    params = decode(run.params)
+    value: Any = params["x"] + 1 if "x" in params else sum(params["xs"]) if "xs" in params else [*range(ELEMENT_COUNT)]
+    return Disposition.DONE, Outcome(Status.SUCCEEDED, encode(value, "result"))
+
+
+@pytest.mark.parametrize("owner_dies_after_ms", [None, 6, 12, 18])
+@pytest.mark.parametrize("finished_count", [0, ELEMENT_COUNT // 2])
+def test_mapped_step_continues_where_it_was(finished_count: int, owner_dies_after_ms: int | None) -> None:
+    source = earlier_cluster("x", slots=1, specs=SPECS)
+    peer = source.peers["x"]
+    source.work, peer.run_duration_ms = work, 100
+    flow, call = enqueue_call(
+        source,
+        step(1, task="split"),
+        step(2, 1, inputs=(StepInput("x", (1,)),), each="x"),
+        step(3, 2, task="sum", inputs=(StepInput("xs", (2,)),)),
+    )
+    peer.ask_and_wait(call)
+    source.until(lambda: len(source.started_runs) == finished_count + 2)
+    finished = {item.run.job for item in source.started_runs[:-1]}
+    contents = export(peer)
+
+    cluster = form_cluster("a", "b", "c", specs=SPECS)
+    cluster.work = work
+    owner, peer = owner_of(cluster), other_than_owner(cluster)
+
+    def kill_owner(call: Call) -> None:
+        if isinstance(call, CommitRestore) and owner_dies_after_ms and owner.running:
+            cluster.later(owner_dies_after_ms, lambda: cluster.kill(owner.name), peer)
+
+    load(peer, contents, kill_owner)
+    cluster.run(10_000)
+    assert decode(result_of(peer, flow).result) == sum(range(ELEMENT_COUNT)) + ELEMENT_COUNT
+    runs = Counter(item.run.job for item in cluster.started_runs)
+    assert finished.isdisjoint(runs)
+    assert len(runs) == ELEMENT_COUNT - finished_count + 1
+    assert owner_dies_after_ms or set(runs.values()) == {1}
+    assert stored_count(cluster) == 0
+
+
+@pytest.mark.parametrize("then", ["keep", "replace", "again"])
+def test_imported_unique_job_is_found_by_its_key(then: Any) -> None:
+    specs = (TaskSpec("sync", unique=UniqueRule(("user",), then)),)
+    old, new = (encode({"user": 7, "note": note}, "params") for note in ("old", "new"))
+    source = earlier_cluster("x", specs=specs).peers["x"]
+    (job,) = source.put("sync", params=old)
+    cluster = form_cluster("a", "b", specs=specs)
+    peer = other_than_owner(cluster)
+    load(peer, export(source), paused=True)
+    assert peer.ask_and_wait(Enqueue("sync", [(JobId(7), new)])) == Accepted([job], True)
+    peer.ask_and_wait(PauseJobs("sync", is_lifted=True))
+    cluster.run(1_000)
+    assert [(item.run.job, item.run.params) for item in cluster.started_runs] == [(job, old if then == "keep" else new)]
+
+
+@pytest.mark.parametrize(("is_newer", "notes"), [(True, ["local"]), (False, ["local", "exported"])])
+def test_unique_job_is_skipped_if_the_cluster_has_a_newer_duplicate(is_newer: bool, notes: list[str]) -> None:
+    specs = (TaskSpec("sync", unique=UniqueRule(("user",), "replace")),)
+    source = earlier_cluster("x", specs=specs)
+    cluster = form_cluster("a", "b", specs=specs, slots=1)
+    peer = other_than_owner(cluster)
+    peer.ask_and_wait(PauseJobs("sync"))
+    (cluster if is_newer else source).run(1_000)
+    source.peers["x"].put("sync", params=encode({"user": 7, "note": "exported"}, "params"))
+    peer.ask_and_wait(Enqueue("sync", [(JobId(7), encode({"user": 7, "note": "local"}, "params"))]))
+    cluster.run(2_000)
+    assert load(peer, export(source.peers["x"])).skipped == is_newer
+    peer.ask_and_wait(PauseJobs("sync", is_lifted=True))
+    cluster.run(1_000)
+    assert [decode(item.run.params)["note"] for item in cluster.started_runs] == notes
