@@ -1,7 +1,4 @@
-"""Tests of export, wipe and import with real nodes and jobs of every kind.
-
-`ZHERO_BACKUP_JOBS=100000` runs the main test with that many jobs.
-"""
+"""Tests of export, wipe and import with real nodes and jobs of every kind."""
 
 from __future__ import annotations
 
@@ -26,8 +23,7 @@ import zhero
 
 pytestmark = pytest.mark.anyio
 
-JOBS_COUNT = int(os.environ.get("ZHERO_BACKUP_JOBS", "2000"))
-TIMEOUT_S = 60 + JOBS_COUNT / 100
+TIMEOUT_S = 300
 CLUSTER = "backup"
 SECRET = "hunter2"
 PAYLOAD = bytes(range(256))
@@ -174,7 +170,7 @@ async def enqueue_all_kinds(nodes: list[zhero.Node], count: int) -> tuple[Counte
     """Store at least `count` jobs. Return how often each key must be recorded, and the earliest times of some keys."""
     expected, due_s = Counter[str](), dict[str, float]()
     first, share = nodes[0], count // 20
-    delay_s = 6 + count / 700
+    delay_s = 6 + count / 1_500
 
     def keys(kind: str, key_count: int, runs: int = 1) -> list[str]:
         new = [f"{kind} {number}" for number in range(key_count)]
@@ -231,11 +227,18 @@ def tree(folder: Path) -> dict[Path, tuple[bytes, int]]:
     return {file: (file.read_bytes(), file.stat().st_mtime_ns) for file in folder.rglob("*") if file.is_file()}
 
 
-@pytest.mark.parametrize("source", ["cluster", "journals"])
-async def test_each_job_runs_once_at_its_time_after_export_wipe_and_import(source: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("source", "count"),
+    [
+        ("cluster", 2_000),
+        ("journals", 2_000),
+        pytest.param("cluster", 100_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)]),
+    ],
+)
+async def test_each_job_runs_once_at_its_time_after_a_restore(source: str, count: int, tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         nodes = await start_nodes(stack, "old")
-        expected, due_s = await enqueue_all_kinds(nodes, JOBS_COUNT)
+        expected, due_s = await enqueue_all_kinds(nodes, count)
         stored = await nodes[0].all_jobs()
         if source == "cluster":
             print(await command("export", "jobs.jsonl"))
@@ -260,7 +263,7 @@ async def test_each_job_runs_once_at_its_time_after_export_wipe_and_import(sourc
         assert not TRIAL.runs
         # The next run of a schedule and the row of a dynamic schedule get new ids.
         kept = {job_id: job for job_id, job in stored.items() if job.name not in ("hourly", "runPlan")}
-        assert len(kept) >= JOBS_COUNT
+        assert len(kept) >= count
         assert kept.keys() <= restored.keys()
         assert all(
             (restored[key].params, restored[key].run_at) == (job.params, job.run_at) for key, job in kept.items()
@@ -272,7 +275,7 @@ async def test_each_job_runs_once_at_its_time_after_export_wipe_and_import(sourc
         assert "already imported" in await command("import", "jobs.jsonl")
         assert Counter(key for key, _ in TRIAL.runs) == expected
         assert not [key for key, at_s in TRIAL.runs if at_s < due_s.get(key, 0) - 0.01]
-        assert all(TRIAL.started[key] == count for key, count in started_before.items() if key.startswith("flow"))
+        assert all(TRIAL.started[key] == runs for key, runs in started_before.items() if key.startswith("flow"))
         assert {job.name for job in (await node.all_jobs()).values()} == {"hourly", "paused", "started_once"}
         assert await node.retry("dead")
         await node.result("dead", TIMEOUT_S)
