@@ -130,6 +130,14 @@ class Cluster:
         wait_for(f"{names} to become ready", lambda: all([self.is_ready(instance) for instance in instances]))  # noqa: C419
         return instances
 
+    def run_command(self, *arguments):
+        """Run the `zhero` command in an instance of its own, and wait until it has succeeded."""
+        instance = self.launch("visitor", server="zhero-command", arguments=arguments, label=arguments[0])
+        wait_for(f"{instance.name} to exit", lambda: instance.exit_code is not None)
+        self.platform.disconnect(instance.placement)
+        if instance.exit_code:
+            raise Aborted(f"zhero {arguments[0]} exited with code {instance.exit_code}")
+
     # Stopping gracefully
 
     def announce_stop(self, processes):

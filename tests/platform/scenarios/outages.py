@@ -59,3 +59,15 @@ def stores_crash(cluster):
     cluster.lose(cluster.live())
     cluster.wait_ready([cluster.launch(), cluster.launch(), *launch_stores(cluster)])
     time.sleep(5)
+
+
+@outage("restore", manifest(2))
+def restore(cluster):
+    """The web pods stop, the stores are exported and then lost with their volumes, and new stores import the file."""
+    file = str(cluster.folder / "jobs.jsonl")
+    cluster.stop(cluster.live("web"))  # A job that ran after the export would run again.
+    cluster.run_command("export", file)
+    cluster.lose(cluster.live())
+    cluster.wait_ready(launch_stores(cluster, volume="new-store"))
+    cluster.run_command("import", file)
+    cluster.start(2)

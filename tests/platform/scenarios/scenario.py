@@ -73,9 +73,9 @@ def stateful(cluster):
     cluster.wait_ready([cluster.launch(volume=f"shop-{index}") for index in range(3)])
 
 
-def launch_stores(cluster):
+def launch_stores(cluster, volume="store"):
     """Launch the two pods with volumes of the example manifest, each on a machine of its own."""
-    return [cluster.launch("store", volume=f"store-{i}", machine=f"machine-{i}") for i in range(STORE_COUNT)]
+    return [cluster.launch("store", volume=f"{volume}-{i}", machine=f"machine-{i}") for i in range(STORE_COUNT)]
 
 
 def manifest(web_count):
