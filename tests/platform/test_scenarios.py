@@ -9,7 +9,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.timeout(TRIAL_S +
 
 @pytest.mark.parametrize(
     "name",
-    ["rolling", "single", "blue-green", "autoscale", "versions", "frozen", "reload", "restart", "upgrade", "django"],
+    [
+        *("rolling", "single", "blue-green", "autoscale", "versions", "frozen", "recreate", "lose-two"),
+        *("reload", "restart", "upgrade", "django"),
+    ],
 )
 def test_scenario_violates_no_guarantee(name):
     verdict = run(name)
