@@ -48,6 +48,18 @@ LINES: dict[str, LineMutation] = {
         "backup.acked_index = log.last_index",
         "far",
     ),
+    "backups are chosen without regard to zones": LineMutation(
+        "P1", "replication.ranking", "            closeness(member, copies[0]),\n", "", "zones"
+    ),
+    "a backup does not move to a better member": LineMutation(
+        "P1", "replication.ranking", "            lacks_room,\n", "            is_new,\n", "zones"
+    ),
+    "a durable member in the same zone gets no replica": LineMutation(
+        "P1", "replication.ranking", "choice) if durable else None", "choice) if False else None", "zones"
+    ),
+    "the delayed shard stays on a node without a durable disk": LineMutation(
+        "P1", "failover.durable_owner", "self._handoffs.hand_off(log, sender, now_ms)", "pass", "zones"
+    ),
     "a snapshot chunk is not applied": LineMutation(
         "P1", "replication.backup", "replica.shard.import_chunk(message.chunk)", "pass", "deaths"
     ),

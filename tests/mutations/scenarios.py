@@ -73,6 +73,9 @@ WORKFLOWS = DEATHS
 ABSENCE = Scenario(nodes=3, hosts=3, profile="fast", calm=True)
 """No random faults, but a node stays away for hours and returns with its old journal."""
 
+ZONES = Scenario(nodes=5, hosts=4, profile="fast", starts_together=False)
+"""Nodes that join one after another, in zones that are killed as a whole."""
+
 SCENARIOS = {
     "alone": SINGLE_NODE,
     "rough": ROUGH,
@@ -89,14 +92,16 @@ SCENARIOS = {
     "flowing": WORKFLOWS,
     "absent": ABSENCE,
     "changing": HARD,
+    "zones": ZONES,
 }
 FEATURES: dict[str, tuple[Feature, ...]] = {
     "calendar": ("cron",),
     "limited": ("limits",),
     "flowing": ("flows",),
+    "zones": ("zones",),
     "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),
     "changing": ("unique", "checkpoints", "pauses", "deploys", "schedules"),
 }
 """The optional features that each scenario enables."""
-DISKS = {"absent": DiskScenario()}
+DISKS = {"absent": DiskScenario(), "zones": DiskScenario(share=0.6)}
 """The disks of the scenarios that have some."""

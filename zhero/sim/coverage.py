@@ -180,6 +180,8 @@ FEATURE_SITUATIONS = (
     "run of a runtime schedule",
     "deploy",
     "job killed its node",
+    "zone killed",
+    "job accepted in two zones",
 )
 """Situations that must occur at least once if `FEATURES_MIN_SEEDS` or more of the simulations use each feature."""
 

@@ -20,7 +20,18 @@ from .scenario import Scenario
 from .tasks import MIXED_ENDS, SimTask
 
 Feature = Literal[
-    "cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "absences", "schedules", "join", "killers"
+    "cron",
+    "limits",
+    "flows",
+    "unique",
+    "checkpoints",
+    "pauses",
+    "deploys",
+    "absences",
+    "schedules",
+    "join",
+    "killers",
+    "zones",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -28,6 +39,8 @@ ABSENCE_MAX_NODES = 4
 """The largest cluster in which a node stays away for a long time. Replacing more nodes would make the seed slow."""
 _SHARES = (0.0, 0.25, 0.4, 0.6, 0.9)
 """The probabilities with which a seed may use each feature."""
+_ZONES_PROBABILITY = 0.5
+"""The probability that a cluster of several hosts has zones."""
 _MODEL_PROBABILITY = 0.5
 """The probability that a single node without a disk uses no feature, so that the model can check every step."""
 
@@ -90,7 +103,9 @@ def draw_features(seed: int, scenario: Scenario, *, has_disks: bool, is_majority
     """Choose at random, from `seed`, which features a simulation uses."""
     rng = Random(f"features of {seed}")
     share = rng.choice(_SHARES)
-    features: list[Feature] = [feature for feature in ALL_FEATURES if rng.random() < share]
+    features: list[Feature] = [feature for feature in ALL_FEATURES if feature != "zones" and rng.random() < share]
+    if scenario.hosts > 1 and Random(f"use of zones of {seed}").random() < _ZONES_PROBABILITY:
+        features.append("zones")
     if scenario.idle or (scenario.nodes == 1 and not has_disks and rng.random() < _MODEL_PROBABILITY):
         return ()
     # Only a node with a journal can return with old state. In majority mode, replaced nodes would cost the majority.

@@ -42,6 +42,7 @@ from .features import ALL_FEATURES, Feature, draw_features
 from .processes.address import SimAddress
 from .processes.callers import SimClient, SimLocalCaller
 from .processes.node import SimNode, SimObserver
+from .processes.zones import draw_zones
 from .scenario import LARGE_CLUSTER_COUNT, DiskScenario, Scenario
 from .tasks import ENQUEUED_TASKS, SimTask
 from .trace import InvariantViolation, TraceStep
@@ -147,6 +148,7 @@ class Simulation:
             )
         self.observer: SimObserver = _AllObservers(self)
         self.addresses = self._draw_addresses()
+        self._zone_outage_ms = draw_zones(seed, self.addresses) if "zones" in self.features else 0
         self.faults = FaultInjector(self)
         self.outages = OutageInjector(self)
         self.deployer = Deployer(self)
@@ -297,6 +299,8 @@ class Simulation:
             advertised=address.advertised,
             disk=address.disk,
             has_join="join" in self.features,
+            zone=address.zone,
+            durable_disk=address.durable_disk,
             # A node learns of an older local node only through the discovery directory.
             has_older_node=scenario.has_discovery
             and any(other.endpoint in address.seeds for other in self.addresses if other.live_node),
@@ -408,6 +412,7 @@ class Simulation:
         if self.generates_load:
             self.faults.start()
             self.outages.start()
+            self._repeat_during_load(0 if self.scenario.calm else self._zone_outage_ms, self._kill_zone)
             for address in self.addresses[self.scenario.nodes : self.scenario.nodes + self.scenario.late_nodes]:
                 self.call_later(self.rng.randint(3_000_000, 15_000_000), partial(self._start_late_node, address))
         self.run_until(self._load_ends_us)
@@ -498,6 +503,12 @@ class Simulation:
     def _pick_live_address(self) -> SimAddress | None:
         addresses = [address for address in self.addresses if address.live_node is not None]
         return self.rng.choice(addresses) if addresses else None
+
+    def _kill_zone(self) -> None:
+        address = self._pick_live_address()
+        if address is not None and self.cluster_checker is not None and self.faults.is_active:
+            self.cluster_checker.placement_checker.on_zone_outage(address.zone, self.now_us)
+            self.faults.kill_zone(address.zone)
 
     def _reload_tasks(self) -> None:
         """Change the task definitions on one node or on all nodes."""

@@ -39,6 +39,7 @@ from .losses import LossChecker
 from .occurrences import OccurrenceChecker
 from .origins import OriginChecker
 from .pauses import PauseChecker
+from .placement import PlacementChecker
 from .preconditions import PreconditionChecker
 from .primaries import PrimaryChecker
 from .quorum import QuorumChecker
@@ -78,6 +79,7 @@ class ClusterChecker:
         self.limit_checker = LimitChecker(definitions, histories, fault_history, scenario, coverage)
         self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
         self.primary_checker = PrimaryChecker(network.routes)
+        self.placement_checker = PlacementChecker(limit_checker, histories, fault_history, coverage)
         self.origin_checker = OriginChecker()
         staleness = Staleness(fault_history, failover_us)
         changing_tasks = [task.spec.name for task in sim_tasks if task.spec.unique or task.checkpoints]
@@ -108,6 +110,7 @@ class ClusterChecker:
         self.definitions.after_step(node, step)
         self.primary_checker.check(self.fault_history.processes, step.at_us)
         self._count_moves(node, step)
+        self.placement_checker.after_step(node, step)
         self.origin_checker.after_step(node, step)
         self.occurrence_checker.check_due_times(node)
         self.loss_report_checker.after_step(node, step.at_us)
@@ -154,6 +157,7 @@ class ClusterChecker:
                 self.pause_checker.on_answer(node, caller, call, answer, step.at_us)
             elif isinstance(answer, Accepted):
                 self.precondition_checker.on_accepted(node, answer, step.at_us)
+                self.placement_checker.on_accepted(node, answer, step.at_us)
         for effect in step.effects:
             if isinstance(effect, Emit):
                 self._count_event(node, effect.event)

@@ -173,6 +173,14 @@ class FaultInjector:
         self._coverage["crash"] += 1
         self._schedule_restart(address)
 
+    def kill_zone(self, zone: str) -> None:
+        """Kill all processes of a zone at the same time."""
+        self._coverage["zone killed"] += 1
+        for address in self._simulation.addresses:
+            if address.zone == zone and address.live_node is not None:
+                address.live_node.exit(killed=True)
+                self._schedule_restart(address)
+
     def _leave(self) -> None:
         address = self._pick_live_address()
         if address is None or address.local_caller is None:

@@ -6,8 +6,9 @@ The phase first ends all faults, and then checks these conditions in order:
 2. Every member replies to a cluster-wide query.
 3. Each node applies the expected pauses. An operator then resumes all jobs.
 4. All accepted jobs finish, and no accepted change has been undone.
-5. Every periodic task keeps running.
-6. All engines are idle and hold no leftovers.
+5. Every shard has its copies in different zones, and on a durable disk.
+6. Every periodic task keeps running.
+7. All engines are idle and hold no leftovers.
 """
 
 from __future__ import annotations
@@ -275,6 +276,7 @@ class LivenessPhase:
                 or cluster_checker.runtime_schedule_checker.find_stuck(simulation.live_nodes)
             )
         )
+        self._await_no_violation(lambda: cluster_checker.placement_checker.find_misplaced(simulation.live_nodes))
         if not any(map(_has_backlog, simulation.live_nodes)):
             self._check_windows_open()
         since_us, wait_us = simulation.now_us, cluster_checker.occurrence_checker.max_wait_us(simulation.live_nodes)

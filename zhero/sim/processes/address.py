@@ -28,6 +28,8 @@ class SimAddress:
         past_nodes: The earlier processes, oldest first.
         node_id: The node id that every new process uses, or None if each process gets a new id.
         disk: The disk that holds the journal, or None if there is no journal.
+        zone: The zone that the processes declare, or an empty string.
+        durable_disk: Whether the processes declare that their disk, if they have one, outlives them.
         stays_away: Whether the node is in a long absence, so that it does not restart when the faults end.
     """
 
@@ -43,6 +45,8 @@ class SimAddress:
     past_nodes: list[SimNode] = field(default_factory=list[SimNode])
     node_id: NodeId | None = None
     disk: SimDisk | None = None
+    zone: str = ""
+    durable_disk: bool = True
     stays_away: bool = False
 
     @property

@@ -142,6 +142,8 @@ class SimNode:
         address: The name of the address, which is also the node's name.
         seeds: The endpoints of the nodes to contact at startup.
         disk: The disk that holds the journal, or None for a node without a journal.
+        zone: The node's zone, or an empty string.
+        durable_disk: Whether the node declares that its disk, if it has one, outlives it.
         has_older_node: Whether another node of the cluster was already running on this host. See `Engine`.
     """
 
@@ -157,6 +159,8 @@ class SimNode:
         workers: int,
         advertised: bool = False,
         disk: SimDisk | None = None,
+        zone: str = "",
+        durable_disk: bool = True,
         has_older_node: bool = False,
         has_join: bool = False,
     ) -> None:
@@ -182,7 +186,17 @@ class SimNode:
         if disk is not None:
             boot = disk.boot = max(boot, disk.boot + 1)
         incarnation = Incarnation(node_id, boot, 0)
-        member = MemberInfo(incarnation, address, endpoint, 4711, "0", heartbeat_endpoint, advertised)
+        member = MemberInfo(
+            incarnation,
+            address,
+            endpoint,
+            4711,
+            "0",
+            heartbeat_endpoint,
+            advertised,
+            zone=zone,
+            durable_disk=durable_disk and disk is not None,
+        )
         own_rng = Random(rng.getrandbits(64))
         has_journal = disk is not None
         # The checkers expect a node to work alone after `solo_after_ms`.
