@@ -25,7 +25,7 @@ from ..membership.member_list import Member, MemberList
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, DeadLettered, Done, Entry, Imported, Moved, Put, Replaced, RetryAt, StepCompleted
 from ..schema.events import Degraded
-from ..schema.members import Incarnation
+from ..schema.members import Incarnation, MemberState
 from ..schema.messages import (
     NO_REPLICA,
     AppendEntries,
@@ -51,6 +51,8 @@ SILENT_EXTRA_MAX_COUNT = 2
 
 If that many members seem silent, the cause is probably this node or its network.
 """
+LOAD_TIMEOUT_MS = 30_000
+"""How long a healthy member may take to store a snapshot while other backups commit the shard's entries."""
 # Large chunks make the snapshot finish quickly. This matters because new jobs wait until it has finished.
 SNAPSHOT_CHUNK_FACTOR = 8
 """The size of a snapshot chunk, as a multiple of `Limits.chunk_bytes`."""
@@ -176,19 +178,18 @@ class Replicator:
 
     def _set_commit_rules(self, log: ShardLog, choice: BackupChoice) -> None:
         """Decide whose acknowledgements count, so that an additional backup cannot commit in place of a better one."""
-        local, stalled = self._member_list.local, [member.incarnation for member in choice.stalled]
-        working = {
-            member.incarnation: closeness(local, member)
-            for member in choice.required
-            if (backup := log.backups.get(member.incarnation)) is not None
-            and backup.acked_index >= 0
-            and member.incarnation not in stalled
-        }
-        is_complete, furthest = len(working) == len(choice.required), min(working.values(), default=max(Closeness))
+        local, members = self._member_list.local, self._member_list.members
+        stalled = [member.incarnation for member in choice.stalled]
+        working = [key for key, backup in log.backups.items() if backup.acked_index >= 0 and key not in stalled]
+        required = [member.incarnation for member in choice.required]
+        is_complete = all(incarnation in working for incarnation in required)
+        # While a replacement is loading, the backup that it replaces still sets the distance, even if it is silent.
+        counted = required if is_complete else working
+        furthest = min([closeness(local, members[incarnation]) for incarnation in counted], default=max(Closeness))
         for incarnation, backup in log.backups.items():
             backup.silence_ms = self._ranking.silence_ms(log, incarnation)
-            backup.is_near = closeness(local, self._member_list.members[incarnation]) > furthest
-            if incarnation in working or not is_complete:
+            backup.is_near = closeness(local, members[incarnation]) > furthest
+            if incarnation in required or not is_complete:
                 backup.standby_since_index = None
             elif backup.standby_since_index is None:
                 backup.standby_since_index = log.last_index
@@ -222,21 +223,24 @@ class Replicator:
         """Remove each backup that was not chosen, once the chosen backups have everything that it has committed."""
         # A silent backup stays until it replies or stalls. If it was only busy, it then needs no new snapshot.
         kept = [member.incarnation for member in (*choice.members, *choice.silent)]
+        stalled = [member.incarnation for member in choice.stalled]
         for incarnation, backup in list(log.backups.items()):
             if incarnation in kept or backup.standby_since_index is None:
                 continue
+            holder, is_stalled = self._member_list.members[incarnation], incarnation in stalled
+            if is_stalled and _may_be_loading(holder, backup, now_ms):
+                continue  # A new snapshot would take just as long, so the replica would never become complete.
             # Do not give up a durable copy before the next durable copy is complete.
-            is_durable = self._member_list.members[incarnation].info.durable_disk
             is_replaced = all(
                 self.has_full_replica(log, member.incarnation)
                 and log.backups[member.incarnation].acked_index >= backup.standby_since_index
-                for member in (choice.members if is_durable else choice.required)
+                for member in (choice.members if holder.info.durable_disk else choice.required)
             )
             if is_replaced and self._is_reachable(incarnation, backup, now_ms):
                 del log.backups[incarnation]
                 self._outbox.send_reliable(incarnation, DropReplica(log.id))
                 self._send_backup_list(log)
-                if any(member.incarnation == incarnation for member in choice.stalled):
+                if is_stalled:
                     self._ranking.avoid(incarnation, now_ms)
 
     def _is_spare(self, log: ShardLog, leaving_member: Incarnation) -> bool:
@@ -495,6 +499,12 @@ class Replicator:
                         f"backup {incarnation} of shard {log.id} is not a member or is ahead of the log: "
                         f"acked={backup.acked_index} last_index={log.last_index}"
                     )
+
+
+def _may_be_loading(member: Member, backup: BackupState, now_ms: int) -> bool:
+    """Return whether a new backup that has acknowledged nothing yet may still be storing its snapshot."""
+    is_healthy = member.state is MemberState.ALIVE and not member.is_lagging
+    return backup.acked_index < 0 and is_healthy and now_ms - backup.ack_due_since_ms < LOAD_TIMEOUT_MS
 
 
 def _is_full(member: Member) -> bool:

@@ -49,7 +49,7 @@ class Closeness(IntEnum):
 
 def closeness(first: Member, second: Member) -> Closeness:
     """Return how likely two members are to fail together. Without both zones, only the hosts are compared."""
-    is_same_host = first.info.endpoint.rpartition(":")[0] == second.info.endpoint.rpartition(":")[0]
+    is_same_host = first.info.host == second.info.host
     zone, other_zone = first.info.zone, second.info.zone
     if zone and other_zone and zone != other_zone:
         return Closeness.SAME_ADDRESS if is_same_host else Closeness.APART

@@ -190,6 +190,19 @@ def test_durable_member_in_the_same_zone_gets_an_additional_replica_that_commits
     assert web.answer is None
 
 
+def test_member_that_needs_seconds_to_store_a_snapshot_becomes_the_backup() -> None:
+    cluster = Cluster()
+    web = add_node(cluster, "web")
+    add_node(cluster, "other")
+    settle(cluster)
+    disk = cluster.start("disk", "web", slots=0, has_disk=True)
+    disk.write_duration_ms = 2 * STALLED_MS
+    cluster.frames.clear()
+    settle(cluster)
+    assert backups_of(web) == ["disk"]
+    assert len([item for item in cluster.sent(StartReplica) if item.shard_id == web.engine.shards.own.id]) == 1
+
+
 # --- silent backups ---------------------------------------------------------------------------------------------------
 
 
@@ -214,6 +227,20 @@ def test_copy_on_the_same_host_commits_only_after_the_other_host_has_stalled() -
     assert a1.answer is None
     cluster.until(lambda: isinstance(a1.answer, Accepted), STALLED_MS)
     assert not a1.events_of(PeerDied)
+
+
+def test_copy_in_the_same_zone_commits_nothing_while_a_silent_backup_is_being_replaced() -> None:
+    cluster = Cluster()
+    web = add_node(cluster, "web-a", zone="a")
+    add_node(cluster, "disk-a", zone="a", has_disk=True)
+    add_node(cluster, "web-b1", zone="b")
+    add_node(cluster, "web-b2", zone="b")
+    settle(cluster)
+    freeze(cluster, "web-b")
+    web.put("t")
+    cluster.run(STALLED_MS - 10)
+    assert web.answer is None
+    cluster.until(lambda: isinstance(web.answer, Accepted), STALLED_MS)
 
 
 def test_slow_network_does_not_cause_a_snapshot_for_each_enqueue() -> None:
