@@ -329,8 +329,10 @@ class Draining:
         )
         if successor is None or not successor.is_leaving:
             return successor
-        # All members are leaving.
-        if successor.info.durable_disk and (self._has_vanishing_journal or not self._journal.is_enabled):
+        # All members are leaving. Shards move only towards durable disks, so that none is handed back and forth.
+        if local.info.durable_disk and not successor.info.durable_disk:
+            return None
+        if successor.info.durable_disk and not (local.info.durable_disk or self.is_recovery_node):
             runs_jobs = self._last_start_ms is not None and not self._journal.can_keep_ready_jobs and self._has_work()
             return None if runs_jobs else successor
         is_last = (local.join_number, local.incarnation) < (successor.join_number, successor.incarnation)

@@ -9,6 +9,7 @@ successor, because only the successor knows that it has recovered its journal an
 
 from __future__ import annotations
 
+from ..limits import FULL_PERCENT
 from ..membership.lifecycle import Stage
 from ..replication.roles import BackupRole, Role
 from ..schema.gossip import PLACEMENT_PROTOCOL
@@ -62,7 +63,8 @@ class DurableOwner:
         owner = self._members.get(shard_id.primary)
         if owner is None or owner.info.durable_disk or (owner.protocol or 0) < PLACEMENT_PROTOCOL:
             return None
-        return shard_id
+        # A full owner would refuse every new delayed job of the cluster.
+        return None if self._context.replicas.full_percent() > FULL_PERCENT else shard_id
 
     @property
     def _is_running(self) -> bool:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import field
+from dataclasses import field, replace
 
 from ...errors import Bug
 from ..jobs.shard import Shard
@@ -28,6 +28,7 @@ from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox, Persist
 from ..schema.entries import Entry, Imported
 from ..schema.events import DiskFailed, DiskFull, JournalLate, JournalLost
+from ..schema.gossip import MemberUpdates
 from ..schema.journal import (
     AppendToSegment,
     ClusterMetadata,
@@ -404,6 +405,11 @@ class JournalWriter:
         self._shards.disable_journal()
         self._replicas.disable_journal()
         self._outbox.emit(JournalLost(reason))
+        local = self._member_list.local
+        if local.info.durable_disk:  # Otherwise the members would keep leaving their last copies with this node.
+            local.info = replace(local.info, durable_disk=False)
+            for member in self._member_list.others:
+                self._outbox.send_reliable(member.incarnation, MemberUpdates([local.as_update]))
 
     def imported_shards(self) -> Iterator[tuple[ShardId, ShardId]]:
         """Yield a pair of shard ids (source, destination) for each merge of shards that the journal has recorded."""

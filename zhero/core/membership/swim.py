@@ -40,7 +40,7 @@ from ..schema.events import (
     SuspicionCleared,
 )
 from ..schema.gossip import PLACEMENT_PROTOCOL, PROTOCOL, MemberUpdates
-from ..schema.members import Incarnation, MemberState, MemberUpdate
+from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_member_update
 from .link import Link
@@ -97,6 +97,7 @@ class Swim:
         self._suspicions: dict[Incarnation, _Suspicion] = {}
         self._lateness = 0  # late ticks of the local event loop, minus punctual ones
         self._forwarded_at_ms: dict[Incarnation, int] = {}  # when each member was last notified that others suspect it
+        self._self_reported: set[Incarnation] = set()  # the members that have sent their own zone and kind of disk
         self._sweep_at_ms: int | None = None
         self.has_left = False
         # Reported dead but seen recently; the failure detector probes them.
@@ -191,9 +192,8 @@ class Swim:
         if member is not None and incarnation > member.incarnation:
             self.replace_member(member, incarnation, now_ms)
             member = None
-        if member is not None and (update.member.zone or update.member.durable_disk):
-            # The stored details may have been relayed by a member of zhero 0.2.0, which drops these two fields.
-            member.info = replace(member.info, zone=update.member.zone, durable_disk=update.member.durable_disk)
+        if member is not None:
+            self._apply_placement(sender, member, update.member)
         if member is None:
             if is_final:
                 self._add_tombstone(update, now_ms)
@@ -219,6 +219,15 @@ class Swim:
                 member.info = info
                 self._outbox.add_effect(Connect(info))
             self.clear_suspicion(member)
+
+    def _apply_placement(self, sender: Incarnation, member: Member, info: MemberInfo) -> None:
+        """Update the zone and the kind of disk of a member. Its own report overrides what other members relay."""
+        if sender == member.incarnation:
+            self._self_reported.add(sender)
+        # zhero 0.2.0 drops both fields, and other members may not know yet that the member's journal has failed.
+        elif member.incarnation in self._self_reported or not (info.zone or info.durable_disk):
+            return
+        member.info = replace(member.info, zone=info.zone, durable_disk=info.durable_disk)
 
     def _handle_reported_death(self, member: Member, update: MemberUpdate, now_ms: int) -> None:
         if self._was_seen_recently(member, now_ms):
@@ -370,6 +379,7 @@ class Swim:
     def _remove(self, member: Member, state: MemberState, now_ms: int, *, is_confirmed: bool = False) -> None:
         self._suspicions.pop(member.incarnation, None)
         self._forwarded_at_ms.pop(member.incarnation, None)
+        self._self_reported.discard(member.incarnation)
         self._member_list.remove(member, state, now_ms, is_confirmed=is_confirmed)
         self._link.close(member.incarnation)
         self._outbox.add_effect(Disconnect(member.incarnation))

@@ -12,6 +12,7 @@ from tests.unit.pods import add_node, backups_of, job_count, settle
 from zhero.core.limits import SUCCESSOR_WAIT_MS, Limits
 from zhero.core.schema.events import JobsLeftBehind, OwnerChanged
 from zhero.core.schema.gossip import OLDEST_PROTOCOL, Heartbeat
+from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.messages import Frame, RequestHandoff
 from zhero.core.schema.requests import Leave, LeaveResult
 
@@ -112,6 +113,51 @@ def test_owner_of_the_previous_release_gets_no_request(monkeypatch: pytest.Monke
     settle(cluster)
     assert old.is_owner
     assert not cluster.sent(RequestHandoff)
+
+
+def test_durable_node_whose_disk_is_full_does_not_become_the_owner_until_it_has_space() -> None:
+    cluster = Cluster()
+    web, disk = add_node(cluster, "web"), cluster.start("disk", "web", slots=0, has_disk=True)
+    disk.do(partial(disk.engine.handle_persist_failed, DiskFault.FULL, "no space"))
+    settle(cluster)
+    assert web.is_owner
+    disk.do(disk.engine.handle_disk_space)
+    cluster.until(lambda: disk.is_owner)
+
+
+# --- a journal that fails ---------------------------------------------------------------------------------------------
+
+
+def cluster_with_optional_journals() -> Cluster:
+    cluster = Cluster(Limits(journal_wait_ms=1_000))
+    for name in DISKS:
+        add_node(cluster, name, has_disk=True).put("t", 10, HOUR_MS)
+    settle(cluster)
+    return cluster
+
+
+def break_journal(peer: Peer) -> None:
+    peer.can_write = False
+    peer.do(partial(peer.engine.handle_persist_failed, DiskFault.FAILED, "I/O error"))
+
+
+def test_delayed_shard_leaves_a_node_whose_journal_has_failed() -> None:
+    cluster = cluster_with_optional_journals()
+    first, second = cluster.peers.values()
+    assert first.is_owner
+    break_journal(first)
+    settle(cluster)
+    assert second.is_owner
+    assert [item.member.durable_disk for item in second.engine.members(second.clock_ms)] == [False, True]
+
+
+def test_nodes_whose_journals_have_failed_report_their_jobs_as_lost() -> None:
+    cluster = cluster_with_optional_journals()
+    for peer in cluster.peers.values():
+        break_journal(peer)
+    settle(cluster)
+    stop(cluster, *DISKS)
+    assert [peer.answer for peer in cluster.peers.values()] == [LeaveResult(20), LeaveResult(0)]
 
 
 # --- restarts of the whole deployment ---------------------------------------------------------------------------------
