@@ -31,6 +31,7 @@ from .dispatch.dispatcher import Dispatcher
 from .failover.placement import Placement
 from .failover.recovery_query import SLOW_MEMBER_TIMEOUT_MS
 from .journal.writer import JournalWriter
+from .limits import FULL_PERCENT
 from .membership.lifecycle import Stage
 from .membership.member_list import Member, MemberList
 from .membership.membership import Membership
@@ -321,6 +322,7 @@ class Draining:
             key=lambda member: (
                 member.is_leaving,
                 member.is_lagging,
+                member.full_percent > FULL_PERCENT,
                 not member.info.durable_disk,
                 member.join_number,
                 member.incarnation,

@@ -1,32 +1,38 @@
-"""Moving the delayed shard to a member with a durable disk.
+"""Moving the delayed shard to a member whose disk can store it.
 
 The delayed shard holds the state that lives longest: delayed jobs, schedules and workflows. Whichever node has become
-its owner by an election or a takeover, the shard should end up on a node whose journal outlives it.
+its owner by an election or a takeover, the shard moves by a handoff (see `handoff.py`) in two cases:
 
-A node with a durable disk asks an owner that has none for a handoff (see `handoff.py`). The request comes from the
-successor, because only the successor knows that it has recovered its journal and can accept the shard at once.
+- A node with a durable disk asks an owner that has none. The request comes from the successor, because only the
+  successor knows that it has recovered its journal and can accept the shard at once.
+- An owner whose disk is full gives the shard to a member with space. Otherwise it would refuse the delayed, limited and
+  unique jobs of the whole cluster.
 """
 
 from __future__ import annotations
 
-from ..limits import FULL_PERCENT
+from ..limits import FULL_PERCENT, SPARE_CAPACITY_PERCENT
 from ..membership.lifecycle import Stage
+from ..membership.member_list import Member
+from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
 from ..schema.gossip import PLACEMENT_PROTOCOL
-from ..schema.members import Incarnation, ShardId
+from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import RequestHandoff
 from .context import FailoverContext
 from .handoff import Handoffs
 from .owner import Ownership
 
 REQUEST_INTERVAL_MS = 2_000
-"""How long a node waits before it repeats its request. The owner ignores a request during a failover."""
+"""How long a node waits before it repeats a request or a failed handoff. An owner ignores requests in a failover."""
 REPLICA_WAIT_MS = 2_000
 """How long a node waits for a replica of the delayed shard, which makes the handoff almost instantaneous."""
+FULL_DISK_WAIT_MS = 10_000
+"""How long a disk must have had space again before its node requests the shard. The handoff itself frees some space."""
 
 
 class DurableOwner:
-    """The component that requests the delayed shard for this node, and that answers such requests."""
+    """The component that requests the delayed shard for this node, and that gives it to a member with a better disk."""
 
     def __init__(self, context: FailoverContext, handoffs: Handoffs, ownership: Ownership) -> None:
         self._context = context
@@ -36,23 +42,41 @@ class DurableOwner:
         self._wanted: ShardId | None = None
         self._request_at_ms = 0
         self._has_requested = False
+        self._has_space_at_ms = 0
+        self._was_full = False
+        self._hand_off_at_ms = 0
 
     def process_pending(self, now_ms: int, *, is_settled: bool) -> None:
-        """Request the delayed shard if this node has a durable disk and the owner has none.
+        """Request the delayed shard or give it away, if the disks call for that.
 
         Args:
             is_settled: Whether no failover or recovery is in progress on this node.
         """
-        shard_id = self._shard_to_request() if is_settled else None
+        is_full, log = self._context.replicas.disk_is_full, self._context.shards.delayed
+        if self._was_full and not is_full:
+            self._has_space_at_ms = now_ms + FULL_DISK_WAIT_MS
+        self._was_full = is_full
+        if is_full and is_settled and log is not None and now_ms >= self._hand_off_at_ms and self._can_hand_off(log):
+            self._leave_full_disk(log, now_ms)
+        self._request(self._shard_to_request() if is_settled else None, now_ms)
+
+    # --- the successor ------------------------------------------------------------------------------------------------
+
+    def _request(self, shard_id: ShardId | None, now_ms: int) -> None:
         if shard_id != self._wanted:
-            self._wanted, self._request_at_ms, self._has_requested = shard_id, now_ms + REPLICA_WAIT_MS, False
+            self._wanted, self._has_requested = shard_id, False
+            self._request_at_ms = now_ms + REPLICA_WAIT_MS
         if shard_id is None:
+            return
+        if now_ms < self._has_space_at_ms:
+            self._request_at_ms = self._has_space_at_ms
             return
         replica = next((replica for key, replica in self._context.replicas if key == shard_id), None)
         is_complete = replica is not None and replica.role is BackupRole.FOLLOWING and replica.has_all_results
         if now_ms >= self._request_at_ms or (is_complete and not self._has_requested):
             self._request_at_ms = now_ms + REQUEST_INTERVAL_MS
-            if replica is None or is_complete:  # Otherwise the snapshot is still arriving.
+            is_loading = replica is not None and not is_complete
+            if not is_loading and self._context.replicas.full_percent() <= FULL_PERCENT:
                 self._has_requested = True
                 self._context.outbox.send(shard_id.primary, RequestHandoff(shard_id))
 
@@ -63,22 +87,39 @@ class DurableOwner:
         owner = self._members.get(shard_id.primary)
         if owner is None or owner.info.durable_disk or (owner.protocol or 0) < PLACEMENT_PROTOCOL:
             return None
-        # A full owner would refuse every new delayed job of the cluster.
-        return None if self._context.replicas.full_percent() > FULL_PERCENT else shard_id
+        return shard_id
+
+    # --- the owner ----------------------------------------------------------------------------------------------------
+
+    def handle_request(self, sender: Incarnation, message: RequestHandoff, now_ms: int, *, is_settled: bool) -> None:
+        """Hand the delayed shard off to a member with a durable disk, unless this is a bad moment."""
+        log = self._context.shards.delayed
+        if log is None or log.id != message.shard_id or not self._can_hand_off(log):
+            return
+        if is_settled and _is_ready(self._members.members[sender]) and not self._members.local.info.durable_disk:
+            self._handoffs.hand_off(log, sender, now_ms)
+
+    def _leave_full_disk(self, log: ShardLog, now_ms: int) -> None:
+        """Hand the delayed shard off to a member that has space for it, if there is one."""
+        candidates: list[tuple[bool, bool, int, Incarnation]] = []
+        for member in self._members.peers:
+            has_replica = self._context.replication.has_full_replica(log, member.incarnation)
+            has_space = member.full_percent <= (FULL_PERCENT if has_replica else SPARE_CAPACITY_PERCENT)
+            if has_space and member.heartbeat_count and not member.is_silent and _is_ready(member):
+                rank = not member.info.durable_disk, not has_replica, member.join_number
+                candidates.append((*rank, member.incarnation))
+        if candidates:
+            self._hand_off_at_ms = now_ms + REQUEST_INTERVAL_MS
+            self._handoffs.hand_off(log, min(candidates)[-1], now_ms)
+
+    def _can_hand_off(self, log: ShardLog) -> bool:
+        return log.role is Role.SERVING and self._is_running
+
+    # --- status -------------------------------------------------------------------------------------------------------
 
     @property
     def _is_running(self) -> bool:
         return self._members.lifecycle.stage is Stage.RUNNING and self._context.majority.has_lease
-
-    def handle_request(self, sender: Incarnation, message: RequestHandoff, now_ms: int, *, is_settled: bool) -> None:
-        """Hand the delayed shard off to a member with a durable disk, unless this is a bad moment."""
-        log, member = self._context.shards.delayed, self._members.members[sender]
-        if log is None or log.id != message.shard_id or log.role is not Role.SERVING or not self._is_running:
-            return
-        # The shard is not served during the handoff, so a successor that is slow to answer would hold up every caller.
-        is_ready = not (member.is_leaving or member.is_lagging)
-        if is_settled and is_ready and not self._members.local.info.durable_disk:
-            self._handoffs.hand_off(log, sender, now_ms)
 
     @property
     def is_idle(self) -> bool:
@@ -87,3 +128,8 @@ class DurableOwner:
 
     def deadline_ms(self) -> int | None:
         return None if self._wanted is None else self._request_at_ms
+
+
+def _is_ready(member: Member) -> bool:
+    """Return whether a member would answer a handoff promptly. The shard is not served until it does."""
+    return member.state is MemberState.ALIVE and not (member.is_leaving or member.is_lagging)

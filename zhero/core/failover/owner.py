@@ -5,7 +5,7 @@ than any that it has seen, so that members can reject the log entries and assign
 owner changes in these cases:
 
 - The owner dies. The backup with the best replica takes over (see `takeover.py`).
-- The owner leaves, or has no durable disk while a member has one (see `durable_owner.py`). It hands the shard off.
+- The owner leaves, or a member has a better disk for the shard (see `durable_owner.py`). The owner hands the shard off.
 - No replica exists. The oldest member creates an empty delayed queue.
 - There are two owners after a partition heals or clusters merge. The higher term wins, then the member that joined
   earlier, then the lower incarnation. The loser hands its shard off to the winner.

@@ -9,12 +9,13 @@ import pytest
 
 from tests.unit.engine_cluster import Cluster, Peer
 from tests.unit.pods import add_node, backups_of, job_count, settle
+from zhero.core.failover.durable_owner import FULL_DISK_WAIT_MS
 from zhero.core.limits import SUCCESSOR_WAIT_MS, Limits
 from zhero.core.schema.events import JobsLeftBehind, OwnerChanged
 from zhero.core.schema.gossip import OLDEST_PROTOCOL, Heartbeat
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.messages import Frame, RequestHandoff
-from zhero.core.schema.requests import Leave, LeaveResult
+from zhero.core.schema.requests import Accepted, Leave, LeaveResult
 
 HOUR_MS = 3_600_000
 DRAIN_MS = 25_000
@@ -122,7 +123,41 @@ def test_durable_node_whose_disk_is_full_does_not_become_the_owner_until_it_has_
     settle(cluster)
     assert web.is_owner
     disk.do(disk.engine.handle_disk_space)
+    cluster.run(FULL_DISK_WAIT_MS - 10)
+    assert web.is_owner
     cluster.until(lambda: disk.is_owner)
+
+
+def fill_disk(peer: Peer) -> None:
+    peer.can_write = False
+    peer.do(partial(peer.engine.handle_persist_failed, DiskFault.FULL, "no space"))
+
+
+@pytest.mark.parametrize("full_count", [1, 2])
+def test_owner_whose_disk_is_full_hands_off_to_a_member_with_space(full_count: int) -> None:
+    cluster = deployment(web_has_journal=True)
+    full = sorted([cluster.peers[name] for name in DISKS], key=lambda peer: not peer.is_owner)[:full_count]
+    for peer in full:
+        fill_disk(peer)
+    cluster.run(4_000)
+    (owner,) = [peer for peer in cluster.peers.values() if peer.is_owner]
+    assert owner not in full
+    assert (owner.name in DISKS) is (full_count == 1)
+    web = cluster.peers["web-c"]
+    web.put("t", 5, HOUR_MS)
+    cluster.until(lambda: isinstance(web.answer, Accepted))
+    assert job_count(cluster) == 35
+    assert not {peer.name for peer in full} & {*backups_of(owner, "delayed"), *backups_of(web)}
+
+
+def test_owner_keeps_the_delayed_shard_if_every_disk_is_full() -> None:
+    cluster = Cluster()
+    first, second = [add_node(cluster, name, has_disk=True) for name in DISKS]
+    fill_disk(second)
+    cluster.run(1_000)
+    fill_disk(first)
+    settle(cluster)
+    assert [event.owner.name for event in first.events_of(OwnerChanged)] == [first.name]
 
 
 # --- a journal that fails ---------------------------------------------------------------------------------------------
