@@ -279,10 +279,10 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
         values["solo_after"] = JOIN_TIMEOUT_MS / 1000
     _choose_security(values, origins, sources)
     _require_journal_for_durable_disk(values, origins)
-    wants_journal = values["durable_disk"] or (origins["durability"] != "default" and values["durability"] != "memory")
+    wants_journal = origins["durability"] != "default" and values["durability"] != "memory"
     # The journal is on by default, except in a test run or when the project cannot be identified reliably.
-    is_optional = origins["data_dir"] == origins["durability"] == "default" and not (
-        wants_journal or is_test() or config.project.warning
+    is_optional = origins["data_dir"] == origins["durability"] == "default" and (
+        values["durable_disk"] or not (is_test() or config.project.warning)
     )
     if is_optional or (wants_journal and origins["data_dir"] == "default"):
         values["data_dir"] = Path(JOURNAL_ROOT)

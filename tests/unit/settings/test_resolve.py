@@ -83,10 +83,10 @@ def test_disk_is_durable_with_a_journal_unless_the_node_joins(arguments: dict[st
     assert resolve(**arguments).durable_disk is is_durable
 
 
-def test_declaring_a_durable_disk_makes_the_journal_mandatory() -> None:
+def test_declaring_a_durable_disk_leaves_the_journal_best_effort() -> None:
     settings = resolve(durable_disk=True)
     assert settings.data_dir is not None
-    assert not settings.is_journal_optional
+    assert settings.is_journal_optional
 
 
 @pytest.mark.parametrize(("name", "value"), [("data_dir", "none"), ("durability", "memory")])
