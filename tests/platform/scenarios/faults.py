@@ -5,12 +5,16 @@ import re
 import time
 from functools import partial
 
+from ..findings import Known
+from ..rig.manifests import STORE_COUNT
 from ..rig.waiting import Aborted
 from .known import state_is_lost
 from .scenario import manifest, roll, scenario, stateful, web
 
 on_pods = partial(scenario, platforms=("pods",))
 DISK_MIB = 24
+HANDOFF_S = 2.0
+"""The time for a heartbeat that reports a full disk, and for the handoff and the new replicas that follow."""
 POISON_S = 300.0
 """The time for three deaths, if the job also has to wait for other suspects."""
 
@@ -43,10 +47,14 @@ def small_disk(cluster):
     stateful(cluster)
 
 
-@on_pods("full-disk", small_disk, warnings=(r"^! journal disk full",))
-def full_disk(cluster):
-    """Another program fills the volume of one pod for eight seconds, and takes any space that becomes free."""
-    filler = cluster.platform.volume("shop-0") / "filler"
+def small_stores(cluster):
+    for index in range(STORE_COUNT):
+        cluster.platform.volume(f"store-{index}", size_mib=DISK_MIB)
+    manifest(2)(cluster)
+
+
+def fill(cluster, volume):
+    filler = cluster.platform.volume(volume) / "filler"
     with filler.open("wb", buffering=0) as file:
         for _ in range(80):
             with contextlib.suppress(OSError):
@@ -54,6 +62,28 @@ def full_disk(cluster):
             time.sleep(0.1)
     filler.unlink()
     time.sleep(2)
+
+
+@on_pods("full-disk", small_disk, warnings=(r"^! journal disk full",))
+def full_disk(cluster):
+    """Another program fills the volume of one pod for eight seconds, and takes any space that becomes free."""
+    fill(cluster, "shop-0")
+
+
+def before_the_handoff(finding, history):
+    return finding.at - min(event.at for event in history["error"] if "QueueFull" in event.error) < HANDOFF_S
+
+
+FULL_STORE = Known("error", "jobs are refused until the nodes have left the full disk", "QueueFull", before_the_handoff)
+
+
+@on_pods("full-disk-stores", small_stores, warnings=(r"^! journal disk full",), known=(FULL_STORE,))
+def full_disk_stores(cluster):
+    """The volume of the owner, whose journal is required, is full for eight seconds. The other store takes over."""
+    owner = cluster.owner()
+    fill(cluster, owner.options["volume"])
+    if cluster.owner() is owner:
+        raise Aborted("the store with the full disk is still the owner")
 
 
 def lose_and_replace(cluster, instances):
