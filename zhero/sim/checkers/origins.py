@@ -11,6 +11,7 @@ from __future__ import annotations
 from ...core.jobs.lineage import covers
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import DeadLettered, Done, Imported, Moved, PrimaryRejoined, Put, TransferStarted
+from ...core.schema.exports import RESTORE_TASK
 from ...core.schema.ids import JobId
 from ...core.schema.schedules import SCHEDULE_TASK
 from ..processes.node import SimNode
@@ -33,8 +34,9 @@ class OriginChecker:
         must_check = False
         shards: dict[str, Shard] = {log.name: log.shard for log in node.engine.shards}
         for name, entry in step.entries:
-            # The jobs of a runtime schedule are removed without finishing, when a change makes them obsolete.
-            if isinstance(entry, Put) and entry.header.task != SCHEDULE_TASK:
+            # The jobs of a runtime schedule are removed without finishing, when a change makes them obsolete. So
+            # are the rows in which the owner stages an import.
+            if isinstance(entry, Put) and entry.header.task not in (SCHEDULE_TASK, RESTORE_TASK):
                 origins = shards[name].lineage.origins if name in shards else {}
                 # A repeated enqueue call can add a job that has finished elsewhere. A merge must drop that copy.
                 for job in (job for job, _ in entry.jobs if job in origins and job not in self._finished):
