@@ -144,5 +144,6 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (6496123, "some", ("cron", "limits", "flows", "unique", "checkpoints", "deploys", "absences", "schedules")),
     (6496174, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "schedules")),
     (1994006, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "absences", "schedules")),
+    (302, "some", ("cron", "pauses", "join", "killers")),
 )
 """The other seeds that have failed, each with its `--disks` and `--features` options."""

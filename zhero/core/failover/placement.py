@@ -188,7 +188,7 @@ class Placement:
             return
         # Keep the replicas of this node's own earlier shards: its recovery queries will decide what happens to them.
         if shard_id.primary.node != self._members.local.incarnation.node and not message.more:
-            self.takeover.drop(shard_id, now_ms)
+            self.takeover.handle_shard_moved(shard_id, now_ms)
         current, own = moves.resolve(shard_id), self._shards.own
         if current != shard_id and current == own.id != moves.resolve(message.into):
             # Both nodes have merged the shard. An older member reports that with this message instead of `KnownLogs`.

@@ -86,6 +86,8 @@ class Salvage:
     ) -> None:
         if self._context.replicas.get(shard_id) is not replica or query.awaiting or not self._can_import(shard_id):
             return  # `process_pending` asks again.
+        if replica.role is not BackupRole.SUPERSEDED:
+            return  # The primary has died meanwhile, and the takeover decides first.
         query.add_known(*self._context.known_to(QueryAssignments(0, shard_id, 0, logs, asked)))
         # A member that has forgotten logs cannot show that it had the jobs of an unknown log, but it probably had.
         known = {**dict.fromkeys(logs if query.has_forgotten else (), 1 << INDEX_BITS), **query.known_logs}

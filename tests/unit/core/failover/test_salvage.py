@@ -7,6 +7,7 @@ from copy import deepcopy
 import pytest
 
 from tests.unit.engine_cluster import T, form_cluster
+from zhero.core.schema.messages import Frame, ShardMoved
 
 
 @pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
@@ -28,3 +29,21 @@ def test_jobs_that_only_a_returning_backup_has_run_once(delay_ms: int) -> None:
     jobs = journaled + only_replicated
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
     assert peer.engine.is_stable
+
+
+@pytest.mark.parametrize("is_primary_dead", [True, False])
+def test_takeover_from_a_stale_replica_loses_no_job_of_the_current_backup(is_primary_dead: bool) -> None:
+    cluster = form_cluster("a", "b", "c", slots=0)
+    primary = cluster.peers["a"]
+    jobs = primary.put("t", 3)
+    cluster.run(100)
+    own = primary.engine.shards.own
+    (backup,) = [peer for peer in cluster.peers.values() if peer.incarnation in own.backups]
+    (stale,) = [peer for peer in cluster.peers.values() if peer not in (primary, backup)]
+    primary.stopped = is_primary_dead  # The backup does not notice this for several seconds.
+    # A former backup that was cut off announces that it has taken the shard over, without any of these jobs.
+    moved = ShardMoved(own.id, stale.engine.shards.own.id)
+    cluster.deliver(stale, backup.endpoint, Frame(stale.incarnation, backup.incarnation, [moved]))
+    cluster.run(30_000)
+    live = [peer for peer in cluster.peers.values() if not peer.stopped]
+    assert [sum(peer.engine.shards.find_job(job) is not None for peer in live) for job in jobs] == [1, 1, 1]
