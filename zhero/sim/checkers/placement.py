@@ -10,9 +10,9 @@ from collections import Counter
 from collections.abc import Iterable
 
 from ...core.limits import SPARE_CAPACITY_PERCENT, Limits
-from ...core.replication.ranking import SILENT_MS
+from ...core.replication.ranking import STALLED_MS
 from ...core.schema.effects import Emit
-from ...core.schema.events import PeerDied, PeerJoined, PeerLagging, PeerLeft, SuspicionCleared
+from ...core.schema.events import OwnerChanged, PeerDied, PeerJoined, PeerLagging, PeerLeft, SuspicionCleared
 from ...core.schema.ids import JobId
 from ...core.schema.members import MemberState
 from ...core.schema.requests import Accepted
@@ -24,7 +24,7 @@ from .job_history import JobHistories
 
 MOVE_US = 1_500_000
 """The time in which a backup must have moved after the members have changed, if all of them answer promptly."""
-_MEMBER_EVENTS = (PeerJoined, PeerLeft, PeerDied, PeerLagging, SuspicionCleared)
+_MEMBER_EVENTS = (PeerJoined, PeerLeft, PeerDied, PeerLagging, SuspicionCleared, OwnerChanged)
 
 
 class PlacementChecker:
@@ -45,7 +45,7 @@ class PlacementChecker:
             return
         now_ms = node.clock.now_ms()
         due_times_ms = [backup.ack_due_since_ms for log in node.engine.shards for backup in log.backups.values()]
-        if any(0 < since_ms <= now_ms - SILENT_MS for since_ms in due_times_ms):
+        if any(0 < since_ms <= now_ms - STALLED_MS for since_ms in due_times_ms):
             self._disturbed_until_us = step.at_us + REPAIR_US
         elif (
             not node.engine.has_joined
@@ -63,9 +63,11 @@ class PlacementChecker:
         history = self._histories.jobs.get(answer.jobs[-1]) if answer.jobs and node.engine.me.zone else None
         if history is None or history.runs or len(history.enqueues) != 1:
             return
-        if node.engine.shards.find_job(history.job) is not None and self._expects_spread(node.engine.me.zone, at_us):
-            self._coverage["job accepted in two zones"] += 1
-            self._check_copies_outside(node.engine.me.zone, [history.job])
+        for primary in self._live_nodes():
+            zone = primary.engine.me.zone
+            if primary.engine.shards.find_job(history.job) is not None and self._expects_spread(zone, at_us):
+                self._coverage["job accepted in two zones"] += 1
+                self._check_copies_outside(zone, [history.job])
 
     def on_zone_outage(self, zone: str, at_us: int) -> None:
         """Check that a zone that is about to be killed has the last copy of no accepted job.

@@ -7,7 +7,7 @@ from random import Random
 
 from .address import SimAddress
 
-ZONE_OUTAGE_MS = (5_000, 20_000)
+ZONE_OUTAGE_MS = (3_000, 12_000)
 """The range from which a simulation draws the mean time between two outages of a zone, in milliseconds."""
 
 
