@@ -178,9 +178,19 @@ class ChangeChecker:
                 self._lineages.setdefault(entry.task, _Lineage())
                 touched[entry.task] = _CHANGE_NAMES[type(entry)]
             has_imports = has_imports or isinstance(entry, Imported)
+        if not has_imports and any(isinstance(subject, _SchedulePart) for subject in touched):
+            self._drop_evicted_schedules(log)
         for subject in self._lineages if has_imports else touched:
             if subject in self._lineages:
                 self._record_state(node, log, subject, touched.get(subject, ""))
+
+    def _drop_evicted_schedules(self, log: ShardLog) -> None:
+        """Forget the ended schedules that the owner has evicted to store another one. Their names can start afresh."""
+        for part, lineage in list(self._lineages.items()):
+            if isinstance(part, _SchedulePart) and not stored_records(log.shard, part.name):
+                absent = lineage.states.get(_part_of(ScheduleRecord(part.name), part))
+                if lineage.current.get(log, absent) is not absent:
+                    del self._lineages[part]
 
     def _record_state(self, node: SimNode, log: ShardLog, subject: Subject, change_name: str) -> None:
         lineage, value = self._lineages[subject], _read(log.shard, subject)
