@@ -201,12 +201,18 @@ class Takeover:
         send_shard(self._context.outbox, primary, shard_id, attempt.replica.shard, now_ms, attempt.replica.last_index)
 
     def restart_all(self, now_ms: int) -> None:
-        """Repeat all elections, and drop the replicas of live primaries, because this node's links were reset."""
+        """Repeat all elections, and give up the replicas of live primaries, because this node's links were reset."""
         for attempt in self._attempts.values():
             attempt.become(BackupRole.ELECTING, now_ms)
             attempt.sent_to = None
         for shard_id, replica in list(self._replicas):
-            if shard_id.primary in self._members and replica.role not in (BackupRole.RECOVERED, BackupRole.SUPERSEDED):
+            if shard_id.primary not in self._members or replica.role in (BackupRole.RECOVERED, BackupRole.SUPERSEDED):
+                continue
+            if (
+                replica.role is BackupRole.FOLLOWING
+            ):  # It is the only copy if the primary dies before it replicates again.
+                replica.become(BackupRole.SUPERSEDED)
+            else:
                 self._replicas.drop(shard_id)
 
     # --- steps --------------------------------------------------------------------------------------------------------

@@ -47,3 +47,30 @@ def test_takeover_from_a_stale_replica_loses_no_job_of_the_current_backup(is_pri
     cluster.run(30_000)
     live = [peer for peer in cluster.peers.values() if not peer.stopped]
     assert [sum(peer.engine.shards.find_job(job) is not None for peer in live) for job in jobs] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("delay_ms", [0, 600_000], ids=["local queue", "delayed queue"])
+@pytest.mark.parametrize("is_primary_dead", [True, False])
+def test_backup_that_rejoins_keeps_the_only_copy(is_primary_dead: bool, delay_ms: int) -> None:
+    cluster = form_cluster("a", "b", slots=0)
+    primary, backup = cluster.peers.values()
+    jobs = primary.put("t", 3, delay_ms)
+    cluster.run(100)
+    for name in "cde":
+        cluster.start(name, "a", slots=0).define(T)
+    cluster.run(5_000)
+    for inside in "ab":
+        for outside in "cde":
+            cluster.cut(inside, outside)
+    cluster.run(60_000)
+    incarnation = backup.incarnation
+    cluster.heal()
+    for outside in "cde":
+        cluster.cut("a", outside)
+    cluster.until(lambda: backup.incarnation != incarnation, 60_000)
+    primary.stopped = is_primary_dead
+    cluster.heal()
+    cluster.run(60_000)
+    live = [peer for peer in cluster.peers.values() if not peer.stopped]
+    assert [sum(peer.engine.shards.find_job(job) is not None for peer in live) for job in jobs] == [1, 1, 1]
+    assert all(peer.engine.is_stable for peer in live)
