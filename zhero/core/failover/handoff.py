@@ -75,7 +75,11 @@ class Handoffs:
         if log is not None and self.successor_of(log) == sender:
             log.become(Role.RETIRED)
             self._context.replication.retire(log)
-            self._context.assignments.handle_shard_moved(ShardMoved(message.shard_id, message.into))
+            moved = ShardMoved(message.shard_id, message.into)
+            if log.name == "delayed" and message.into.term <= log.term:
+                # A member that the successor does not know yet could otherwise keep ranking this node above it.
+                self._context.broadcast(moved)
+            self._context.assignments.handle_shard_moved(moved)
             self._on_handed_off(log, now_ms)
 
     def handle_refused(self, sender: Incarnation, message: HandoffRefused, now_ms: int) -> None:
