@@ -178,14 +178,12 @@ class Takeover:
         self._queries.cancel(shard_id)
 
     def handle_shard_moved(self, shard_id: ShardId, now_ms: int) -> None:
-        """Give up the replica of a shard, because a member has announced that the shard has a new primary."""
+        """Give up the replica of a shard that has a new primary, unless its former primary is still responsible."""
         replica, primary = self._replicas.get(shard_id), self._members.get(shard_id.primary)
-        if replica is not None and replica.role is BackupRole.FOLLOWING and primary and not primary.is_leaving:
-            # A former backup that was cut off may have taken over with fewer entries, and the primary may have died
-            # unnoticed. This replica is then the only copy of the latest jobs.
-            replica.become(BackupRole.SUPERSEDED)
-            self._context.outbox.pending_work.cluster = True
-        self.drop(shard_id, now_ms)
+        # The replica may be the only copy outside a zone, because the successor has not replicated the shard yet. It
+        # may also be newer than the replica that was taken over. Its primary drops it when that is safe.
+        if replica is None or replica.role is not BackupRole.FOLLOWING or primary is None or primary.is_lagging:
+            self.drop(shard_id, now_ms)
 
     def return_replica(self, shard_id: ShardId, primary: Incarnation, now_ms: int) -> None:
         """Send a replica back to its restarted primary, whose journal has fewer entries. Send it only once."""

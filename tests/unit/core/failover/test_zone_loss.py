@@ -1,0 +1,49 @@
+"""The loss of a whole zone loses no job, even in the middle of a handoff between two nodes of that zone."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.engine_cluster import Cluster
+from tests.unit.pods import add_node, job_count, settle
+from zhero.core.limits import Limits
+from zhero.core.schema.requests import Leave
+
+HOUR_MS = 3_600_000
+
+
+def cluster_with_jobs() -> Cluster:
+    cluster = Cluster(Limits(at_once_count=2, chunk_bytes=64))  # so that a snapshot takes several milliseconds
+    for name in ("a1", "a2", "b1", "c1"):
+        add_node(cluster, name, zone=name[0])
+    settle(cluster)
+    cluster.peers["a1"].put("t", 30)
+    cluster.peers["a1"].put("t", 30, HOUR_MS)
+    cluster.run(1_000)
+    return cluster
+
+
+def lose_zone_a(cluster: Cluster) -> None:
+    for name, peer in cluster.peers.items():
+        if name.startswith("a"):
+            peer.running = False
+    cluster.run(40_000)
+
+
+@pytest.mark.parametrize("after_ms", range(0, 60, 6))
+def test_zone_is_lost_while_one_of_its_nodes_leaves(after_ms: int) -> None:
+    cluster = cluster_with_jobs()
+    cluster.peers["a1"].ask(Leave(25_000))
+    cluster.run(after_ms)
+    lose_zone_a(cluster)
+    assert job_count(cluster) == 60
+
+
+@pytest.mark.parametrize("after_ms", range(0, 60, 6))
+def test_zone_is_lost_while_its_durable_node_becomes_the_owner(after_ms: int) -> None:
+    cluster = cluster_with_jobs()
+    store = add_node(cluster, "a3", zone="a", has_disk=True)
+    cluster.until(lambda: store.is_owner)
+    cluster.run(after_ms)
+    lose_zone_a(cluster)
+    assert job_count(cluster) == 60
