@@ -13,7 +13,8 @@ Three mechanisms make the member lists converge:
   exchange their lists.
 - If a node was declared dead but still sends messages, the receiver notifies the node. The node then rejoins.
 - Each node contacts the seeds and the dead members about every `retry_ms`. This reunites the two sides of a network
-  partition after they have declared each other dead.
+  partition after they have declared each other dead. With `join`, a seed on a host without members is contacted more
+  often, because a node that starts there may not know this cluster.
 """
 
 from __future__ import annotations
@@ -41,6 +42,11 @@ INITIAL_SEED_COUNT = 2
 """The number of seed addresses that a node contacts in its first attempt to join. It doubles with each retry."""
 SILENCE_NOTICE_MS = 5_000
 """Time after which a node with `join` that has not joined yet reports the seeds for which it waits."""
+ABSENT_SEED_RETRY_MS = 6_000
+"""The interval between join requests of a member to the seeds on hosts that have no member.
+
+The runtime tries to deliver each request for 5 s, so a node that starts at such a seed is found almost at once.
+"""
 DEAD_RETRY_MAX_COUNT = 8
 """Maximum number of dead members that a node tries to contact in one round of reconnection attempts."""
 SYNCS_PER_HEARTBEAT = 4
@@ -82,6 +88,7 @@ class Joining:
         self._is_searching = False
         self._notice_at_ms: int | None = None
         self._retry_at_ms: int | None = None
+        self._absent_retry_at_ms: int | None = None
         self._retry_delay_ms = FIRST_RETRY_MS
         self._seeds_per_attempt = INITIAL_SEED_COUNT
         self._view_differs_since_ms: dict[Incarnation, int] = {}
@@ -131,6 +138,7 @@ class Joining:
         self._is_searching, self._notice_at_ms = False, None
         self._contacted_seeds.clear()
         self._retry_at_ms = self._next_retry_ms(now_ms)
+        self._absent_retry_at_ms = now_ms + ABSENT_SEED_RETRY_MS if self.founding.needs_every_seed else None
         if not self._member_list.is_large:
             self._swim.broadcast(local.as_update)
         if self._member_list.others or self._seeds:
@@ -180,6 +188,14 @@ class Joining:
             if self._is_searching and self.founding.needs_every_seed:
                 request.asked_seed = endpoint
             self._send_to_endpoint(endpoint, request)
+
+    def _retry_absent_seeds(self, now_ms: int) -> None:
+        """Send a join request to each seed on a host that has no member."""
+        self._absent_retry_at_ms = now_ms + ABSENT_SEED_RETRY_MS
+        hosts = {member.info.host for member in self._member_list}
+        for seed in self._seeds:
+            if seed.rpartition(":")[0] not in hosts:
+                self._send_to_endpoint(seed, self._make_sync(wants_reply=True))
 
     def withdraw(self) -> None:
         """Cancel this node's unanswered join requests by sending a leave message to their seed addresses.
@@ -375,6 +391,8 @@ class Joining:
             self._report_silent_seeds(max(1, self.founding.timeout_at_ms - now_ms))
         if self._retry_at_ms is not None and now_ms >= self._retry_at_ms:
             self._retry(now_ms)
+        if self._absent_retry_at_ms is not None and now_ms >= self._absent_retry_at_ms:
+            self._retry_absent_seeds(now_ms)
 
     def _report_silent_seeds(self, remaining_ms: int) -> None:
         if self.founding.needs_every_seed and self.founding.silent_seeds:
@@ -402,4 +420,6 @@ class Joining:
         if self._is_searching:
             found_at_ms = self.founding.due_at_ms(knows_member=bool(self._member_list.others))
             return earliest(found_at_ms, self._notice_at_ms, self._retry_at_ms)
-        return self._retry_at_ms if self._seeds or self._member_list.departed or self._swim.lasting_suspects else None
+        if self._seeds:
+            return earliest(self._retry_at_ms, self._absent_retry_at_ms)
+        return self._retry_at_ms if self._member_list.departed or self._swim.lasting_suspects else None

@@ -10,6 +10,7 @@ import pytest
 from tests.unit.engine_cluster import Cluster, Peer, T
 from zhero.core.limits import JOIN_TIMEOUT_MS, SOLO_AFTER_MS, Limits
 from zhero.core.membership.founding import UNRESOLVED
+from zhero.core.membership.joining import ABSENT_SEED_RETRY_MS
 from zhero.core.schema.events import Joined, SeedsSilent
 from zhero.core.schema.gossip import SyncMembers
 from zhero.core.schema.ids import JobId
@@ -157,3 +158,12 @@ def test_clusters_that_were_founded_apart_keep_all_jobs_when_they_merge() -> Non
     set_seeds(peers[0], "tcp://b:1")
     cluster.run(20_000)
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+
+
+def test_member_soon_finds_a_seed_that_starts_without_knowing_it() -> None:
+    cluster = Cluster(WITH_JOIN)
+    web = cluster.start("web", "store")
+    cluster.until(lambda: web.engine.has_joined, JOIN_TIMEOUT_MS + 1_000)
+    store = cluster.start("store")
+    cluster.run(ABSENT_SEED_RETRY_MS + 100)
+    assert sorted(store.member_names) == sorted(web.member_names) == ["store", "web"]
