@@ -105,6 +105,11 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
         _warn_unresponsive(view.silent)
     if view.degraded:
         print_notice(f"{pluralize(view.degraded, 'job')} under-replicated (fewer backups than configured)")
+    if view.held:
+        print_notice(
+            f"{pluralize(view.held, 'job')} may already have run and will not start: `zhero jobs` lists such jobs as "
+            "doubtful; decide with `zhero retry` or `zhero discard` (ID or --held)"
+        )
     for folder, jobs in _orphaned_journals(args, view):
         print_notice(f"no node uses the journal in {folder}: start one more node to recover {jobs} from it")
     for member in view.members:

@@ -41,7 +41,7 @@ from .replication.primary import Replicator
 from .replication.roles import Role
 from .schema.effects import Caller, Outbox
 from .schema.entries import Orphaned
-from .schema.events import JobsLeftBehind
+from .schema.events import AwaitingSuccessor, JobsLeftBehind
 from .schema.gossip import PLACEMENT_PROTOCOL
 from .schema.members import Incarnation, ShardId
 from .schema.messages import NO_REPLICA, ReplicaAck
@@ -119,6 +119,7 @@ class Draining:
         self._clients: dict[Incarnation, int] = {}
         self._lingers_until_ms: int | None = None
         self._expects_successor_until_ms: int | None = None
+        self._has_reported_wait = False
 
     def handle_client_activity(self, incarnation: Incarnation, now_ms: int) -> None:
         """Record that a client is active. If the node is shutting down, notify the client of the shutdown instead."""
@@ -242,6 +243,8 @@ class Draining:
         busy = busy or self._shards.own.role is not Role.SERVING or self._replicas.are_needed(self._member_list)
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
         if is_draining and (busy or (successor is None and self._should_wait())):
+            if not (busy or self._has_reported_wait):
+                self._report_wait(now_ms)
             return
         if now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._shards.has_role(Role.VERIFYING):
             return
@@ -251,6 +254,15 @@ class Draining:
             self._assignments.interrupt_all()
         if now_ms >= self._stop_by_ms or not self._assignments.has_stoppable_runs:
             self._leave(now_ms)
+
+    def _report_wait(self, now_ms: int) -> None:
+        """Say once why this node has not stopped yet, in case it is killed before its final report."""
+        until_ms = self._expects_successor_until_ms
+        if until_ms is None or not self._has_vanishing_journal or self._has_work():
+            return
+        if jobs := self._inspection.count_lost_on_leave(has_journal=True):
+            self._has_reported_wait = True
+            self._outbox.emit(AwaitingSuccessor(jobs, min(until_ms, self._until_ms) - now_ms))
 
     def _starts_jobs(self, successor: Member | None) -> bool:
         """Return whether this node may still start new jobs at this stage of its graceful shutdown."""

@@ -154,10 +154,11 @@ class Recovery:
             self._met_member_at_ms = now_ms
         has_timed_out = now_ms >= self._wait_end_ms(self._joined_at_ms)
         if has_timed_out or self._rejoin.is_takeover_imminent or all(node in nodes for node in self._former_peers):
-            self._isolation.absent.update(node for node in self._former_peers if node not in nodes)
+            absent = [node for node in self._former_peers if node not in nodes]
+            self._isolation.absent.update(absent)
             # In a minority, wait: the majority may have taken the shards over.
             if self._shards.has_role(Role.RECOVERED) and self._majority.has_lease:
-                self._rejoin.start_after_restart(now_ms)
+                self._rejoin.start_after_restart(now_ms, has_absent_peers=bool(absent))
             if has_timed_out or not self._former_peers:
                 self._ownership.awaits_previous_owner = False
         for shard_id in list(self._waiting_replicas):

@@ -322,6 +322,7 @@ def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
             | engine_events.PeerMisbehaved()
             | engine_events.PeerUnreachable()
             | engine_events.SeedsSilent()
+            | engine_events.AwaitingSuccessor()
         ):
             return None
         case _:
@@ -366,6 +367,8 @@ def _cluster_event(core_event: engine_events.EngineEvent) -> Event | None:
             return NodeEvent("took_over", name, jobs)
         case engine_events.JobsInDoubt(name, jobs) | engine_events.JobsHeld(name, jobs):
             return NodeEvent("doubtful", name, jobs)
+        case engine_events.AtMostOnceJobsHeld(jobs):
+            return NodeEvent("doubtful", jobs=jobs)
         case engine_events.ShardLost(loss):
             return NodeEvent("shard_awaits_journal" if loss.awaits_journal else "shard_lost", loss.name, loss.jobs or 0)
         case engine_events.Degraded(jobs):

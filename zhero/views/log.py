@@ -10,6 +10,8 @@ from __future__ import annotations
 import logging
 
 from ..core.schema.events import (
+    AtMostOnceJobsHeld,
+    AwaitingSuccessor,
     DeadLetterDropped,
     Degraded,
     DiskFailed,
@@ -76,6 +78,8 @@ ClusterEvent = (
     | JournalLost
     | JobsInDoubt
     | JobsHeld
+    | AtMostOnceJobsHeld
+    | AwaitingSuccessor
     | ShardLost
     | JobsLeftBehind
     | IdentityTaken
@@ -325,6 +329,12 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
                 f"! jobs held jobs={jobs} from={name}: the journal is older than the cluster's record of failovers, so "
                 "these jobs may already have run; decide with `zhero retry` or `zhero discard` (ID or --held)",
             )
+        case AtMostOnceJobsHeld(jobs):
+            return (
+                logging.WARNING,
+                f"! at-most-once jobs held jobs={jobs}: a former peer has not returned, and may have started these "
+                "jobs while this node was down; decide with `zhero retry` or `zhero discard` (ID or --held)",
+            )
         case ShardLost(loss):
             level, phrase = (
                 (logging.WARNING, "shard waits for journal") if loss.awaits_journal else (logging.ERROR, "shard lost")
@@ -357,6 +367,12 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
             )
         case JournalLost(reason):
             return logging.WARNING, f"! journal failed: {reason}; this node continues without a journal"
+        case AwaitingSuccessor(jobs, remaining_ms):
+            return (
+                logging.WARNING,
+                f"! waiting for a successor jobs={jobs} stops_in={remaining_ms}ms: no other node can take these jobs "
+                "and schedules yet, and this node's disk may not outlive it",
+            )
         case JobsLeftBehind(jobs):
             return (
                 logging.WARNING,

@@ -47,5 +47,5 @@ class LossView:
         if self.jobs == 0:
             what += "; the shard was empty at the last heartbeat, so this affects only jobs that were accepted since"
         if self.awaits_journal:
-            return f"{what}; the jobs continue when a dead node returns with its durable disk"
+            return f"{what}; the jobs continue if a dead node returns with its durable disk, and are lost otherwise"
         return f"{what}; the jobs are lost unless the node returns with its memory or its journal"

@@ -319,6 +319,7 @@ class ClusterView:
             in a task's options has the task's name followed by parentheses, such as `sync()`.
         losses: The jobs that have died with their nodes within the last 24 hours, and have not returned.
         unreachable_nodes: The endpoint of each node that connects to the cluster but cannot be reached, by node name.
+        held: The number of jobs that may already have run, and wait until an operator retries or discards them.
     """
 
     members: tuple[MemberView, ...]
@@ -335,6 +336,7 @@ class ClusterView:
     limited: Mapping[str, int] = field(default_factory=dict[str, int])
     losses: tuple[LossView, ...] = ()
     unreachable_nodes: Mapping[str, str] = field(default_factory=dict[str, str])
+    held: int = 0
 
     @classmethod
     def of(cls, status: ClusterStatus) -> ClusterView:
@@ -354,6 +356,7 @@ class ClusterView:
             limited=dict(status.limited),
             losses=tuple(LossView.of(loss) for loss in status.losses),
             unreachable_nodes={info.name: info.endpoint for info in status.unreachable_nodes},
+            held=status.held,
         )
 
     @property

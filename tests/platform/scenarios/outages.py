@@ -6,7 +6,7 @@ from functools import partial
 from .known import state_is_lost
 from .scenario import launch_stores, manifest, scenario, stateful, web
 
-outage = partial(scenario, platforms=("pods",), gap_s=90)
+outage = partial(scenario, platforms=("pods",), gap_s=90, warnings=(r"^! waiting for a successor",))
 
 NO_VOLUME = state_is_lost("no pod has a volume, so nothing keeps the jobs while no pod runs")
 

@@ -348,6 +348,7 @@ ANSWERS: list[Answer] = [
         60_000,
         waits_ms=900,
         losses=[LOSS],
+        held=2,
     ),
     LeaveResult(1),
     ExportState([MemberSnapshot(ME, "web-1", True, [ME, PEER], ["own", "delayed"], 500)], ["web-2"]),

@@ -79,6 +79,7 @@ VALUES: dict[str, Any] = {
 }
 EVENT_TYPES: tuple[type[Any], ...] = get_args(engine_events.EngineEvent)
 LOG_ONLY = {
+    engine_events.AwaitingSuccessor,
     engine_events.JobsLeftBehind,
     engine_events.DeadLetterDropped,
     engine_events.ResultsEvicted,

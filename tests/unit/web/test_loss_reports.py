@@ -41,3 +41,8 @@ def test_status_command_prints_a_line_for_each_loss(capsys: pytest.CaptureFixtur
     assert "returns with its durable disk" in waiting
     run_command(lambda call: status, "status", "--json")
     assert '"awaits_journal": true' in capsys.readouterr().out
+
+
+def test_status_command_mentions_held_jobs(capsys: pytest.CaptureFixture[str]) -> None:
+    run_command(lambda call: replace(STATUS, held=2), "status")
+    assert "2 jobs may already have run" in capsys.readouterr().err

@@ -283,6 +283,7 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         waits_ms=max(item.waits_ms for item in statuses),
         limited=_sum([item.limited for item in statuses]),
         losses=own.losses,
+        held=sum(item.held for item in statuses),
         unreachable_nodes=list(
             {info.incarnation.node: info for status in statuses for info in status.unreachable_nodes}.values()
         ),

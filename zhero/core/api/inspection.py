@@ -225,6 +225,7 @@ class Inspection:
             limited={name: count for log in self._shards for name, count in log.shard.waiting_by_limit().items()},
             losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
             unreachable_nodes=self._reachability.unreachable_nodes(now_ms),
+            held=sum(log.shard.count(JobState.DOUBTFUL) for log in self._shards),
         )
 
     def count_lost_on_leave(self, *, has_journal: bool) -> int:

@@ -5,11 +5,14 @@ knows a returning primary, and a member has reached that limit, the jobs in the 
 ago. They get the state DOUBTFUL, in which they wait until an operator retries or discards them.
 
 The limit counts merges and not time, so a cluster that was only switched off resumes all jobs.
+
+An at-most-once job is also held when a node with `join` resumes its journal although former peers have not returned.
+One of them may have taken the shard over, started the job, and vanished with its disk.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Callable, Container
 from dataclasses import replace
 
 from ..jobs.snapshot import export_jobs
@@ -23,20 +26,42 @@ from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState
 
 _HELD_STATES = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED, JobState.RUNNING)
+_DUE_STATES = (JobState.READY, JobState.WAITING)  # Another node may have finished what a step waits for.
 NO_PRIMARY = Incarnation(NodeId(bytes(16)), 0, 0)
 """A DOUBTFUL job names the primary whose return ends the doubt. For a held job, that is a node that never returns."""
 
 
 def hold_jobs(log: ShardLog) -> int:
     """Hold the jobs of a local shard, and return how many jobs are held."""
+    _hold(log, lambda chunk: with_held_jobs(chunk, log.shard.occurrences))
+    return log.shard.count(JobState.DOUBTFUL)
+
+
+def hold_at_most_once_jobs(log: ShardLog, now_ms: int) -> int:
+    """Hold the at-most-once jobs of a local shard that could have started by now, and return their number."""
     shard = log.shard
-    for chunk in list(export_jobs(shard, list(shard.live()))):
-        held = with_held_jobs(chunk, shard.occurrences)
-        jobs = {record.job for record in held.records if record.state is JobState.DOUBTFUL}
-        if jobs:
-            log.append(Moved(sorted(jobs)))
-            log.append(Imported(log.id._replace(term=0), held.filtered(jobs.__contains__, ())))
-    return shard.count(JobState.DOUBTFUL)
+
+    def is_at_most_once(job: JobId, header: Header) -> bool:
+        return header.once and header.scope == "any" and job not in shard.occurrences
+
+    def may_have_started(record: JobRecord) -> bool:
+        is_due = record.state in _DUE_STATES or (record.state is JobState.DELAYED and record.due_at_ms <= now_ms)
+        return is_due and is_at_most_once(record.job, record.header)
+
+    if not any(header.once for header in shard.headers.from_number(0)):
+        return 0
+    count_before = shard.count(JobState.DOUBTFUL)
+    _hold(log, lambda chunk: _with_doubt(chunk.with_records(is_at_most_once), may_have_started))
+    return shard.count(JobState.DOUBTFUL) - count_before
+
+
+def _hold(log: ShardLog, mark: Callable[[Chunk], Chunk]) -> None:
+    """Replace the jobs of a local shard that `mark` makes DOUBTFUL."""
+    for chunk in [*map(mark, export_jobs(log.shard, list(log.shard.live())))]:
+        held = {record.job for record in chunk.records if record.state is JobState.DOUBTFUL}
+        if held:
+            log.append(Moved(sorted(held)))
+            log.append(Imported(log.id._replace(term=0), chunk.filtered(held.__contains__, ())))
 
 
 def with_held_jobs(chunk: Chunk, occurrences: Container[JobId]) -> Chunk:
@@ -48,11 +73,12 @@ def with_held_jobs(chunk: Chunk, occurrences: Container[JobId]) -> Chunk:
     def is_held(job: JobId, header: Header) -> bool:
         return job not in occurrences and header.task not in (SCHEDULE_TASK, RESTORE_TASK)
 
-    chunk = chunk.with_records(is_held)
+    return _with_doubt(chunk.with_records(is_held), lambda item: is_held(item.job, item.header) and _could_start(item))
+
+
+def _with_doubt(chunk: Chunk, selects: Callable[[JobRecord], bool]) -> Chunk:
     records = [
-        replace(record, state=JobState.DOUBTFUL, worker=None, target=NO_PRIMARY)
-        if is_held(record.job, record.header) and _could_start(record)
-        else record
+        replace(record, state=JobState.DOUBTFUL, worker=None, target=NO_PRIMARY) if selects(record) else record
         for record in chunk.records
     ]
     return replace(chunk, records=records)

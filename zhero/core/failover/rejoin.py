@@ -19,13 +19,13 @@ from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.entries import Imported, PrimaryRejoined
-from ..schema.events import JobsHeld
+from ..schema.events import AtMostOnceJobsHeld, JobsHeld
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import QueryAssignments, ShardMoved
 from ..schema.records import Chunk
 from .context import FailoverContext
-from .forgotten import hold_jobs
+from .forgotten import hold_at_most_once_jobs, hold_jobs
 from .handoff import Handoffs
 from .owner import Ownership
 from .recovery_query import RecoveryQueries, RecoveryQuery
@@ -90,14 +90,17 @@ class Rejoin:
         self._on_resumed = on_resumed
         self._verifications: dict[ShardLog, _Verification] = {}
         self.returned_shards = ReturnedShards(context.members, context.limits)
+        self._may_have_missed_starts = False
         self.is_takeover_imminent = False  # another node is trying to take over a shard from the journal
 
     def expect(self, log: ShardLog, last_index: int) -> None:
         """Register a shard that was loaded from the journal, with the index of its last replicated entry."""
         self._verifications[log] = _Verification(last_index)
 
-    def start_after_restart(self, now_ms: int) -> None:
+    def start_after_restart(self, now_ms: int, *, has_absent_peers: bool) -> None:
         """Verify the shards that were loaded from the journal. The runs of the old process count as interrupted."""
+        # Without `join`, the peers are on this host, where their journals stay and are recovered.
+        self._may_have_missed_starts = has_absent_peers and self._context.limits.join_timeout_ms is not None
         for log in self._shards:
             if log.role is Role.RECOVERED:
                 self._verify_under_new_incarnation(log, now_ms, restarted=True)
@@ -183,6 +186,9 @@ class Rejoin:
         if is_restarted and query.is_forgotten and (held_count := hold_jobs(log)):
             self._context.outbox.emit(JobsHeld(self._member_list.local.info.name, held_count))
         is_taken_over = destination.primary in self._member_list and destination.primary != local
+        may_have_started = is_restarted and self._may_have_missed_starts and not is_taken_over
+        if may_have_started and (held_count := hold_at_most_once_jobs(log, now_ms)):
+            self._context.outbox.emit(AtMostOnceJobsHeld(held_count))
         next_primary = None
         if is_taken_over and (
             is_restarted or log.primary == local or not self._wins_mutual_takeover(destination.primary)

@@ -384,6 +384,13 @@ class JobsHeld:
 
 
 @dataclass(slots=True)
+class AtMostOnceJobsHeld:
+    """An event: `jobs` at-most-once jobs from the journal are held, because an absent peer may have started them."""
+
+    jobs: int
+
+
+@dataclass(slots=True)
 class ShardLost:
     """An event: a member has died, and no live member has a replica of one of its shards. Only one node emits this."""
 
@@ -453,6 +460,14 @@ class JournalLost:
 
 
 @dataclass(slots=True)
+class AwaitingSuccessor:
+    """An event: this stopping node waits at most `remaining_ms` for a node that can take its `jobs` jobs."""
+
+    jobs: int
+    remaining_ms: int
+
+
+@dataclass(slots=True)
 class JobsLeftBehind:
     """An event: this node has stopped, and the only copy of `jobs` jobs is on a disk that may not outlive it."""
 
@@ -489,8 +504,10 @@ EngineEvent = (
     | TakeoverCompleted
     | JobsInDoubt
     | JobsHeld
+    | AtMostOnceJobsHeld
     | ShardLost
     | Degraded
+    | AwaitingSuccessor
     | JobsLeftBehind
     | MajorityLost
     | MajorityRegained

@@ -485,6 +485,7 @@ class ClusterStatus:
             be too high, but never too low.
         losses: The shards that have recently died with their primaries, and have not returned.
         unreachable_nodes: The nodes that send join requests but receive no reply.
+        held: The number of jobs in the state DOUBTFUL.
     """
 
     members: list[MemberStatus]
@@ -500,6 +501,7 @@ class ClusterStatus:
     limited: dict[str, int] = field(default_factory=dict[str, int])
     losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
     unreachable_nodes: list[MemberInfo] = field(default_factory=list[MemberInfo])
+    held: int = 0
 
 
 @dataclass(slots=True)

@@ -11,7 +11,7 @@ from tests.unit.engine_cluster import Cluster, Peer
 from tests.unit.pods import add_node, backups_of, job_count, settle
 from zhero.core.failover.durable_owner import FULL_DISK_WAIT_MS
 from zhero.core.limits import SUCCESSOR_WAIT_MS, Limits
-from zhero.core.schema.events import JobsLeftBehind, OwnerChanged
+from zhero.core.schema.events import AwaitingSuccessor, JobsLeftBehind, OwnerChanged
 from zhero.core.schema.gossip import OLDEST_PROTOCOL, Heartbeat
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.messages import Frame, RequestHandoff
@@ -252,6 +252,7 @@ def test_node_without_a_durable_disk_waits_for_a_successor() -> None:
     old = cluster.peers["old"]
     old.ask(Leave(DRAIN_MS))
     cluster.run(4_000)
+    assert old.events_of(AwaitingSuccessor) == [AwaitingSuccessor(20, SUCCESSOR_WAIT_MS)]
     new = add_node(cluster, "new", has_disk=True, durable_disk=False)
     cluster.until(lambda: old.answer == LeaveResult(0), 1_000)
     assert (new.engine.shards.jobs_count, left_behind(cluster)) == (20, 0)

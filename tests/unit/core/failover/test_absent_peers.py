@@ -1,0 +1,70 @@
+"""A node that restarts without its former peers does not start the at-most-once jobs that they may have run."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from tests.unit.engine_cluster import ONCE, Cluster, Peer, T
+from zhero.core.limits import JOIN_TIMEOUT_MS, Limits
+from zhero.core.schema.events import AtMostOnceJobsHeld
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.requests import ClusterStatus, GetStatus, RetryDeadLetter
+
+HOUR_MS = 3_600_000
+
+
+def start(cluster: Cluster, name: str, *seeds: str, slots: int, has_disk: bool) -> Peer:
+    peer = cluster.start(name, *seeds, slots=slots, has_disk=has_disk)
+    peer.run_duration_ms = 5
+    peer.define(T, ONCE)
+    cluster.until(lambda: peer.engine.has_joined)
+    return peer
+
+
+def restart_with_workers(cluster: Cluster, name: str, *seeds: str) -> Peer:
+    peer = cluster.restart(name, *seeds)
+    peer.run_duration_ms = 5
+    peer.define(T, ONCE)
+    peer.do(partial(peer.engine.set_capacity, 4))
+    return peer
+
+
+def store_with_jobs(*, web_has_disk: bool) -> tuple[Cluster, list[JobId], list[JobId]]:
+    """Return a store and a web node, an at-most-once job and an ordinary job that are due in two seconds."""
+    cluster = Cluster(Limits(join_timeout_ms=JOIN_TIMEOUT_MS))
+    store = start(cluster, "store", slots=0, has_disk=True)
+    start(cluster, "web", "store", slots=4, has_disk=web_has_disk)
+    cluster.run(5_000)
+    once, ordinary = store.put("once", 1, 2_000), store.put("t", 1, 2_000)
+    store.put("once", 1, HOUR_MS)
+    cluster.run(100)
+    return cluster, once, ordinary
+
+
+def test_job_that_a_vanished_peer_has_run_is_held() -> None:
+    cluster, once, ordinary = store_with_jobs(web_has_disk=False)
+    cluster.kill("store")
+    cluster.run(10_000)
+    assert len(cluster.runs_of(once)) == 1
+    cluster.kill("web")
+    store = restart_with_workers(cluster, "store", "web")
+    cluster.run(60_000)
+    assert (len(cluster.runs_of(once)), len(cluster.runs_of(ordinary))) == (1, 2)
+    assert store.events_of(AtMostOnceJobsHeld) == [AtMostOnceJobsHeld(1)]  # The job that is not due yet stays delayed.
+    status = store.ask_and_wait(GetStatus())
+    assert isinstance(status, ClusterStatus)
+    assert status.held == 1
+    store.ask_and_wait(RetryDeadLetter(once[0]))
+    cluster.run(1_000)
+    assert len(cluster.runs_of(once)) == 2
+
+
+def test_nothing_is_held_if_all_former_peers_return() -> None:
+    cluster, once, _ = store_with_jobs(web_has_disk=True)
+    for peer in cluster.peers.values():
+        peer.running = False
+    cluster.run(10_000)
+    store = restart_with_workers(cluster, "store", "web")
+    restart_with_workers(cluster, "web", "store")
+    cluster.run(60_000)
+    assert (len(cluster.runs_of(once)), store.events_of(AtMostOnceJobsHeld)) == (1, [])
