@@ -26,6 +26,7 @@ from ..membership.member_list import MemberList
 from ..replication.log import LocalShards
 from ..schema.effects import Outbox
 from ..schema.events import TaskMissing, TaskMixed, TaskPaused
+from ..schema.payloads import NO_PARAMS
 from ..schema.timestamps import deadline_after, earliest
 from ..schema.values import Pause, TaskSpec
 from .admission import Admission
@@ -101,10 +102,11 @@ class TaskTables:
         member_list.update_tasks_hash()
         member_list.clear_matches()
         self._shards.set_paused(*pauses.partial_pauses)
-        if self._ownership.is_local:
-            self._scheduler.handle_resumed(now_ms)
         active = {(item.task, item.where): item for item in pauses.active}
-        for key in [key for key in self._paused if key not in active]:
+        lifted = [key for key in self._paused if key not in active]
+        if self._ownership.is_local:
+            self._scheduler.handle_resumed({task for task, where in lifted if where == NO_PARAMS}, now_ms)
+        for key in lifted:
             self._emit_paused(self._paused.pop(key), now_ms, is_lifted=True)
         for key, pause in active.items():
             if self._paused.get(key) != pause:

@@ -339,15 +339,15 @@ class Scheduler:
         ]
         return [schedule for schedule in schedules if self._next_number(schedule)]
 
-    def handle_resumed(self, now_ms: int) -> None:
-        """Skip the runs of periodic tasks that became due while those tasks were paused.
+    def handle_resumed(self, resumed: Container[str], now_ms: int) -> None:
+        """Skip the runs of the `resumed` tasks that became due while these tasks were paused.
 
-        Call this when a paused task may have been resumed.
+        Call this whenever the pause rules have changed.
         """
         self._log.shard.runtime_schedules.recheck_blocked()
         for schedule in self._waiting_schedules():
             task, spec = schedule.task, self._specs[schedule.task]
-            if schedule.due_at_ms > now_ms:
+            if task not in resumed or schedule.due_at_ms > now_ms:
                 continue
             if spec.cron:
                 self._cron.skip_due(spec, now_ms)

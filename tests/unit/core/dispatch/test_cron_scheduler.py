@@ -22,6 +22,7 @@ from zhero.core.schema.requests import (
     Enqueue,
     GetStatus,
     JobResult,
+    PauseJobs,
     Refusal,
     Refused,
     StartTask,
@@ -354,3 +355,14 @@ def test_no_cron_run_is_missed_when_several_leaders_die_in_sequence() -> None:
     assert sorted({item.run.number for item in cluster.started_runs}) == [
         FIRST + minute * MINUTE_MS for minute in range(5)
     ]
+
+
+@pytest.mark.parametrize(("paused", "runs"), [("other", [FIRST]), ("report", [])])
+def test_resuming_a_task_skips_only_its_own_due_run(paused: str, runs: list[int]) -> None:
+    node = node_with(REPORT, TaskSpec("other"))
+    node.ask(PauseJobs(paused))
+    advance_to(node, FIRST - 1)
+    node.now_ms += 1  # The run is due, but the timer has not fired yet.
+    node.ask(PauseJobs(paused, is_lifted=True))
+    advance_to(node, FIRST + 1)
+    assert [run.number for run in node.starts] == runs
