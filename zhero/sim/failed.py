@@ -145,5 +145,23 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (6496174, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "schedules")),
     (1994006, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "absences", "schedules")),
     (302, "some", ("cron", "pauses", "join", "killers")),
+    (
+        8310016,
+        "some",
+        (
+            "cron",
+            "limits",
+            "flows",
+            "unique",
+            "checkpoints",
+            "pauses",
+            "deploys",
+            "absences",
+            "schedules",
+            "join",
+            "zones",
+        ),
+    ),
+    (8310034, "some", ()),
 )
 """The other seeds that have failed, each with its `--disks` and `--features` options."""

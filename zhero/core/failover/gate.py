@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from ..replication.roles import BackupRole
 from ..schema.members import Incarnation
-from ..schema.messages import AssignJobs, PrimaryMessage, ShardMoved
+from ..schema.messages import AssignJobs, DropReplica, PrimaryMessage, ShardMoved
 from .context import FailoverContext
 
 
@@ -35,6 +36,11 @@ class FencingGate:
         if shard_id not in moves.destinations or (into := moves.resolve(shard_id)) == shard_id:
             handler(sender, message, now_ms)
             return
+        if isinstance(message, DropReplica):  # A former primary releases the replicas that it has kept for a handoff.
+            replica = self._context.replicas.get(shard_id)
+            if replica is not None and replica.role is BackupRole.FOLLOWING:
+                handler(sender, message, now_ms)
+                return
         if isinstance(message, AssignJobs):
             self._context.assignments.reject_jobs(sender, message)
         self._context.outbox.send_reliable(sender, ShardMoved(shard_id, into, shard_id in moves.partial))
