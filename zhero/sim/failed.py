@@ -163,5 +163,6 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
         ),
     ),
     (8310034, "some", ()),
+    (2740074, "some", ("cron", "flows", "unique", "checkpoints", "deploys", "join", "killers")),
 )
 """The other seeds that have failed, each with its `--disks` and `--features` options."""

@@ -35,6 +35,8 @@ from .takeover import Takeover
 from .workers import adopt_query_result, requeue_orphans
 
 QUERY_RETRY_MS = 250
+FAILOVER_WAIT_MS = 5_000
+"""The longest wait for the failover of a shard that had taken over a local shard. The limit breaks cycles of waits."""
 ANNOUNCE_SUCCESSOR_AFTER_MS = 5_000
 """How long this node waits before it announces, on behalf of a restarted node, that the node took over its shard.
 
@@ -51,6 +53,7 @@ class _Verification:
         restored_index: For a shard that a backup has sent back, the entry that completes it in the journal.
         retry_at_ms: When to repeat a query whose result was not final.
         successor: The shard of a restarted node that has taken this shard over, and that is not served yet.
+        failover_until_ms: The end of the wait for the failover of a successor that has died.
     """
 
     last_index: int
@@ -58,6 +61,7 @@ class _Verification:
     retry_at_ms: int | None = None
     successor: ShardId | None = None
     waiting_since_ms: int = 0
+    failover_until_ms: int | None = None
 
 
 class Rejoin:
@@ -179,7 +183,10 @@ class Rejoin:
             else:
                 self._query_again(log, successor, now_ms)
             return
-        self._verifications[log].successor = None
+        if self._awaits_failover_of(log, destination, now_ms):
+            self._query_again(log, None, now_ms)
+            return
+        self._verifications[log].successor = self._verifications[log].failover_until_ms = None
         log.become(Role.PREPARING)
         local = self._member_list.local.incarnation
         is_restarted = log.primary.boot != local.boot
@@ -205,8 +212,21 @@ class Rejoin:
             return
         self._resume(log, query, now_ms)
         # Import at once, because the replica is newer than the resumed shard.
-        if successor is not None and self._takeover.is_waiting(successor):
-            self._takeover.start_import(successor, now_ms)
+        newer = successor or (destination if self._is_dead_successor(query.shard_id, destination) else None)
+        if newer is not None and self._takeover.is_waiting(newer):
+            self._takeover.start_import(newer, now_ms)
+
+    def _is_dead_successor(self, shard_id: ShardId, destination: ShardId) -> bool:
+        """Return whether a shard has moved to a node that has died since, and this node has its replica."""
+        return destination != shard_id and not self._majority.is_enabled and self._takeover.awaits_takeover(destination)
+
+    def _awaits_failover_of(self, log: ShardLog, destination: ShardId, now_ms: int) -> bool:
+        """Return whether to wait for the failover of a dead successor, which may have finished jobs of `log`."""
+        if not self._is_dead_successor(log.id, destination) or self._takeover.is_waiting(destination):
+            return False
+        verification = self._verifications[log]
+        verification.failover_until_ms = verification.failover_until_ms or now_ms + FAILOVER_WAIT_MS
+        return now_ms < verification.failover_until_ms
 
     def _other_owner(self) -> Incarnation | None:
         """Return the member that serves the delayed queue, unless it is this node or has refused a handoff."""
