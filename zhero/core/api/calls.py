@@ -293,7 +293,6 @@ class Calls:
         self._waiters.remove(caller)
         self.routing.abandon(caller)
         self._replies.forget_caller(caller)
-        self._cluster.forget_caller(caller)
 
     def resume_deferred(self, now_ms: int) -> None:
         """Process the calls that were postponed while this node was not ready.

@@ -146,6 +146,8 @@ class ClusterCalls:
 
         The caller gets its answer after the other members have received the change.
         """
+        if caller in self._pausing:  # The client has resent a call that is in progress.
+            return
         pauses = self._member_list.pauses
         is_known = call.task in self._member_list.specs or any(active.task == call.task for active in pauses.active)
         update = pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
@@ -220,10 +222,6 @@ class ClusterCalls:
         else:
             answer = self._own_answer(message.call, now_ms)
             self._outbox.send_reliable(sender, PeerResponse(message.ref, answer), estimate_answer_bytes(answer))
-
-    def forget_caller(self, caller: Caller) -> None:
-        """Forget a caller that no longer waits for the confirmation of its pause or resume call."""
-        self._pausing.pop(caller, None)
 
     def process_pending(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""
