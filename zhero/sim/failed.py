@@ -165,5 +165,6 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (8310034, "some", ()),
     (2740074, "some", ("cron", "flows", "unique", "checkpoints", "deploys", "join", "killers")),
     (2740087, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "killers")),
+    (2740107, "some", ("flows", "checkpoints", "pauses", "absences", "killers")),
 )
 """The other seeds that have failed, each with its `--disks` and `--features` options."""
