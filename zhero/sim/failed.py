@@ -166,5 +166,6 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (2740074, "some", ("cron", "flows", "unique", "checkpoints", "deploys", "join", "killers")),
     (2740087, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "killers")),
     (2740107, "some", ("flows", "checkpoints", "pauses", "absences", "killers")),
+    (5170188, "some", ("unique", "checkpoints", "pauses", "absences", "schedules")),
 )
 """The other seeds that have failed, each with its `--disks` and `--features` options."""

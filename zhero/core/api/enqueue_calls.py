@@ -141,6 +141,8 @@ class EnqueueCalls:
         if type(answer) is Accepted:
             spec = self._member_list.specs.get(call.task)
             backups = self._limits.backups if spec is None or spec.backups is None else spec.backups
+            if not count:  # The first call may have gone to the other shard, if a deploy has changed the task since.
+                log = next(filter(None, map(self._shards.find_job, answer.jobs)), log)
             self._replies.accept(log, caller, answer, backups, now_ms)
         else:
             self._replies.send(caller, answer)
