@@ -100,11 +100,20 @@ class LossDetection:
             # A shard that is still waiting for its first backup accepts no jobs.
             if summary.jobs or summary.backups or not needs_backup:
                 self._watches[summary.shard_id] = _Watch(departed, summary.jobs, summary.backups, now_ms)
-        if departed.protocol is not None and departed.protocol < LINEAGE_PROTOCOL:
+        is_old_release = departed.protocol is not None and departed.protocol < LINEAGE_PROTOCOL
+        if is_old_release or (not departed.shards and self._is_only_witness(departed)):
             incarnation = departed.info.incarnation
             self._watches[ShardId("own", incarnation, 1)] = _Watch(departed, None, (), now_ms)
             if delayed is not None and delayed.primary == incarnation:
                 self._watches[delayed] = _Watch(departed, None, (), now_ms)
+
+    def _is_only_witness(self, departed: DepartedMember) -> bool:
+        """Return whether a member was in the cluster before this node, and no remaining member has known it longer."""
+        own_number = self._members.local.join_number
+        return 0 < departed.join_number < own_number and not any(
+            0 < member.join_number < own_number and member.state is MemberState.ALIVE and member.heartbeat_count
+            for member in self._members.peers
+        )
 
     def process_pending(self, now_ms: int) -> None:
         """Check the watched shards, and mark the lost shards that have returned."""

@@ -248,3 +248,16 @@ def test_list_of_losses_is_bounded_in_size_and_time() -> None:
     losses.merge([replace(LOSS, shard_id=ShardId("own", DEAD, term)) for term in range(2 * LOSSES_MAX_COUNT)], 1_000)
     assert len(losses.current(LOSS_TTL_MS)) == LOSSES_MAX_COUNT
     assert losses.current(LOSS_TTL_MS + 1_000) == []
+
+
+def test_new_member_reports_the_shards_of_a_node_that_dies_before_its_first_heartbeat() -> None:
+    cluster = idle_cluster("a", NO_BACKUPS)
+    old = cluster.peers["a"]
+    old.put("t", 3)
+    old.put("t", 3, HOUR_MS)
+    cluster.run(1_100)
+    new = cluster.start("b", "a", slots=0)
+    cluster.until(lambda: new.engine.owner is not None)
+    old.running = False
+    cluster.run(60_000)
+    assert reports(cluster) == [("a", "delayed", None), ("a", "own", None)]
