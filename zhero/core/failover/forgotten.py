@@ -37,15 +37,15 @@ def hold_jobs(log: ShardLog) -> int:
     return log.shard.count(JobState.DOUBTFUL)
 
 
-def hold_at_most_once_jobs(log: ShardLog, now_ms: int) -> int:
-    """Hold the at-most-once jobs of a local shard that could have started by now, and return their number."""
+def hold_at_most_once_jobs(log: ShardLog, until_ms: int) -> int:
+    """Hold the at-most-once jobs of a local shard that could have started by `until_ms`, and return their number."""
     shard = log.shard
 
     def is_at_most_once(job: JobId, header: Header) -> bool:
         return header.once and header.scope == "any" and job not in shard.occurrences
 
     def may_have_started(record: JobRecord) -> bool:
-        is_due = record.state in _DUE_STATES or (record.state is JobState.DELAYED and record.due_at_ms <= now_ms)
+        is_due = record.state in _DUE_STATES or (record.state is JobState.DELAYED and record.due_at_ms <= until_ms)
         return is_due and is_at_most_once(record.job, record.header)
 
     if not any(header.once for header in shard.headers.from_number(0)):

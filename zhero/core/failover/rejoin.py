@@ -194,7 +194,7 @@ class Rejoin:
             self._context.outbox.emit(JobsHeld(self._member_list.local.info.name, held_count))
         is_taken_over = destination.primary in self._member_list and destination.primary != local
         may_have_started = is_restarted and self._may_have_missed_starts and not is_taken_over
-        if may_have_started and (held_count := hold_at_most_once_jobs(log, now_ms)):
+        if may_have_started and (held_count := hold_at_most_once_jobs(log, min(local.boot, now_ms))):
             self._context.outbox.emit(AtMostOnceJobsHeld(held_count))
         next_primary = None
         if is_taken_over and (

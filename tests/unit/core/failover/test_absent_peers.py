@@ -43,6 +43,8 @@ def store_with_jobs(*, web_has_disk: bool) -> tuple[Cluster, list[JobId], list[J
 
 def test_job_that_a_vanished_peer_has_run_is_held() -> None:
     cluster, once, ordinary = store_with_jobs(web_has_disk=False)
+    later = cluster.peers["store"].put("once", 1, 12_000)  # It becomes due while the restarted store waits.
+    cluster.run(100)
     cluster.kill("store")
     cluster.run(10_000)
     assert len(cluster.runs_of(once)) == 1
@@ -50,7 +52,8 @@ def test_job_that_a_vanished_peer_has_run_is_held() -> None:
     store = restart_with_workers(cluster, "store", "web")
     cluster.run(60_000)
     assert (len(cluster.runs_of(once)), len(cluster.runs_of(ordinary))) == (1, 2)
-    assert store.events_of(AtMostOnceJobsHeld) == [AtMostOnceJobsHeld(1)]  # The job that is not due yet stays delayed.
+    assert len(cluster.runs_of(later)) == 1
+    assert store.events_of(AtMostOnceJobsHeld) == [AtMostOnceJobsHeld(1)]
     status = store.ask_and_wait(GetStatus())
     assert isinstance(status, ClusterStatus)
     assert status.held == 1
