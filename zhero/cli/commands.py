@@ -105,6 +105,8 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
         _warn_unresponsive(view.silent)
     if view.degraded:
         print_notice(f"{pluralize(view.degraded, 'job')} under-replicated (fewer backups than configured)")
+    for name in view.full_disks:
+        print_notice(f"the journal disk of {name} is full, so it stores no new jobs: free some space")
     if view.held:
         print_notice(
             f"{pluralize(view.held, 'job')} may already have run and will not start: `zhero jobs` lists such jobs as "

@@ -126,6 +126,7 @@ class Components:
             now_ms,
             lambda: placement.takeover.shards_without_primary(),
         )
+        self.inspection.is_disk_full = lambda: self.replicas.disk_is_full
         self.inspection.waits = self.dispatcher.wait_times.by_task
         limit_pauses = LimitPauses(shards, member_list.pauses, outbox, read_param)
         self.dispositions = Dispositions(member_list, waiters, limit_pauses, outbox)

@@ -320,6 +320,7 @@ class ClusterView:
         losses: The jobs that have died with their nodes within the last 24 hours, and have not returned.
         unreachable_nodes: The endpoint of each node that connects to the cluster but cannot be reached, by node name.
         held: The number of jobs that may already have run, and wait until an operator retries or discards them.
+        full_disks: The names of the members that refuse jobs because their journal disk is full.
     """
 
     members: tuple[MemberView, ...]
@@ -337,6 +338,7 @@ class ClusterView:
     losses: tuple[LossView, ...] = ()
     unreachable_nodes: Mapping[str, str] = field(default_factory=dict[str, str])
     held: int = 0
+    full_disks: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, status: ClusterStatus) -> ClusterView:
@@ -357,6 +359,7 @@ class ClusterView:
             losses=tuple(LossView.of(loss) for loss in status.losses),
             unreachable_nodes={info.name: info.endpoint for info in status.unreachable_nodes},
             held=status.held,
+            full_disks=tuple(status.full_disks),
         )
 
     @property

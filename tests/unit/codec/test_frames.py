@@ -349,6 +349,7 @@ ANSWERS: list[Answer] = [
         waits_ms=900,
         losses=[LOSS],
         held=2,
+        full_disks=["web-2"],
     ),
     LeaveResult(1),
     ExportState([MemberSnapshot(ME, "web-1", True, [ME, PEER], ["own", "delayed"], 500)], ["web-2"]),

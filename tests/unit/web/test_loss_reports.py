@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 import pytest
@@ -11,7 +12,8 @@ import pytest
 from tests.unit.cli.test_commands import STATUS, run_command
 from tests.unit.core.failover.test_loss_detection import LOSS, NO_BACKUPS, idle_cluster, lose
 from tests.unit.engine_cluster import Peer
-from zhero.core.schema.requests import Answer, Call
+from zhero.core.schema.journal import DiskFault
+from zhero.core.schema.requests import Answer, Call, GetStatus
 from zhero.web.metrics import render_metrics
 
 
@@ -46,3 +48,12 @@ def test_status_command_prints_a_line_for_each_loss(capsys: pytest.CaptureFixtur
 def test_status_command_mentions_held_jobs(capsys: pytest.CaptureFixture[str]) -> None:
     run_command(lambda call: replace(STATUS, held=2), "status")
     assert "2 jobs may already have run" in capsys.readouterr().err
+
+
+def test_status_names_the_members_whose_disk_is_full(capsys: pytest.CaptureFixture[str]) -> None:
+    cluster = idle_cluster("ab", disks=True)
+    full = cluster.peers["b"]
+    full.do(partial(full.engine.handle_persist_failed, DiskFault.FULL, "journal.sqlite"))
+    status = cluster.peers["a"].ask_and_wait(GetStatus())
+    run_command(lambda call: status, "status")
+    assert "the journal disk of b is full" in capsys.readouterr().err

@@ -78,6 +78,7 @@ class Inspection:
         self._since_ms = now_ms
         self._orphans = orphaned_shards
         self.dropped: dict[str, int] = {}
+        self.is_disk_full: Callable[[], bool] = bool
         self.stack_of: Callable[[JobId], str] = lambda job: ""
         self.waits: Mapping[str, Sequence[int]] = {}
         self.loop_lags_ms: Sequence[int] = ()
@@ -226,6 +227,7 @@ class Inspection:
             losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
             unreachable_nodes=self._reachability.unreachable_nodes(now_ms),
             held=sum(log.shard.count(JobState.DOUBTFUL) for log in self._shards),
+            full_disks=[self._member_list.local.info.name] if self.is_disk_full() else [],
         )
 
     def count_lost_on_leave(self, *, has_journal: bool) -> int:

@@ -486,6 +486,7 @@ class ClusterStatus:
         losses: The shards that have recently died with their primaries, and have not returned.
         unreachable_nodes: The nodes that send join requests but receive no reply.
         held: The number of jobs in the state DOUBTFUL.
+        full_disks: The names of the members whose journal disk is full.
     """
 
     members: list[MemberStatus]
@@ -502,6 +503,7 @@ class ClusterStatus:
     losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
     unreachable_nodes: list[MemberInfo] = field(default_factory=list[MemberInfo])
     held: int = 0
+    full_disks: list[str] = field(default_factory=list[str])
 
 
 @dataclass(slots=True)
