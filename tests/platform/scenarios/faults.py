@@ -159,7 +159,9 @@ def is_poisoned(cluster):
     return any(re.search(r" task=hog .*Poisoned", event.message) for event in cluster.events("log"))
 
 
-with_hog = partial(on_pods, gap_s=60, warnings=(r" task=hog id=", r"^! job will retry .* error=NodeDied"))
+# The immediate rerun can kill a second pod before it has replicated the shards of the first.
+HOG_WARNINGS = (r" task=hog id=", r"^! job will retry .* error=NodeDied", r"^! shard waits for journal")
+with_hog = partial(on_pods, gap_s=60, warnings=HOG_WARNINGS)
 
 
 @with_hog("oom", manifest(3))
