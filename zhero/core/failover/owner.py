@@ -35,6 +35,8 @@ CLAIM_DELAY_MS = 3_000
 
 That member starts with an empty delayed queue. A backup that has a replica of the queue does not wait this long.
 """
+TAKEOVER_WAIT_MS = 30_000
+"""The same delay while another member is taking over a shard, which may be the delayed queue."""
 SUPERSEDE_AFTER_MS = 5_000
 """How long the leader's event loop must be blocked before a backup takes over the delayed queue."""
 VERIFY_AFTER_PAUSE_MS = 4_000
@@ -270,7 +272,10 @@ class Ownership:
             self._pending_claim_at_ms = self._claim_at_ms()
 
     def _claim_at_ms(self) -> int:
-        return self._ownerless_since_ms + CLAIM_DELAY_MS if self._member_list.peers else 0
+        peers = self._member_list.peers
+        # The backup need not be the oldest member, and with `partition="majority"` its takeover lasts several seconds.
+        delay_ms = TAKEOVER_WAIT_MS if any(member.is_taking_over for member in peers) else CLAIM_DELAY_MS
+        return self._ownerless_since_ms + delay_ms if peers else 0
 
     def _is_oldest(self) -> bool:
         local = self._member_list.local

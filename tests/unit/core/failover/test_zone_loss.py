@@ -7,6 +7,7 @@ import pytest
 from tests.unit.engine_cluster import Cluster
 from tests.unit.pods import add_node, job_count, settle
 from zhero.core.limits import Limits
+from zhero.core.schema.events import OwnerChanged
 from zhero.core.schema.requests import Leave
 
 HOUR_MS = 3_600_000
@@ -47,3 +48,15 @@ def test_zone_is_lost_while_its_durable_node_becomes_the_owner(after_ms: int) ->
     cluster.run(after_ms)
     lose_zone_a(cluster)
     assert job_count(cluster) == 60
+
+
+def test_oldest_member_creates_no_empty_queue_while_a_younger_backup_takes_over() -> None:
+    cluster = Cluster(Limits(majority=True))
+    owner, oldest, backup, _ = (add_node(cluster, name, zone=name[0]) for name in ("a1", "a2", "b1", "b2"))
+    settle(cluster)
+    owner.put("t", 3, HOUR_MS)
+    cluster.run(1_000)
+    cluster.kill("a1")
+    cluster.run(30_000)
+    assert not any(event.is_self for event in oldest.events_of(OwnerChanged))
+    assert (backup.is_owner, job_count(cluster)) == (True, 3)
