@@ -167,5 +167,6 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (2740087, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "killers")),
     (2740107, "some", ("flows", "checkpoints", "pauses", "absences", "killers")),
     (5170188, "some", ("unique", "checkpoints", "pauses", "absences", "schedules")),
+    (5170269, "some", ("zones",)),
 )
 """The other seeds that have failed, each with its `--disks` and `--features` options."""

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from ...core.limits import SPARE_CAPACITY_PERCENT, Limits
 from ...core.replication.ranking import STALLED_MS
+from ...core.replication.roles import Role
 from ...core.schema.effects import Emit
 from ...core.schema.events import OwnerChanged, PeerDied, PeerJoined, PeerLagging, PeerLeft, SuspicionCleared
 from ...core.schema.ids import JobId
@@ -100,6 +101,8 @@ class PlacementChecker:
             statuses = node.engine.members(node.clock.now_ms())
             is_healthy = all(status.state is MemberState.ALIVE and not status.lagging for status in statuses)
             if len(statuses) != len(nodes) or not is_healthy or node.observed.is_leaving or node.loop.is_stalled:
+                return False
+            if node.engine.shards.has_role(Role.RECOVERED):  # Such a shard is not replicated until it is served again.
                 return False
         return not self._fault_history.was_cut(at_us - REPAIR_US)
 
