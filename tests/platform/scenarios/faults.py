@@ -17,6 +17,8 @@ HANDOFF_S = 2.0
 """The time for a heartbeat that reports a full disk, and for the handoff and the new replicas that follow."""
 POISON_S = 300.0
 """The time for three deaths, if the job also has to wait for other suspects."""
+SUSPECT_WAIT_S = 45.0
+"""The longest delay of a job that has outlived two nodes."""
 
 ANY_TASK = r"\w+"
 LOCAL_TASKS = "plain|threaded|isolated|parent|versioned|unversioned"
@@ -155,6 +157,10 @@ def old_journal(cluster):
     time.sleep(8)
 
 
+def has_innocent_suspect(cluster):
+    return any(re.search(r"retry task=(?!hog ).*NodeDied", event.message) for event in cluster.events("log"))
+
+
 def is_poisoned(cluster):
     return any(re.search(r" task=hog .*Poisoned", event.message) for event in cluster.events("log"))
 
@@ -187,3 +193,5 @@ def out_of_memory(cluster):
             cluster.launch(killed.role, **killed.options)
         time.sleep(0.2)
     cluster.wait_ready(cluster.live())
+    if has_innocent_suspect(cluster):
+        time.sleep(SUSPECT_WAIT_S)
