@@ -28,6 +28,7 @@ SHARED_FIELDS = ("task", "priority", "announce", "function", "definition", "carr
 UNBATCHABLE_FIELDS = (
     "delay_ms",
     "keyed",
+    "is_resent",
     "key",
     "typed",
     "replaces",

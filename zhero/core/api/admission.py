@@ -191,8 +191,8 @@ class Admission:
             return refused, 0
         header = self._header(call)
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
-        # A returning primary may bring an at-most-once job back much later, so remember its id.
-        keyed = call.keyed or header.once
+        # A returning primary may bring an at-most-once job or a resent job back much later, so remember its id.
+        keyed = call.keyed or header.once or call.is_resent
         batches = [new] if count == 1 else split_batch(new, size)
         for batch in batches:
             log.append(Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]))
@@ -235,7 +235,7 @@ class Admission:
         if refused is not None and (merged.puts or merged.replaced):
             return refused, 0
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
-        for entry in merged.entries(now_ms, due_at_ms, keyed=header.once):
+        for entry in merged.entries(now_ms, due_at_ms, keyed=header.once or call.is_resent):
             log.append(entry)
         append_successors(log, merged.successors, now_ms)
         if self._outbox.listening:

@@ -120,7 +120,8 @@ def flow_entries(
     result_ttl_ms = call.result_ttl_ms
     if result_ttl_ms is None:
         result_ttl_ms = max(root.result_ttl_ms, specs[call.steps[result_step - 1].task].result_ttl_ms)
-    yield Put(replace(root, result_ttl_ms=result_ttl_ms), [(flow, params)], now_ms, NEVER_MS, call.keyed, more=True)
+    keyed = call.keyed or call.is_resent
+    yield Put(replace(root, result_ttl_ms=result_ttl_ms), [(flow, params)], now_ms, NEVER_MS, keyed, more=True)
     used = {result_step, *[number for item in call.steps for source in item.step.inputs for number in source.steps]}
     for new_step in call.steps:
         step = replace(new_step.step, flow=flow, is_result_used=new_step.step.number in used)
@@ -142,4 +143,5 @@ def flow_entries(
         else:
             due_at_ms = deadline_after(now_ms, step.delay_ms) if step.delay_ms else 0
         header = replace(header, step=step, limits=() if step.each else header.limits)
-        yield Put(header, [(job, new_step.params)], now_ms, due_at_ms, header.once, more=step.number < len(call.steps))
+        keyed = header.once or call.is_resent
+        yield Put(header, [(job, new_step.params)], now_ms, due_at_ms, keyed, more=step.number < len(call.steps))

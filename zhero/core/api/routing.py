@@ -144,6 +144,8 @@ class Routing:
         # A repeated enqueue keeps its original due time.
         if isinstance(call, Enqueue) and call.delay_ms and now_ms > request.since_ms:
             call = replace(call, delay_ms=max(1, call.delay_ms - (now_ms - request.since_ms)))
+        if isinstance(call, Enqueue) and request.may_run:
+            call = replace(call, is_resent=True)
         self._local_attempt = request
         answered = self._try_locally(request.caller, call, request.to_owner, now_ms)
         self._local_attempt = None

@@ -80,6 +80,8 @@ class Enqueue:
         result_ttl_ms: How long the result of the workflow is kept, or None for the default.
         is_id_exposed: Whether the application gets the job's id before the answer. If the job is a duplicate, that id
             becomes an alias of the existing job.
+        is_resent: Whether an earlier owner may have stored these jobs. Their ids are then remembered like custom ids,
+            because that owner can return with the jobs in its journal.
     """
 
     task: str
@@ -101,6 +103,7 @@ class Enqueue:
     definition: str = ""
     result_ttl_ms: int | None = None
     is_id_exposed: bool = False
+    is_resent: bool = False
 
 
 @dataclass(slots=True)

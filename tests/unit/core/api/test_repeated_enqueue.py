@@ -1,13 +1,20 @@
-"""A repeated enqueue call is accepted only when the first call's jobs are stored as promised."""
+"""An enqueue call that is sent again stores its jobs as promised, and runs them once."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tests.unit.engine_cluster import T, form_cluster
+from tests.unit.pods import job_count
+from zhero.core.schema.ids import NO_JOB, JobId
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, Enqueue
-from zhero.core.schema.values import UniqueRule
+from zhero.core.schema.requests import Accepted, Enqueue, NewStep
+from zhero.core.schema.values import TaskSpec, UniqueRule
+from zhero.core.schema.workflows import WORKFLOW_TASK, StepSpec
+
+SHORT_LIVED = replace(T, result_ttl_ms=1_000), TaskSpec(WORKFLOW_TASK, result_ttl_ms=1_000)
 
 
 def test_repetition_waits_for_replication_although_a_deploy_has_changed_its_queue() -> None:
@@ -25,3 +32,40 @@ def test_repetition_waits_for_replication_although_a_deploy_has_changed_its_queu
     backup.stopped = False
     cluster.run(2_000)
     assert owner.replies[ref] == Accepted([call.jobs[0][0]])
+
+
+def delayed_job(job: JobId) -> Enqueue:
+    return Enqueue("t", [(job, NO_PARAMS)], delay_ms=1)
+
+
+def unique_job(job: JobId) -> Enqueue:
+    return Enqueue("t", [(job, NO_PARAMS)], unique=UniqueRule())
+
+
+def workflow(job: JobId) -> Enqueue:
+    return Enqueue(WORKFLOW_TASK, [(job, NO_PARAMS)], steps=[NewStep("t", NO_PARAMS, StepSpec(NO_JOB, 1))])
+
+
+@pytest.mark.parametrize("make_call", [delayed_job, unique_job, workflow])
+def test_job_that_was_sent_to_two_owners_does_not_return_with_the_first_journal(make_call) -> None:
+    cluster = form_cluster("a", "b", "c", disks=True)
+    for peer in cluster.peers.values():
+        peer.run_duration_ms = 5
+        peer.define(*SHORT_LIVED)
+    cluster.run(1_000)
+    owner, caller, _ = cluster.peers.values()
+    for other in "bc":
+        cluster.cut("a", other, both=False)  # The owner journals the job, but can neither replicate it nor answer.
+    ref = caller.ask(make_call(cluster.new_id()))
+    cluster.run(100)
+    owner.running = False
+    cluster.run(120_000)  # longer than the ids of ordinary jobs are remembered
+    assert isinstance(caller.replies[ref], Accepted)
+    assert len(cluster.started_runs) == 1
+    cluster.heal()
+    owner = cluster.restart("a", "b")
+    owner.run_duration_ms = 5
+    owner.define(*SHORT_LIVED)
+    cluster.run(30_000)
+    assert len(cluster.started_runs) == 1
+    assert job_count(cluster) == 0
