@@ -30,6 +30,7 @@ from .schema.messages import (
     RunsFinished,
     RunsObsolete,
     RunsStarted,
+    ShardMoved,
     SnapshotChunk,
     StartReplica,
     TransferJobs,
@@ -74,6 +75,12 @@ class MessageRouter:
             TransferJobs: components.transfers.handle_jobs,
             JobsTransferred: components.transfers.handle_transferred,
         }
+
+        def handle_shard_moved(sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
+            calls.routing.handle_shard_moved(now_ms)
+            components.placement.handlers[ShardMoved](sender, message, now_ms)
+
+        cluster_handlers[ShardMoved] = handle_shard_moved
         handlers: dict[type[Any], _Handler] = {
             PeerRequest: calls.handle_peer_request,
             PeerResponse: calls.handle_peer_response,

@@ -126,6 +126,7 @@ class Routing:
         self._requests: dict[int, _PendingRequest] = {}
         self._gone_at_ms: int | None = None
         self._joined_at_ms: int | None = None
+        self._moved_at_ms = -1
         self._local_attempt: _PendingRequest | None = None
 
     def route(self, caller: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
@@ -226,6 +227,8 @@ class Routing:
             has_recent_join = self._joined_at_ms is not None and request.sent_at_ms - self._joined_at_ms < JOIN_GRACE_MS
             is_unsure = request.unsure_since_ms is not None and request.sent_at_ms - request.unsure_since_ms < UNSURE_MS
             job = JobId(getattr(request.call, "job", 0))
+            # A successor may have answered before it got the job, and the source after it had given the job away.
+            is_unsure = is_unsure or self._moved_at_ms >= request.sent_at_ms
             if is_unsure or (has_recent_join and isinstance(request.call, AwaitResult)) or self._has_job(job):
                 request.retry_at_ms = now_ms + RETRY_MS
                 return
@@ -261,6 +264,10 @@ class Routing:
         For the next `JOIN_GRACE_MS`, requests for a job's result are retried if they fail with "unknown job".
         """
         self._joined_at_ms = now_ms
+
+    def handle_shard_moved(self, now_ms: int) -> None:
+        """Record that a shard has moved between two members, so that the open requests may have missed their jobs."""
+        self._moved_at_ms = now_ms
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
         """Stop waiting for a departed member's answers, and drop the requests that it made."""
