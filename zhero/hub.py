@@ -474,23 +474,24 @@ class Hub(ScheduleApi):
 
     # --- backup and restore ---------------------------------------------------------------------------------------
 
-    async def export_jobs(self, file: str | PathLike[str]) -> ExportSummary:
+    async def export_jobs(self, file: str | PathLike[str], *, salvage: bool = False) -> ExportSummary:
         """Write the cluster's jobs, dead letters, schedules and pauses to a file, as `zhero export` does.
 
         Args:
             file: The file to create or replace. It contains sensitive values, and gets the mode 600.
+            salvage: Whether to export the remaining jobs while others are only on the durable disk of a dead node.
 
         Returns:
             The number of exported items of each kind.
 
         Raises:
-            NotReached: A member did not reply. The file is unchanged.
+            NotReached: A member did not reply, or jobs are missing and `salvage` is false. The file is unchanged.
             ParamsInvalid: A member runs zhero 0.2.0 or earlier.
             OSError: The file cannot be written.
         """
         from .exports.operations import export_to_file  # Imported late, because few programs need it.
 
-        return await export_to_file(self.ask, Path(file))
+        return await export_to_file(self.ask, Path(file), salvage=salvage)
 
     async def import_jobs(self, file: str | PathLike[str], *, paused: bool = False) -> ImportSummary:
         """Add all of an export to the cluster or nothing, as `zhero import` does. Repeating an import adds nothing.

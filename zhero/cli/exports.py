@@ -35,7 +35,8 @@ class _ProgressLines:
     def __call__(self, stage: str, done: int, total: int) -> None:
         if stage != self._stage or time.monotonic() >= self._next_at_s:
             self._stage, self._next_at_s = stage, time.monotonic() + PROGRESS_INTERVAL_S
-            print_notice(f"{stage}: {min(100, 100 * done // total)} %" if total else f"{stage}: {done}")
+            amount = f": {min(100, 100 * done // total)} %" if total else f": {done}" if done else ""
+            print_notice(stage + amount)
 
 
 def run_export_command(args: argparse.Namespace) -> bool:
@@ -71,12 +72,12 @@ def _client(args: argparse.Namespace) -> Client:
 def _export(args: argparse.Namespace) -> None:
     async def download() -> Contents:
         async with _client(args) as client:
-            return await contents_of_cluster(client.ask, progress)
+            return await contents_of_cluster(client.ask, progress, salvage=args.salvage)
 
     progress = _ProgressLines()
     if args.file == STANDARD_STREAM and sys.stdout.isatty():
         raise ConfigError("an export contains sensitive values, so it is not printed on a terminal: name a file")
-    contents = _read_journals(args, progress).contents() if args.data_dir or args.salvage else asyncio.run(download())
+    contents = _read_journals(args, progress).contents() if args.data_dir else asyncio.run(download())
     if args.file == STANDARD_STREAM:
         try:
             sys.stdout.buffer.writelines(export_lines(contents, progress))

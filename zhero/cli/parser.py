@@ -223,7 +223,7 @@ def _add_journal_options(command: argparse.ArgumentParser) -> None:
         metavar="DIR",
         help="read the journals in or below this folder instead of a running cluster; can be repeated",
     )
-    command.add_argument("--salvage", action="store_true", help="use the readable part of a damaged journal")
+    command.add_argument("--salvage", action="store_true", help="continue although a journal is damaged or missing")
 
 
 def _add_cluster(command: argparse.ArgumentParser) -> None:

@@ -24,11 +24,14 @@ class _JobsMoved(Exception):
     """The snapshots may lack a job, or a member has lost its snapshot. New snapshots are needed."""
 
 
-async def contents_of_cluster(ask: Ask, progress: Progress) -> Contents:
+async def contents_of_cluster(ask: Ask, progress: Progress, *, salvage: bool = False) -> Contents:
     """Return the jobs, dead letters, schedules and pauses of a running cluster.
 
+    Args:
+        salvage: Whether to continue although some jobs are only on the durable disk of a dead node.
+
     Raises:
-        NotReached: A member did not answer, or jobs did not stop moving between the members.
+        NotReached: A member did not answer, jobs did not stop moving between the members, or jobs are missing.
     """
     contents = Contents(time.time_ns() // 1_000_000)
     await require_current_release(ask)
@@ -40,6 +43,15 @@ async def contents_of_cluster(ask: Ask, progress: Progress) -> Contents:
         await asyncio.sleep(0)
     latest = {(pause.task, pause.where): pause for pause in sorted(pauses, key=lambda pause: pause.at_ms)}
     contents.pauses = list(latest.values())
+    status = await require_current_release(ask)
+    losses = [loss for loss in status.losses if loss.jobs != 0]
+    names = ", ".join(sorted({loss.name for loss in losses}))
+    # A regular backup must not replace the last complete file while the volumes may be gone.
+    if any(loss.awaits_journal for loss in losses) and not salvage:
+        advice = "try again when these nodes are back, or export the remaining jobs with --salvage"
+        raise NotReached(f"the jobs of {names} are missing from the cluster: {advice}")
+    if losses:
+        contents.warnings.append(f"the export lacks the jobs that were lost with {names}")
     return contents
 
 

@@ -13,9 +13,9 @@ from .requests import Ask
 from .restore import restore
 
 
-async def export_to_file(ask: Ask, file: Path) -> ExportSummary:
+async def export_to_file(ask: Ask, file: Path, *, salvage: bool) -> ExportSummary:
     """Export a running cluster. See `Hub.export_jobs`."""
-    contents = await contents_of_cluster(ask, no_progress)
+    contents = await contents_of_cluster(ask, no_progress, salvage=salvage)
     await asyncio.to_thread(write_export, file, contents, no_progress)
     return await asyncio.to_thread(contents.summary)
 

@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from tests.unit.core.dispatch.test_flows import FLOW, enqueue_call, step
 from tests.unit.engine_cluster import Cluster, T, form_cluster
+from tests.unit.exports.clusters import asking
 from zhero.core.api import exports
 from zhero.core.jobs import late_jobs
+from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.exports import BeginExport, CheckExport, ExportState, ReadExport
 from zhero.core.schema.ids import JobId, step_id
 from zhero.core.schema.requests import Call, Leave, PauseJobs, Refusal, Refused
 from zhero.core.schema.values import JobState, TaskSpec
 from zhero.errors import NotReached
+from zhero.exports.contents import no_progress
+from zhero.exports.from_cluster import contents_of_cluster
 
 from .clusters import export, load, other_than_owner, owner_of, stored_count
 
@@ -173,3 +179,18 @@ def test_export_is_refused_until_the_release_of_a_new_member_is_known() -> None:
     cluster.start("b", "a").next_heartbeat_ms += 5_000
     cluster.until(lambda: len(peer.member_names) == 2)
     assert peer.ask_and_wait(BeginExport(JobId(1))) == Refused(Refusal.NOT_ACCEPTED, "b has only just joined")
+
+
+@pytest.mark.parametrize("has_disks", [True, False])
+def test_export_does_not_pass_over_the_jobs_of_dead_nodes_in_silence(has_disks: bool) -> None:
+    cluster = form_cluster("a", "b", slots=0, limits=Limits(backups=0), disks=has_disks)
+    cluster.peers["a"].put("t", 3, 3_600_000)
+    cluster.run(1_000)
+    cluster.kill("a")
+    cluster.run(20_000)
+    ask = asking(cluster.peers["b"], lambda call: None)
+    if has_disks:
+        with pytest.raises(NotReached, match=r"the jobs of a are missing.*--salvage"):
+            asyncio.run(contents_of_cluster(ask, no_progress))
+    contents = asyncio.run(contents_of_cluster(ask, no_progress, salvage=has_disks))
+    assert contents.summary().warnings == ("the export lacks the jobs that were lost with a",)
