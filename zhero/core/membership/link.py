@@ -18,6 +18,7 @@ a queue.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import field
 from operator import itemgetter
 
@@ -132,9 +133,16 @@ class _Session:
 
 
 class Link:
-    """The reliable, ordered connections between this node and all other members."""
+    """The reliable, ordered connections between this node and all other members.
 
-    def __init__(self, local: Incarnation, profile: Profile, outbox: Outbox) -> None:
+    Args:
+        introductions: Returns the messages that go with a resend to a peer that may not know this node yet.
+    """
+
+    def __init__(
+        self, local: Incarnation, profile: Profile, outbox: Outbox, introductions: Callable[[], list[Message]] = list
+    ) -> None:
+        self._introductions = introductions
         self._local = local
         self._profile = profile
         self._outbox = outbox
@@ -280,6 +288,8 @@ class Link:
         new_messages = session.fill_window()
         if session.resend_at_ms is not None and now_ms >= session.resend_at_ms:
             first, new_messages = session.acked + 1, list(session.in_flight)
+            if not (session.acked or session.received):
+                unreliable = [*self._introductions(), *unreliable]
             session.resend_factor = min(RESEND_MAX_FACTOR, 2 * session.resend_factor)
             session.record_send(now_ms, self._profile.resend_ms)
         elif session.resend_at_ms is None and session.in_flight:

@@ -101,7 +101,7 @@ class Membership:
         self._pending_work = outbox.pending_work
         self._on_rejoined = on_rejoined
         self._on_tasks_changed = on_tasks_changed
-        self.link = Link(member_list.local.incarnation, profile, outbox)
+        self.link = Link(member_list.local.incarnation, profile, outbox, self._introductions)
         self.majority = Majority(member_list, profile, limits, outbox)
         self._swim = Swim(member_list, self.link, self.majority, profile, outbox, self._reset_after_rejoin)
         self._detector = FailureDetector(member_list, self._swim, profile, outbox, rng, now_ms)
@@ -441,6 +441,12 @@ class Membership:
         )
 
     # --- time -----------------------------------------------------------------------------------------------------
+
+    def _introductions(self) -> list[Message]:
+        """Return a message that makes this node known. In a large cluster, gossip would take seconds to do that."""
+        local = self._member_list.local
+        is_needed = self._member_list.is_large and local.join_number and not self._swim.has_left
+        return [SyncMembers([local.as_update], wants_reply=False)] if is_needed else []
 
     def tick(self, now_ms: int) -> None:
         self._detector.tick(now_ms)
