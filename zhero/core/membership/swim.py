@@ -334,7 +334,7 @@ class Swim:
     def _suspicion_start_ms(self, member: Member, now_ms: int) -> int:
         """Return the time from which the timeout of a new suspicion counts.
 
-        The profile states when a member is dead, counted from its last sign of life. The detector checks members only
+        The profile states when a member is dead, counted from its last message. The detector checks members only
         once per heartbeat and also waits for indirect pings, and neither delay may be added to that time.
         """
         due_ms = member.last_seen_at_ms + self.silence_ms + self._profile.ping_ms * self.timeout_factor

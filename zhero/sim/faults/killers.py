@@ -63,7 +63,7 @@ class KillerJob:
         if node.has_exited:
             return
         if not (simulation.faults.is_active and node.executor.is_running(run)):
-            node.executor.thaw(run.job)
+            node.executor.unfreeze(run.job)
             return
         simulation.coverage["job killed its node"] += 1
         assert simulation.cluster_checker is not None

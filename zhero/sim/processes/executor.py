@@ -125,10 +125,10 @@ class SimExecutor:
         return self._running.get(run.job) is run
 
     def freeze(self, job: JobId) -> None:
-        """Keep a running job from saving a checkpoint or finishing by itself, until `thaw` is called."""
+        """Keep a running job from saving a checkpoint or finishing by itself, until `unfreeze` is called."""
         self._frozen[job] = None
 
-    def thaw(self, job: JobId) -> None:
+    def unfreeze(self, job: JobId) -> None:
         """Let a frozen job continue."""
         postponed = self._frozen.pop(job, None)
         if postponed is not None:
