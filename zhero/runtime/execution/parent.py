@@ -1,0 +1,18 @@
+"""Access to the node from one of its child processes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+_node: Any = None
+
+
+def parent_node() -> Any:
+    """Return a `Hub` that forwards calls to the node that started this child process, or None in any other process."""
+    return _node
+
+
+def set_parent_node(node: Any) -> None:
+    """Set the result of `parent_node`."""
+    global _node
+    _node = node
