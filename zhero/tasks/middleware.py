@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import field
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import CARRIED_MAX_BYTES
@@ -21,9 +21,10 @@ from ..core.schema.ids import format_job_id
 from ..core.schema.payloads import CarriedHeaders, carried_size
 from ..core.schema.requests import Enqueue
 from ..errors import ConfigError, ParamsInvalid
-from ..runtime.execution.context import current
+from ..runtime.execution.context import RUNNING, current
 from ..runtime.execution.groups import find_signal, has_only_signals
 
+T = TypeVar("T")
 Call = Callable[[dict[str, Any]], Any]
 
 
@@ -84,7 +85,8 @@ class Middleware:
 
         The context manager is entered in the thread that runs the task, with the task's context variables. It is exited
         when the task has finished, and receives any exception that the task raised. Inside the context manager,
-        `zhero.current()` returns information about the job, including its `headers`.
+        `zhero.current()` returns information about the job, such as its `headers`, `params` and `is_last_attempt`. Its
+        `result` is available once the task has returned.
         """
         return nullcontext()
 
@@ -189,7 +191,7 @@ def with_middleware(call: Call, middleware: Sequence[MiddlewareLike]) -> Call:
                 stack.enter_context(factory())
             result = call(params)
             if not inspect.isawaitable(result):
-                return result
+                return record_result(result)
             open_contexts = stack.pop_all()
         return _await_in_contexts(result, open_contexts)
 
@@ -210,7 +212,16 @@ def _unwrap_signals() -> Generator[None]:
 
 async def _await_in_contexts(result: Awaitable[Any], stack: ExitStack) -> Any:
     with stack:
-        return await result
+        return record_result(await result)
+
+
+def record_result(result: T) -> T:
+    """Make a task's return value available as `zhero.current().result`, and return the value."""
+    running = RUNNING.get(None)
+    # The first value counts, so that a Django task can record its own value before it is wrapped for storage.
+    if running is not None and not hasattr(running, "result"):
+        running.result = result
+    return result
 
 
 def _has_hook(item: MiddlewareLike, hook: str) -> bool:

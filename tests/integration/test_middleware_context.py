@@ -1,0 +1,89 @@
+"""Tests of what middleware can read about a run: the arguments, the result and whether it is the last attempt."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zhero
+from zhero.testing import TestNode
+
+TIMEOUT_S = 30
+
+
+@contextmanager
+def record_run() -> Iterator[None]:
+    job = zhero.current()
+    job.params.clear()  # changes only a copy
+    try:
+        yield
+    finally:
+        try:
+            result = job.result
+        except zhero.NotRunning:
+            result = "no result"
+        with open(job.params["log"], "a", encoding="utf-8") as log:
+            print(json.dumps([job.params["failures"], job.is_last_attempt, result]), file=log)
+
+
+def _fail_first(failures: int) -> str:
+    if zhero.current().attempt <= failures:
+        raise ValueError("not yet")
+    return "done"
+
+
+@zhero.task(retries=1, backoff=0.001, middleware=[record_run])
+async def on_loop(log: str, failures: int) -> str:
+    return _fail_first(failures)
+
+
+@zhero.task(retries=1, backoff=0.001, middleware=[record_run])
+def in_thread(log: str, failures: int) -> str:
+    return _fail_first(failures)
+
+
+@zhero.task(retries=1, backoff=0.001, middleware=[record_run], executor="process")
+def in_child(log: str, failures: int) -> str:
+    return _fail_first(failures)
+
+
+def _runs(log: Path) -> list[Any]:
+    return [json.loads(line) for line in log.read_text(encoding="utf-8").splitlines()]
+
+
+@pytest.mark.parametrize("task", [on_loop, in_thread, in_child], ids=lambda task: task.name)
+def test_middleware_reads_arguments_result_and_last_attempt(task: Any, tmp_path: Path) -> None:
+    log = tmp_path / "log"
+
+    async def main() -> None:
+        async with zhero.Node([task], workers=1):
+            assert await (await task.enqueue(str(log), 0)).result(TIMEOUT_S) == "done"
+            with pytest.raises(zhero.JobFailed):
+                await (await task.enqueue(str(log), 2)).result(TIMEOUT_S)
+
+    asyncio.run(main())
+    assert _runs(log) == [[0, False, "done"], [2, False, "no result"], [2, True, "no result"]]
+
+
+def test_snooze_does_not_use_up_an_attempt() -> None:
+    seen: list[bool] = []
+
+    @zhero.task(retries=1)
+    async def snoozes() -> None:
+        seen.append(zhero.current().is_last_attempt)
+        if len(seen) == 1:
+            raise zhero.Snooze(run_in=1)
+
+    async def main() -> None:
+        async with TestNode([snoozes]) as node:
+            await snoozes.enqueue()
+            await node.advance(2)
+
+    asyncio.run(main())
+    assert seen == [False, False]
