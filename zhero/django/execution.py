@@ -16,6 +16,7 @@ from ..runtime.execution.context import RUNNING, Context, current
 from ..runtime.execution.executor import CANCEL_RETRY_S
 from ..runtime.execution.groups import find_signal
 from ..tasks.functions import is_coroutine_function
+from ..tasks.middleware import record_result
 from ..tasks.options import TaskDefinition
 from ..views.redaction import Redactor
 from .announcement import wait_until_announced
@@ -75,7 +76,7 @@ def run_task(
                 raise
             failed = error
         else:
-            update(result, status=Status.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=value)
+            update(result, status=Status.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=record_result(value))
             task_finished.send_robust(sender, task_result=result)
             return to_record(result, redacted_call, job.node.payload_max_bytes)
         # Outside the except block, because Django's own receiver logs the current exception with its raw text.

@@ -8,7 +8,8 @@ Each message is a msgpack array with a four-byte length prefix:
 
     node -> child, once    sys.path, PYTHONPATH or nil, sys.argv, name of the main module or nil
     node -> child          job, task, key, headers, attempt, tries, epoch, number, enqueued_at_ms, params,
-                           result_max_bytes, checkpoint, zone, sensitive, module or nil, path or nil, attribute
+                           result_max_bytes, checkpoint, zone, sensitive, module or nil, path or nil, attribute,
+                           is_last_attempt
                            "kept", number, error or "" (the reply to "save")
     child -> node          "returned", result, nil or [kind, message] if the result could not be sent
                            "raised", kind, message, traceback, action, status, delay_ms or nil, reported
@@ -89,17 +90,19 @@ def pack_request(running: RunningJob, source: TaskSource, result_max_bytes: int)
             run.params,
             result_max_bytes,
             *other_fields,
+            running.is_last_attempt,
         ]
     )
 
 
 def _unpack_request(data: bytes) -> tuple[RunningJob, TaskSource, int]:
-    *run_fields, zone, sensitive, module, path, attribute = unpackb(data)
+    *run_fields, zone, sensitive, module, path, attribute, is_last_attempt = unpackb(data)
     job, task, key, headers, *counters, params, result_max_bytes, saved = run_fields
     attempt, tries, epoch, number, enqueued_at_ms = counters
     header = Header(task, key=key, carried=tuple([(name, value) for name, value in headers]))
     run = Run(JobId(int.from_bytes(job)), header, params, attempt, tries, epoch, enqueued_at_ms, number, saved)
-    return RunningJob(run, None, zone, tuple(sensitive)), TaskSource(module, path, attribute, task), result_max_bytes
+    running = RunningJob(run, None, zone, tuple(sensitive), is_last_attempt)
+    return running, TaskSource(module, path, attribute, task), result_max_bytes
 
 
 def _pack_result(result: CallResult) -> bytes:

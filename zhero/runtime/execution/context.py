@@ -37,17 +37,28 @@ class RunningJob:
         zone: The time zone of the task's cron expression, or "".
         sensitive: The names of the parameters whose values are redacted.
         reported: Whether middleware has sent the job's error to an error tracker.
+        result: The task's return value, for middleware. The attribute is missing until the task has returned.
     """
 
-    __slots__ = ("interrupted", "node", "reported", "run", "sensitive", "stop", "zone")
+    __slots__ = ("_is_last_attempt", "interrupted", "node", "reported", "result", "run", "sensitive", "stop", "zone")
 
-    def __init__(self, run: Run, node: Any, zone: str = "", sensitive: tuple[str, ...] = ()) -> None:
+    result: Any
+
+    def __init__(
+        self, run: Run, node: Any, zone: str = "", sensitive: tuple[str, ...] = (), is_last_attempt: bool = True
+    ) -> None:
+        self._is_last_attempt = is_last_attempt
         self.run = run
         self.node = node
         self.zone = zone
         self.sensitive = sensitive
         self.reported = self.interrupted = False
         self.stop: Status | None = None
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job has no retries left if this run fails."""
+        return self._is_last_attempt
 
     def redactor(self) -> Redactor | None:
         """Return an object that hides this job's sensitive arguments in text, or None if no argument is sensitive."""
@@ -128,6 +139,38 @@ class Context:
         Every run of the job sees the same headers.
         """
         return {name: value for name, value in self._running.run.header.carried if name != SCHEDULED_RUN_HEADER}
+
+    @property
+    def params(self) -> dict[str, Any]:
+        """A copy of the job's arguments by name, as plain data: a dataclass or a model is a dict here.
+
+        Arguments that the caller omitted are missing. The values of `sensitive` arguments are not redacted.
+        """
+        params: dict[str, Any] = decode(self._running.run.params)
+        return params
+
+    @property
+    def result(self) -> Any:
+        """The value that the task has returned. Middleware can read it after its `yield`.
+
+        Raises:
+            NotRunning: The task has not returned, because it is still running or has raised an exception.
+        """
+        try:
+            return self._running.result
+        except AttributeError:
+            raise NotRunning(
+                f"task {self.task} has not returned a result: read `result` in middleware, after a `yield` that has "
+                "not raised"
+            ) from None
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job has no retries left, so that it fails permanently if this run fails.
+
+        An earlier run can also be the last: `Discard`, `discard_on` and `retry_on` skip the remaining retries.
+        """
+        return self._running.is_last_attempt
 
     @property
     def planned_at(self) -> datetime | None:

@@ -112,6 +112,10 @@ class _ActiveRun(SlotHolder):
         self.deadline: float | None = None
         self.code = None
 
+    @property
+    def is_last_attempt(self) -> bool:
+        return not self.handler.has_retries_left(self.run)
+
 
 class Executor:
     """The component that runs task code. Call its methods on the event loop, unless their docstrings say otherwise.
