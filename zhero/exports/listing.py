@@ -6,10 +6,11 @@ from dataclasses import replace
 from operator import attrgetter
 
 from ..codec.schedules import decode_request
+from ..codec.search import ParamsSearch
 from ..codec.values import decode
-from ..core.jobs.store import has_text
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.search import TextSearch
 from ..core.schema.values import JobInfo, JobState
 from ..views.models import JobView, JobViews
 from .from_journals import StoppedCluster
@@ -28,14 +29,19 @@ def list_jobs(cluster: StoppedCluster, task: str | None, text: str, limit: int |
             is_listed = info.state not in (JobState.BROADCAST, JobState.COMPLETED) and job not in hidden
             if is_listed and (info.state is JobState.DEAD) == dead and task in (None, info.task):
                 infos.append(info)
-    infos = [_with_marks(info, sensitive[info.task]) for info in infos]
-    infos = sorted((info for info in infos if not text or has_text(info, text)), key=attrgetter("sort_key"))
+    search, marked = TextSearch(text, ParamsSearch(text)), [_with_marks(info, sensitive[info.task]) for info in infos]
+    infos = [
+        new
+        for old, new in zip(infos, marked, strict=True)
+        if not text or search.matches(new, is_error_redacted=new.sensitive == old.sensitive)
+    ]
+    infos.sort(key=attrgetter("sort_key"))
     views = JobViews((), [], len(infos), "more" if limit is not None and len(infos) > limit else None)
     for info in infos[:limit]:
         view = JobView.of(info)
         if view.id in views:  # jobs of different tasks can have the same caller-chosen id
             view = JobView.of(replace(info, key=""))
-        views[view.id] = view
+        views[view.id] = replace(view, reason=None)  # No node is running.
     return views
 
 

@@ -48,7 +48,7 @@ def info(**changes: Any) -> JobInfo:
 
 def test_waiting_job_has_no_run_details() -> None:
     view = JobView.of(info())
-    assert view == JobView(
+    assert replace(view, reason=None) == JobView(
         id="00000000000000000000000000000abc",
         name="sendEmail",
         scope="any",
@@ -214,3 +214,9 @@ def test_statistics_view_does_not_change_when_the_original_counters_change() -> 
         "lost_shards": 0,
         "unreachable_nodes": 0,
     }
+
+
+def test_reason_is_unknown_if_an_earlier_release_reports_the_job() -> None:
+    reason = JobView.of(info()).reason
+    assert reason is not None
+    assert reason.kind == "unknown"

@@ -14,6 +14,7 @@ jobs of a dead primary are counted by the member that will take them over.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 
 from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.waiters import COUNTERS
@@ -39,9 +40,12 @@ from ..schema.requests import (
     Stats,
 )
 from ..schema.schedules import SCHEDULE_TASK
+from ..schema.search import BytesSearch, ParamsSearch
 from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Pause, Queue
 from .listing import Pages, list_pages
 from .minutes import MinuteHistory
+from .selection import Selection
+from .waits import explain_wait, limit_usage
 
 
 class Inspection:
@@ -64,12 +68,14 @@ class Inspection:
         counters: Mapping[str, Mapping[str, int]],
         now_ms: int,
         orphaned_shards: Callable[[], Iterable[Shard]] = tuple,
+        search_params: Callable[[str], ParamsSearch] = BytesSearch,
     ) -> None:
         """Initialize the view of this node's jobs and counters.
 
         Args:
             counters: Maps each task's name to its counters, such as "succeeded". Counting starts at `now_ms`.
             orphaned_shards: Returns the shards whose primary has died and whose jobs this node must report.
+            search_params: Creates the search for a text in encoded arguments.
         """
         self._member_list = member_list
         self._reachability = reachability
@@ -77,6 +83,8 @@ class Inspection:
         self._counters = counters
         self._since_ms = now_ms
         self._orphans = orphaned_shards
+        self._search_params = search_params
+        self._explain = partial(explain_wait, member_list)
         self.dropped: dict[str, int] = {}
         self.is_disk_full: Callable[[], bool] = bool
         self.stack_of: Callable[[JobId], str] = lambda job: ""
@@ -110,10 +118,11 @@ class Inspection:
 
     def _find(self, job: JobId) -> JobInfo | None:
         for log in self._shards:
-            info = None if job in log.shard.steps.completed else log.shard.info(log.shard.resolve(job))
-            if info is not None:
-                return info
-        return next((info for shard in self._orphaned_shards() if (info := shard.info(job)) is not None), None)
+            shard, target = log.shard, log.shard.resolve(job)
+            if target in shard and job not in shard.steps.completed:
+                return shard.info(target, self._explain(shard, target))
+        orphan = next((shard for shard in self._orphaned_shards() if job in shard), None)
+        return None if orphan is None else orphan.info(job, self._explain(orphan, job))
 
     def find_by_key(self, key: str) -> JobList | Refused:
         """Find the jobs whose user-chosen id is `key`. Each task can have one such job.
@@ -148,7 +157,7 @@ class Inspection:
             # A delayed shard from before a restart or a failover may have schedules that the owner has since removed.
             current = [log.shard for log in self._shards if log.primary == local]
             shards = [shard for shard in shards if shard.name != "delayed" or shard in current]
-        return list_pages(call, shards, upcoming, page_bytes)
+        return list_pages(Selection(call, self._search_params), shards, upcoming, page_bytes, self._explain)
 
     def _all_shards(self) -> list[Shard]:
         """Return the shards whose jobs this node reports in queries.
@@ -228,6 +237,7 @@ class Inspection:
             unreachable_nodes=self._reachability.unreachable_nodes(now_ms),
             held=sum(log.shard.count(JobState.DOUBTFUL) for log in self._shards),
             full_disks=[self._member_list.local.info.name] if self.is_disk_full() else [],
+            limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
         )
 
     def count_lost_on_leave(self, *, has_journal: bool) -> int:

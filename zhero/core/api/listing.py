@@ -7,16 +7,19 @@ built, the listing may or may not show the change.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import replace
 from heapq import nsmallest
 
 from ..jobs.shard import Shard
-from ..jobs.store import has_text
 from ..schema.effects import Caller
 from ..schema.ids import JobId
+from ..schema.payloads import NO_PARAMS
 from ..schema.requests import JobList, ListJobs, estimate_job_bytes
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
+from ..schema.values import Failure, JobInfo
+from ..schema.waits import Wait
+from .selection import Selection
 
 SCAN_COUNT = 2_000
 """How many jobs are examined for one page of a job listing."""
@@ -26,11 +29,15 @@ QUICK_SCAN_COUNT = 8_000
 The scan continues in order to count all jobs and to find jobs that sort earlier. This needs little work per job, so the
 number is higher than `SCAN_COUNT`.
 """
+BRIEF_PAGE_COUNT = 250
+"""The number of jobs on one page of a brief listing. Such jobs are too small for the size of a page to limit them."""
 
 Pages = Iterator[tuple[JobList, bool]]
 """An iterator over the pages of a job listing. Each item is `(page, whether more pages follow)`."""
 SendPage = Callable[[JobList, bool, int], None]
 """A callback that sends a page. Its arguments are the page, whether more pages follow, and the time in ms."""
+ExplainWait = Callable[[Shard, JobId], Wait | None]
+"""A function that returns why a job of a shard is waiting."""
 
 
 class PagedAnswers:
@@ -71,19 +78,22 @@ class PagedAnswers:
         return self._at_ms if self._unfinished else None
 
 
-def list_pages(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int) -> Pages:
-    """Yield the pages of a job listing. Only the last page contains the total number of matching jobs.
+def list_pages(
+    selection: Selection, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int, explain: ExplainWait
+) -> Pages:
+    """Return the pages of a job listing. Only the last page contains the total number of matching jobs.
 
     Args:
         upcoming: The next scheduled run of each periodic task. These runs are listed as jobs too.
         page_bytes: The approximate maximum size of a page.
     """
+    call = selection.call
     if call == ListJobs(SCHEDULE_TASK):
-        yield from _list_schedules(shards, page_bytes)
-    elif call.limit:
-        yield from _list_first(call, shards, upcoming, page_bytes)
-    else:
-        yield from _list_all(call, shards, upcoming, page_bytes)
+        return _list_schedules(shards, page_bytes)
+    if call.flow:
+        return _list_workflow(call.flow, shards, page_bytes, explain)
+    upcoming = [info for info in upcoming if selection.includes_upcoming(info)]
+    return (_list_first if call.limit else _list_all)(selection, shards, upcoming, page_bytes, explain)
 
 
 def paginate(jobs: Sequence[JobInfo], page_bytes: int) -> Iterator[tuple[list[JobInfo], bool]]:
@@ -117,57 +127,104 @@ def _list_schedules(shards: Sequence[Shard], page_bytes: int) -> Pages:
     yield JobList(page, total), False
 
 
-def _list_all(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int) -> Pages:
-    """Yield pages with all jobs that match the filters in `call`, in no particular order."""
-    page = [info for info in upcoming if _matches(info, call)]
+def _list_workflow(flow: JobId, shards: Sequence[Shard], page_bytes: int, explain: ExplainWait) -> Pages:
+    """Yield pages with all jobs of a workflow, whatever their state. Each job is brief, and has its `step`."""
+    page: list[JobInfo] = []
+    total = size = 0
+    for shard in shards:
+        for job in list(shard.steps.jobs.get(flow, ())):
+            info = shard.info(job, explain(shard, job))
+            if info is not None:
+                step = (shard.dead.get(job) or shard.record_of(job)).header.step
+                page.append(replace(info if job == flow else _brief(shard, info), step=step))
+                total += 1
+                size += estimate_job_bytes(page[-1])
+            if size >= page_bytes or len(page) == BRIEF_PAGE_COUNT:
+                yield JobList(page, 0), True
+                page, size = [], 0
+    yield JobList(page, total), False
+
+
+def _brief(shard: Shard, info: JobInfo) -> JobInfo:
+    """Return a job without its arguments and its traceback."""
+    outcome, record = info.outcome, shard.dead.get(info.job) or shard.peek_record(info.job)
+    if outcome is None or outcome.failure is None:
+        return replace(info, params=NO_PARAMS)
+    # The caller needs the arguments to redact a value that was marked as sensitive after the error was reported.
+    is_redacted = record is None or record.header.sensitive == info.sensitive
+    outcome = replace(outcome, failure=Failure(outcome.failure.kind, outcome.failure.message))
+    return replace(info, params=NO_PARAMS if is_redacted else info.params, outcome=outcome)
+
+
+def _describe(selection: Selection, shard: Shard, job: JobId, explain: ExplainWait) -> JobInfo | None:
+    """Return a job as the listing shows it, or None if it has finished or changed since it was selected."""
+    info = shard.info(job, explain(shard, job))
+    if info is None or not selection.includes(info):
+        return None
+    return _brief(shard, info) if selection.call.is_brief else info
+
+
+def _narrow(
+    selection: Selection, shard: Shard, jobs: Sequence[JobId]
+) -> Generator[tuple[JobList, bool], None, list[JobId]]:
+    """Return the `jobs` that have the requested stage and text. Yield an empty page whenever the loop must run."""
+    found: list[JobId] = []
+    for _ in selection.narrow(shard, jobs, found):
+        yield JobList([], 0), True
+    return found
+
+
+def _list_all(
+    selection: Selection, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int, explain: ExplainWait
+) -> Pages:
+    """Yield pages with all selected jobs, in no particular order."""
+    call, page = selection.call, upcoming
     total, size, scanned_count = len(page), 0, 0
     for shard in shards:
-        jobs = _candidate_jobs(call, shard)
+        jobs = selection.candidates(shard)
         for begin in range(0, len(jobs), SCAN_COUNT):
             batch = jobs[begin : begin + SCAN_COUNT]
             if scanned_count and scanned_count + len(batch) > SCAN_COUNT:
                 yield JobList(page, 0), True
                 page, size, scanned_count = [], 0, 0
             scanned_count += len(batch)
-            if call.text:
-                batch = shard.search(batch, call.text)
             if call.task is not None:  # Filtering first takes a tenth of the time if most jobs belong to other tasks.
                 batch = [job for _, job in shard.sort_keys(batch, call.task)[1]]
-            for job in batch:
-                info = shard.info(job)
-                if info is not None and _matches(info, call):
+            for job in (yield from _narrow(selection, shard, batch)):
+                info = _describe(selection, shard, job, explain)
+                if info is not None:
                     page.append(info)
                     total += 1
                     size += estimate_job_bytes(info)
-                if size >= page_bytes:
+                if size >= page_bytes or (call.is_brief and len(page) >= BRIEF_PAGE_COUNT):
                     yield JobList(page, 0), True
                     page, size, scanned_count = [], 0, 0
     yield JobList(page, total), False
 
 
-def _list_first(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int) -> Pages:
-    """Yield pages with the first `call.limit` matching jobs, in sort order.
+def _list_first(
+    selection: Selection, shards: Sequence[Shard], upcoming: list[JobInfo], page_bytes: int, explain: ExplainWait
+) -> Pages:
+    """Yield pages with the first `limit` selected jobs, in sort order.
 
     While the shards are being scanned, empty pages are yielded so that the event loop can run.
     """
+    call = selection.call
     after, limit = call.after, call.limit
-    occurrences = {info.job: info for info in upcoming if _matches(info, call)}
-    first = nsmallest(
-        limit, [(*item.sort_key, -1) for item in occurrences.values() if after is None or item.sort_key > after]
-    )
+    occurrences = {info.job: info for info in upcoming}
+    first = nsmallest(limit, [(*item.sort_key, -1) for item in upcoming if after is None or item.sort_key > after])
     total, scanned_count = len(occurrences), 0
     for number, shard in enumerate(shards):
-        jobs, begin = _candidate_jobs(call, shard), 0
+        jobs, begin = selection.candidates(shard), 0
         while begin < len(jobs):
-            step = SCAN_COUNT if call.text or len(first) < limit else QUICK_SCAN_COUNT
+            step = SCAN_COUNT if call.text or call.stage or len(first) < limit else QUICK_SCAN_COUNT
             batch = jobs[begin : begin + step]
             begin += step
             if scanned_count and scanned_count + len(batch) > SCAN_COUNT:
                 yield JobList([], 0), True
                 scanned_count = 0
             scanned_count += len(batch)
-            if call.text:
-                batch = shard.search(batch, call.text)
+            batch = yield from _narrow(selection, shard, batch)
             moved = {item[1] for item in first}.intersection(batch)  # These jobs moved between shards during the scan.
             if moved:
                 first = [item for item in first if item[1] not in moved]
@@ -179,29 +236,8 @@ def _list_first(call: ListJobs, shards: Sequence[Shard], upcoming: list[JobInfo]
                 first = nsmallest(limit, [*first, *candidates])
     found: list[JobInfo] = []
     for _, job, number in sorted(first)[:limit]:
-        info = occurrences[job] if number < 0 else shards[number].info(job)
-        if info is not None and _matches(info, call):  # The job may have finished or moved since the scan.
+        info = occurrences[job] if number < 0 else _describe(selection, shards[number], job, explain)
+        if info is not None:
             found.append(info)
     for page, more in paginate(found, page_bytes):
         yield JobList(page, 0 if more else total), more
-
-
-def _matches(info: JobInfo, call: ListJobs) -> bool:
-    # The job may have become a dead letter, or been retried, since its id was collected.
-    dead = info.state is JobState.DEAD
-    is_asked_for = dead is call.dead and info.state is not JobState.BROADCAST and call.task in (None, info.task)
-    is_in_queue = not call.queue or info.state in _states_of(call.queue)
-    return is_asked_for and is_in_queue and (not call.text or has_text(info, call.text))
-
-
-def _states_of(queue: str) -> list[JobState]:
-    return [state for state, state_queue in QUEUE_BY_STATE.items() if state_queue.value == queue]
-
-
-def _candidate_jobs(call: ListJobs, shard: Shard) -> list[JobId]:
-    has_queue_filter = call.queue and not call.dead
-    jobs = shard.in_states(_states_of(call.queue)) if has_queue_filter else shard.all_jobs(dead=call.dead)
-    if hidden := shard.hidden_rows():
-        jobs = [job for job in jobs if job not in hidden]
-    completed = shard.steps.completed  # Completed workflow steps are still stored, but count as finished.
-    return [job for job in jobs if job not in completed] if completed else jobs

@@ -139,5 +139,10 @@ class Pauses:
         """
         return (self._is_job_paused if self._filters_by_task else None), set(self._filters_by_task)
 
+    def rules_for(self, task: str, params: bytes) -> list[Pause]:
+        """Return the active rules that pause a job with these encoded arguments."""
+        filters = [where for where in self._filters_by_task.get(task, ()) if self._matches(params, where)]
+        return [self._active[task, where] for where in ([NO_PARAMS, *filters] if task in self.tasks else filters)]
+
     def _is_job_paused(self, task: str, params: bytes) -> bool:
         return any(self._matches(params, where) for where in self._filters_by_task.get(task, ()))

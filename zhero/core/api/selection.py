@@ -1,0 +1,99 @@
+"""The filters of a job listing, applied to the jobs of a shard with as little work per job as possible."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from ..jobs.shard import Shard
+from ..schema.ids import JobId
+from ..schema.records import PREFIX_BYTES
+from ..schema.requests import ListJobs
+from ..schema.search import STATES_BY_STAGE, ParamsSearch, TextSearch, is_in_stage
+from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
+
+SEARCH_COST = 4_000
+"""The work that a text search does in one iteration of the event loop. The unit is about a microsecond."""
+_INFO_COST = 15
+_SCANNED_BYTES_PER_COST, _DECODED_BYTES_PER_COST = 200, 4
+
+
+class Selection:
+    """The jobs that a `ListJobs` call asks for.
+
+    Args:
+        search_params: Creates the search for a text in encoded arguments.
+    """
+
+    def __init__(self, call: ListJobs, search_params: Callable[[str], ParamsSearch]) -> None:
+        self.call = call
+        self._search = (
+            TextSearch(call.text, search_params(call.text), includes_names=call.searches_names) if call.text else None
+        )
+        self._states = [
+            state
+            for state, queue in QUEUE_BY_STATE.items()
+            if call.queue in ("", queue.value) and (not call.stage or state in STATES_BY_STAGE.get(call.stage, ()))
+        ]
+        self._is_by_state = bool(call.queue or call.stage)
+        self._cost = 0
+
+    def candidates(self, shard: Shard) -> list[JobId]:
+        """Return the ids of the jobs that are in the requested states."""
+        is_by_state = self._is_by_state and not self.call.dead
+        jobs = shard.in_states(self._states) if is_by_state else shard.all_jobs(dead=self.call.dead)
+        if hidden := shard.hidden_rows():
+            jobs = [job for job in jobs if job not in hidden]
+        completed = shard.steps.completed  # Completed workflow steps are still stored, but count as finished.
+        return [job for job in jobs if job not in completed] if completed else jobs
+
+    def narrow(self, shard: Shard, jobs: Sequence[JobId], found: list[JobId]) -> Iterator[None]:
+        """Add the `jobs` that have the requested stage and text to `found`. Yield whenever the event loop must run."""
+        if self.call.stage:
+            jobs = [job for job in jobs if self._is_stored_in_stage(shard, job)]
+        if self._search is None:
+            found += jobs
+            return
+        for job in jobs:
+            if self._has_text(shard, job, self._search):
+                found.append(job)
+            if self._cost > SEARCH_COST:
+                self._cost = 0
+                yield
+
+    def includes(self, info: JobInfo) -> bool:
+        """Check the task and the state of a job, which may have changed since the job's id was collected."""
+        call = self.call
+        if (info.state is JobState.DEAD) is not call.dead or info.state is JobState.BROADCAST:
+            return False
+        if call.task not in (None, info.task) or (self._is_by_state and info.state not in self._states):
+            return False
+        return not call.stage or is_in_stage(call, info.task, info.state, info.attempt)
+
+    def includes_upcoming(self, info: JobInfo) -> bool:
+        """Check all filters for the next run of a periodic task, which is in no shard yet."""
+        return self.includes(info) and (self._search is None or self._search.matches(info, is_error_redacted=True))
+
+    def _is_stored_in_stage(self, shard: Shard, job: JobId) -> bool:
+        packed = shard.ready.get(job) or shard.delayed.get(job)
+        if packed is not None:
+            return is_in_stage(self.call, shard.headers.header_of(packed).task, shard.state(job), 0)
+        record = shard.peek_record(job)
+        return record is not None and is_in_stage(self.call, record.header.task, record.state, record.attempt)
+
+    def _has_text(self, shard: Shard, job: JobId, search: TextSearch) -> bool:
+        packed = shard.ready.get(job) or shard.delayed.get(job)
+        if packed is not None:
+            header, params = shard.headers.header_of(packed), packed[PREFIX_BYTES:]
+            self._cost += 2 + len(params) // _SCANNED_BYTES_PER_COST
+            if search.is_in_names(job, header.task, header.key):
+                return True
+            if not search.params.may_match(params):
+                return False
+            self._cost += 5 + len(params) // _DECODED_BYTES_PER_COST
+            return search.params.matches(params, shard.sensitive_names(header, params))
+        info = shard.info(job)
+        if info is None:
+            return False
+        self._cost += _INFO_COST + len(info.params) // _DECODED_BYTES_PER_COST
+        header = (shard.dead.get(job) or shard.record_of(job)).header
+        return search.matches(info, is_error_redacted=info.sensitive == header.sensitive)

@@ -1,0 +1,103 @@
+"""The rules that select jobs for a listing: by text, and by the stage that a job has reached."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Literal, Protocol
+
+from .constraints import TAKE_TASK_PREFIX
+from .ids import JobId, format_job_id
+from .requests import ListJobs
+from .schedules import SCHEDULE_TASK
+from .values import JobInfo, JobState
+from .workflows import WORKFLOW_TASK
+
+Stage = Literal["waiting", "scheduled", "retrying", "running"]
+
+STATES_BY_STAGE: dict[str, tuple[JobState, ...]] = {
+    "waiting": (JobState.READY, JobState.ASSIGNED, JobState.WAITING, JobState.DOUBTFUL),
+    "scheduled": (JobState.DELAYED,),
+    "retrying": (JobState.DELAYED,),
+    "running": (JobState.RUNNING,),
+}
+_STAGE_BY_STATE = {state: stage for stage, states in STATES_BY_STAGE.items() for state in states}
+
+ID_PART_MIN_LENGTH = 8
+"""The length from which a text is searched in generated ids. A shorter text would match ids by chance."""
+
+
+def stage_of(state: JobState, attempt: int) -> str | None:
+    """Return the stage of an unfinished job that has been started `attempt` times, or None for any other job."""
+    if state is JobState.DELAYED:
+        return "retrying" if attempt else "scheduled"
+    return _STAGE_BY_STATE.get(state)
+
+
+def is_bookkeeping(task: str) -> bool:
+    """Return whether the jobs of `task` run no code of the application: workflows, schedules and permit requests."""
+    return task in (WORKFLOW_TASK, SCHEDULE_TASK) or task.startswith(TAKE_TASK_PREFIX)
+
+
+def is_in_stage(call: ListJobs, task: str, state: JobState, attempt: int) -> bool:
+    """Return whether a job has the stage that a listing asks for. Bookkeeping jobs have it only if they are named."""
+    return stage_of(state, attempt) == call.stage and (task == call.task or not is_bookkeeping(task))
+
+
+class ParamsSearch(Protocol):
+    """A search for one text in encoded arguments. The runtime supplies it, because the core cannot decode values."""
+
+    def may_match(self, params: bytes) -> bool:
+        """Return False if `matches` is certain to. This is much faster."""
+        ...
+
+    def matches(self, params: bytes, sensitive: Collection[str]) -> bool:
+        """Return whether an argument that is not named in `sensitive` contains the text."""
+        ...
+
+
+class BytesSearch:
+    """The `ParamsSearch` of an engine that cannot decode values. It skips jobs with sensitive arguments."""
+
+    def __init__(self, text: str) -> None:
+        self._data = text.encode(errors="replace")
+
+    def may_match(self, params: bytes) -> bool:
+        return self._data in params
+
+    def matches(self, params: bytes, sensitive: Collection[str]) -> bool:
+        return not sensitive and self._data in params
+
+
+class TextSearch:
+    """A search for one text in jobs, ignoring case.
+
+    Args:
+        includes_names: Whether to search the task name and the id of a job, besides its arguments and its last error.
+    """
+
+    def __init__(self, text: str, params: ParamsSearch, *, includes_names: bool = False) -> None:
+        self.params = params
+        self._text = text.lower()
+        self._includes_names = includes_names
+        self._may_be_id = len(text) >= ID_PART_MIN_LENGTH and not self._text.strip("0123456789abcdef")
+
+    def is_in_names(self, job: JobId, task: str, key: str) -> bool:
+        """Return whether the text is part of a job's task name, custom id or generated id."""
+        if not self._includes_names:
+            return False
+        text = self._text
+        return text in task.lower() or text in key.lower() or (self._may_be_id and text in format_job_id(job))
+
+    def matches(self, info: JobInfo, *, is_error_redacted: bool) -> bool:
+        """Return whether a job contains the text.
+
+        Args:
+            is_error_redacted: Whether the worker knew of all sensitive arguments when it reported the job's last error.
+                Any other error is not searched, because repeated searches could reveal a sensitive value in it.
+        """
+        failure = info.outcome.failure if info.outcome is not None and is_error_redacted else None
+        return (
+            (failure is not None and self._text in f"{failure.kind}: {failure.message}".lower())
+            or self.is_in_names(info.job, info.task, info.key)
+            or (self.params.may_match(info.params) and self.params.matches(info.params, info.sensitive))
+        )

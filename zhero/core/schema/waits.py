@@ -1,0 +1,40 @@
+"""Values that explain why a job has not started, and how much of each limit is in use."""
+
+from __future__ import annotations
+
+from ..lazy_dataclass import dataclass
+from .constraints import LimitSpec
+from .ids import NO_JOB, JobId
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """The reason why a job that is due has not started, as its primary sees it.
+
+    Attributes:
+        cause: One of the keys in `views/reasons.py`. It is plain text, so that a later release can add causes.
+        limit: The limit that blocks the job.
+        job: The job that has to finish first.
+        until_ms: The time at which the cause ends, or 0 if that is not known.
+    """
+
+    cause: str
+    limit: LimitSpec | None = None
+    job: JobId = NO_JOB
+    until_ms: int = 0
+
+
+@dataclass(slots=True)
+class LimitUsage:
+    """The current use of a limit. If the limit has several keys, `running` is their sum.
+
+    Attributes:
+        tasks: The tasks that share the limit.
+        running: The number of jobs that hold a permit.
+        opens_at_ms: For a limit without keys, the time until which its rate or a pause prevents starts; otherwise 0.
+    """
+
+    limit: LimitSpec
+    tasks: list[str]
+    running: int = 0
+    opens_at_ms: int = 0

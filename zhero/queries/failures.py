@@ -1,0 +1,121 @@
+"""Groups of dead letters that have the same task and a similar error, and actions on many dead letters."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import asdict
+from datetime import datetime
+from functools import lru_cache
+from typing import Any
+
+from ..core.lazy_dataclass import dataclass
+from ..core.schema.ids import JobId
+from ..core.schema.values import JobInfo
+from ..errors import JobNotFound
+from ..views.models import JobView, JobViews, to_json_value
+
+PATTERN_LENGTH = 200
+"""The number of characters at the start of an error that determine its group."""
+JOBS_PER_ITERATION = 500
+"""The number of dead letters that are grouped before other coroutines run."""
+CONCURRENT_COUNT = 100
+"""The number of dead letters that are retried or discarded concurrently."""
+
+_STATUS_CODE = r"(?i:^|\b(?:http|status|code|error|errno|signal)\b)[ :=('\"]{0,3}-?\d{1,3}\b(?![.:-]\d)"
+_VARYING_WORD = r"(?<![\w.@/+:-])[\w.@/+:-]*?[\d@](?:[\w.@/+:-]*\w)?"
+_PART = re.compile(f"({_STATUS_CODE})|{_VARYING_WORD}")
+
+
+@dataclass(frozen=True, slots=True)
+class FailureGroup:
+    """The dead letters of one task that have a similar error.
+
+    Attributes:
+        name: The name of the task.
+        error: The type and the message of the error, with `*` in place of numbers, ids and addresses. Pass it as
+            `error=` to `failed_jobs`, `retry_failed` or `discard_failed`.
+        count: The number of dead letters.
+        first_at: The time at which the oldest of them failed.
+        last_at: The time at which the newest of them failed.
+        example: The id of the newest dead letter.
+        example_error: The full error of that dead letter.
+    """
+
+    name: str
+    error: str
+    count: int
+    first_at: datetime | None
+    last_at: datetime | None
+    example: str
+    example_error: str | None
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the group as a JSON-compatible dict."""
+        return {name: to_json_value(value) for name, value in asdict(self).items()}
+
+
+class FailureGroups(list[FailureGroup]):
+    """A list of `FailureGroup` objects, largest first.
+
+    Attributes:
+        silent: The names of members that did not reply. Their dead letters are not counted.
+    """
+
+    def __init__(self, groups: Iterable[FailureGroup] = (), silent: Iterable[str] = ()) -> None:
+        super().__init__(groups)
+        self.silent = tuple(silent)
+
+
+def error_pattern(job: JobView) -> str:
+    """Return the `FailureGroup.error` of a dead letter."""
+    return _pattern((job.error or job.status or "").partition("\n")[0][:PATTERN_LENGTH])
+
+
+@lru_cache(maxsize=256)
+def _pattern(error: str) -> str:
+    kind, separator, message = error.partition(": ")
+    # Status codes stay, because HTTP 404 and HTTP 503 call for different actions.
+    return kind + separator + _PART.sub(lambda found: found[1] or "*", message)
+
+
+async def group_failures(dead_letters: JobViews) -> FailureGroups:
+    """Group dead letters by task and error."""
+    members: dict[tuple[str, str], list[JobView]] = {}
+    for count, job in enumerate(dead_letters.values(), 1):
+        members.setdefault((job.name, error_pattern(job)), []).append(job)
+        if not count % JOBS_PER_ITERATION:
+            await asyncio.sleep(0)
+    groups: list[FailureGroup] = []
+    for (name, error), jobs in members.items():
+        times = [job.ended_at for job in jobs if job.ended_at is not None]
+        first_at, last_at = min(times, default=None), max(times, default=None)
+        newest = next(job for job in reversed(jobs) if job.ended_at == last_at)
+        groups.append(FailureGroup(name, error, len(jobs), first_at, last_at, newest.id, newest.error))
+        if not len(groups) % JOBS_PER_ITERATION:
+            await asyncio.sleep(0)
+    groups.sort(key=lambda group: (-group.count, group.name, group.error))
+    return FailureGroups(groups, dead_letters.silent)
+
+
+def has_error(job: JobInfo, error: str | None) -> bool:
+    """Return whether a dead letter belongs to a group with this `FailureGroup.error`. None matches every error."""
+    return error is None or error_pattern(JobView.of(job)) == error
+
+
+async def apply_to_all(jobs: Sequence[JobInfo], error: str | None, action: Callable[[JobId], Awaitable[bool]]) -> int:
+    """Apply an action to the dead letters that have `error`, and return the number of times that it succeeded."""
+
+    async def apply(job: JobId) -> bool:
+        try:
+            return await action(job)
+        except JobNotFound:  # Another caller has already retried or discarded it.
+            return False
+
+    count = 0
+    for begin in range(0, len(jobs), CONCURRENT_COUNT):
+        batch = [info.job for info in jobs[begin : begin + CONCURRENT_COUNT] if has_error(info, error)]
+        count += sum(await asyncio.gather(*map(apply, batch)))
+        await asyncio.sleep(0)
+    return count

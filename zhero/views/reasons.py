@@ -1,0 +1,110 @@
+"""The public view of the reason why a job is waiting."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Literal
+
+from ..core.lazy_dataclass import dataclass
+from ..core.schema.ids import NO_JOB, format_job_id
+from ..core.schema.values import JobInfo, JobState, Status
+from ..core.schema.waits import Wait
+from ..core.schema.workflows import WORKFLOW_TASK
+from .limits import describe_limit, format_rate
+
+WaitKind = Literal[
+    "due", "retry", "paused", "limit", "earlier_job", "step", "no_node", "no_slot", "held", "starting", "unknown"
+]
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_UNKNOWN: tuple[WaitKind, str] = ("unknown", "its node runs another release of zhero, which does not report the reason")
+_REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
+    "due": ("due", "it is not due yet"),
+    "postponed": ("due", "its last run has postponed it"),
+    "retry": ("retry", "attempt {attempt} has failed, and the retry is not due yet"),
+    "paused": ("paused", "the task {task} is paused"),
+    "queue_paused": ("paused", "the queue {queue} is paused"),
+    "concurrency": ("limit", "{limit} is reached: {running} at once{keys}"),
+    "rate": ("limit", "{limit} is reached: {rate}{keys}"),
+    "limit_paused": ("limit", "a job has paused {limit} with TooMany"),
+    "in_order": ("earlier_job", "{limit} runs jobs in order, and an earlier job has not finished"),
+    "duplicate": ("earlier_job", "an earlier job with the same unique key has not finished"),
+    "superseded": ("earlier_job", "a newer job with the same unique key replaces it"),
+    "step": ("step", "it waits for {steps} in its workflow"),
+    "failed_workflow": ("step", "its workflow has failed, and continues only after a retry"),
+    "no_task": ("no_node", "no node has the task {task}"),
+    "no_workers": ("no_node", "no node that has the task {task} runs jobs"),
+    "no_version": ("no_node", "no node runs the version of the task {task} that the job needs"),
+    "no_queue": ("no_node", "no node that has the task {task} serves the queue {queue}"),
+    "no_slot": ("no_slot", "no node that can run it has a free slot"),
+    "doubtful": ("held", "it may already have run on an unreachable node: retry or discard it"),
+    "crashed": ("held", "its node died while it ran, so it waits for a node on which it can run safely"),
+    "moving": ("starting", "it is moving to the elected leader, which applies its limits"),
+    "takeover": ("starting", "the node that stored it has died, and another node is taking it over"),
+    "assigned": ("starting", "it is assigned to a node, which has not reported its start yet"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class WaitReason:
+    """The reason why a job has not started.
+
+    Attributes:
+        kind: The kind of reason, such as "paused", "limit" or "no_slot".
+        text: The reason in words, without `until` and `job`.
+        until: The time at which the reason ends, if that is known. Another reason may then apply.
+        limit: The name of the limit that blocks the job.
+        job: The id of the earlier job or the workflow step that the job waits for.
+    """
+
+    kind: WaitKind
+    text: str
+    until: datetime | None = None
+    limit: str | None = None
+    job: str | None = None
+
+    def __str__(self) -> str:
+        return self.text
+
+
+def reason_of(info: JobInfo) -> WaitReason | None:
+    """Return why a job is waiting, or None if it is running or has finished."""
+    wait = _wait_of(info)
+    if wait is None:
+        return None
+    kind, template = _REASON_BY_CAUSE.get(wait.cause, _UNKNOWN)
+    limit = wait.limit
+    values: dict[str, object] = {"task": info.task, "attempt": info.attempt}
+    values["steps"] = ", ".join(info.waits_for) or "other steps"
+    if limit is not None:
+        keys = f" for each {limit.by}" if limit.by else ""
+        values |= {"limit": describe_limit(limit.name), "running": limit.running, "keys": keys}
+        values["rate"] = format_rate(limit)
+    elif "{limit}" in template:
+        kind, template = _UNKNOWN
+    return WaitReason(
+        kind,
+        template.format_map(values),
+        _EPOCH + timedelta(milliseconds=wait.until_ms) if wait.until_ms else None,
+        None if limit is None else limit.name,
+        None if wait.job == NO_JOB else format_job_id(wait.job),
+    )
+
+
+def _wait_of(info: JobInfo) -> Wait | None:
+    status = None if info.outcome is None else info.outcome.status
+    match info.state:
+        case JobState.READY:
+            return info.wait or Wait("")
+        case JobState.DELAYED:
+            cause = "retry" if info.tries else "postponed" if info.attempt else "due"
+            return Wait(cause, until_ms=info.run_at_ms)
+        case JobState.WAITING if info.task != WORKFLOW_TASK:  # A workflow as a whole is in progress, not waiting.
+            wait = info.wait or Wait("step")
+            return Wait("failed_workflow", job=wait.job) if status is Status.CANCELLED else wait
+        case JobState.DOUBTFUL:
+            return Wait("doubtful")
+        case JobState.ASSIGNED:
+            return Wait("assigned")
+        case _:
+            return None
