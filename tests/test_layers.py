@@ -31,7 +31,7 @@ core.engine
 cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox runtime.program_exit
 views runtime.callers runtime.journal runtime.alarm runtime.lookups
 settings runtime.execution runtime.log_limit runtime.network
-exports tasks runtime.driver
+exports queries tasks runtime.driver
 hub runtime.adoption runtime.lifecycle
 admin client node
 testing hosting.serving hosting.worker_boot web

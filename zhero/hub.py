@@ -39,8 +39,11 @@ from .core.schema.requests import (
     Stats,
     StopTask,
 )
+from .core.schema.search import Stage
 from .core.schema.values import JobInfo, Queue, SortKey
-from .errors import Bug, JobNotFound, ParamsInvalid, TaskInvalid
+from .errors import Bug, JobNotFound, NotReached, ParamsInvalid, TaskInvalid
+from .queries.failures import FailureGroups, apply_to_all, group_failures, has_error
+from .queries.filters import check_text, has_stage, parse_stage
 from .tasks.internals import internals
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_event_loop
 from .tasks.options import time_left_ms
@@ -206,6 +209,7 @@ class Hub(ScheduleApi):
         name: str | None = None,
         *,
         queue: Queue | str | None = None,
+        stage: Stage | None = None,
         text: str = "",
         limit: int | None = None,
         after: str | None = None,
@@ -215,8 +219,10 @@ class Hub(ScheduleApi):
         Args:
             name: List only jobs of this task.
             queue: List only jobs in this queue: "global", "local", "delayed" or "processing".
-            text: List only jobs that contain this text in a string argument or in their last error. The arguments of
-                tasks with `sensitive` parameters are not searched.
+            stage: List only jobs that are "waiting" to start, "scheduled" for later, "retrying" or "running". Workflows
+                and dynamic schedules are then left out, but the steps of workflows are listed.
+            text: List only jobs that contain this text in an argument or in their last error, ignoring case. A number
+                matches only as a whole, and `sensitive` arguments are not searched.
             limit: The page size. The jobs that are due first come first. By default, all jobs are listed in no
                 particular order.
             after: The `more` cursor of the previous page.
@@ -226,20 +232,28 @@ class Hub(ScheduleApi):
             the next page, and `silent` names the members that did not reply.
 
         Raises:
-            ParamsInvalid: `limit` or `after` is invalid.
+            ParamsInvalid: `stage`, `text`, `limit` or `after` is invalid.
             ValueError: `queue` is not the name of a queue.
         """
         call = ListJobs(name, queue="" if queue is None else _parse_queue(queue).value, text=text)
-        return await self._list_jobs(call, limit, after)
+        return await self._list_jobs(replace(call, stage=parse_stage(stage)), limit, after)
 
     async def failed_jobs(
-        self, name: str | None = None, *, text: str = "", limit: int | None = None, after: str | None = None
+        self,
+        name: str | None = None,
+        *,
+        text: str = "",
+        error: str | None = None,
+        limit: int | None = None,
+        after: str | None = None,
     ) -> JobViews:
         """List the dead letters: the jobs that have failed permanently.
 
         Args:
             name: List only jobs of this task.
-            text: List only jobs that contain this text in a string argument or in their error.
+            text: List only jobs that contain this text in an argument or in their error, as for `all_jobs`.
+            error: List only the jobs of the `FailureGroup` with this `error`. A page can then be shorter than `limit`,
+                and `total` also counts the other errors.
             limit: The page size. The newest jobs come first. By default, all dead letters are listed.
             after: The `more` cursor of the previous page.
 
@@ -249,7 +263,32 @@ class Hub(ScheduleApi):
         Raises:
             ParamsInvalid: `limit` or `after` is invalid.
         """
-        return await self._list_jobs(ListJobs(name, dead=True, text=text), limit, after)
+        return await self._list_jobs(ListJobs(name, dead=True, text=text), limit, after, error)
+
+    async def failure_groups(self, name: str | None = None, *, text: str = "") -> FailureGroups:
+        """Group the dead letters by task and error. `name` and `text` select them as for `failed_jobs`.
+
+        Returns:
+            A list of `FailureGroup`, largest first. Its attribute `silent` names the members that did not reply.
+        """
+        call = ListJobs(name, dead=True, text=text, is_brief=True)
+        return await group_failures(await self._list_jobs(call, None, None))
+
+    async def retry_failed(self, name: str | None = None, *, text: str = "", error: str | None = None) -> int:
+        """Retry all dead letters that `failed_jobs` lists for these arguments, and return how many were requeued.
+
+        Raises:
+            NotReached: A member did not reply. The dead letters of the other members have been retried.
+        """
+        return await self._change_failed(ListJobs(name, dead=True, text=text), error, RetryDeadLetter)
+
+    async def discard_failed(self, name: str | None = None, *, text: str = "", error: str | None = None) -> int:
+        """Delete all dead letters that `failed_jobs` lists for these arguments, and return how many were deleted.
+
+        Raises:
+            NotReached: A member did not reply. The dead letters of the other members have been deleted.
+        """
+        return await self._change_failed(ListJobs(name, dead=True, text=text), error, DiscardDeadLetter)
 
     async def job(self, job_id: str) -> JobView:
         """Return a snapshot of an unfinished job or a dead letter.
@@ -521,6 +560,9 @@ class Hub(ScheduleApi):
     result_sync = _make_sync(result)
     all_jobs_sync = _make_sync(all_jobs)
     failed_jobs_sync = _make_sync(failed_jobs)
+    failure_groups_sync = _make_sync(failure_groups)
+    retry_failed_sync = _make_sync(retry_failed)
+    discard_failed_sync = _make_sync(discard_failed)
     job_sync = _make_sync(job)
     stack_sync = _make_sync(stack)
     queue_length_sync = _make_sync(queue_length)
@@ -588,7 +630,19 @@ class Hub(ScheduleApi):
             )
         return answer.jobs[0].job if answer.jobs else None
 
-    async def _list_jobs(self, call: ListJobs, limit: int | None, after: str | None) -> JobViews:
+    async def _change_failed(self, call: ListJobs, error: str | None, change: Callable[[JobId], Call]) -> int:
+        check_text(call.text)
+        listed = await self._request(replace(call, is_brief=True), JobList)
+        count = await apply_to_all(listed.jobs, error, lambda job: self._request_action(change(job)))
+        if listed.unreachable:
+            silent = ", ".join(listed.unreachable)
+            raise NotReached(f"done for {count} failed jobs, but {silent} did not reply and may have more: try again")
+        return count
+
+    async def _list_jobs(
+        self, call: ListJobs, limit: int | None, after: str | None, error: str | None = None
+    ) -> JobViews:
+        check_text(call.text)
         cursor = None if after is None else _parse_cursor(after)
         if limit is None:
             limit = PAGE_COUNT if cursor is not None else 0
@@ -601,20 +655,27 @@ class Hub(ScheduleApi):
         views = JobViews(
             (), listed.unreachable, listed.total, None if job == NO_JOB else f"{at_ms}.{format_job_id(job)}"
         )
-        await self._build_views(jobs, views)
+        # A member with zhero 0.2.0 ignores the stage.
+        await self._build_views(jobs, views, lambda info: has_stage(info, call) and has_error(info, error))
         views.total = max(views.total, len(views))
         return views
 
-    async def _build_views(self, infos: list[JobInfo], views: dict[str, JobView]) -> None:
+    async def _build_views(
+        self, infos: list[JobInfo], views: dict[str, JobView], includes: Callable[[JobInfo], bool] = lambda info: True
+    ) -> None:
         """Move each job from the list `infos` to the dict `views`, and convert it to a `JobView` on the way.
 
-        This method pauses regularly to let other coroutines run.
+        Only the jobs that `includes` selects are kept. This method pauses regularly to let other coroutines run.
         """
         names: dict[Incarnation, str] | None = None
         # Empty `infos` gradually, because freeing a million objects at once would block the event loop.
         infos.reverse()
         while infos:
             info = infos.pop()
+            if infos and not len(infos) % VIEWS_PER_ITERATION:
+                await asyncio.sleep(0)
+            if not includes(info):
+                continue
             if info.node is not None and names is None:
                 status = await self._request(GetStatus(), ClusterStatus)
                 names = {member.member.incarnation: member.member.name for member in status.members}
@@ -622,8 +683,6 @@ class Hub(ScheduleApi):
             if view.id in views:  # jobs of different tasks can have the same caller-chosen id
                 view = JobView.of(replace(info, key=""), names)
             views[view.id] = view
-            if not len(views) % VIEWS_PER_ITERATION:
-                await asyncio.sleep(0)
 
     async def _request_action(self, call: Call) -> bool:
         return (await self._request(call, ActionResult)).done

@@ -13,6 +13,7 @@ from msgpack import Packer
 
 from ..core.dispatch.step_inputs import ValueCodec
 from ..errors import ParamsInvalid
+from .search import ParamsSearch
 from .values import decode, encode, encode_all
 
 
@@ -52,5 +53,5 @@ def _elements(value: bytes) -> list[bytes] | None:
         return None
 
 
-VALUES = ValueCodec(_with_params, _list_of, _elements, lambda value: encode(value, "value"))
+VALUES = ValueCodec(_with_params, _list_of, _elements, lambda value: encode(value, "value"), ParamsSearch)
 """The functions that the engine uses to pass results between workflow steps without decoding the results."""

@@ -51,7 +51,7 @@ def records_from_wire(records: list[JobRecord]) -> list[JobRecord]:
 
 
 def infos_to_wire(infos: list[JobInfo]) -> list[JobInfo]:
-    # Listings contain no completed steps.
+    # Only the listing of a workflow contains completed steps, and zhero 0.2.0 neither asks for it nor forwards it.
     return [replace(info, state=JobState.DELAYED) if info.state is JobState.WAITING else info for info in infos]
 
 

@@ -125,6 +125,7 @@ class Components:
             waiters.by_task,
             now_ms,
             lambda: placement.takeover.shards_without_primary(),
+            values.search,
         )
         self.inspection.is_disk_full = lambda: self.replicas.disk_is_full
         self.inspection.waits = self.dispatcher.wait_times.by_task

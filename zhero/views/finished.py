@@ -20,6 +20,7 @@ def finished_view(job_id: str, task: str, outcome: Outcome, previous: JobView | 
         traceback=None if failure is None else failure.traceback or None,
         progress=None,
         waits_for=(),
+        reason=None,
     )
 
 

@@ -22,8 +22,10 @@ from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Sco
 from ..core.schema.workflows import is_never
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.cron import in_zone, split_zone
+from .limits import LimitView
 from .losses import LossView
 from .pauses import PauseView
+from .reasons import WaitReason, reason_of
 from .redaction import Redactor, redact_params, safe_repr
 
 QueueName = Literal["global", "local", "delayed", "processing"]
@@ -64,6 +66,7 @@ class JobView:
         progress: The progress that the current run reported with `zhero.current().progress(...)`, or None.
         waits_for: The task names of the workflow steps that this job waits for. If the job is a step, up to three of
             its dependencies are listed. If the job represents a whole workflow, its running or ready steps are listed.
+        reason: Why the job has not started, or None if it is running or has finished.
     """
 
     id: str
@@ -87,6 +90,7 @@ class JobView:
     ended_at: datetime | None = None
     progress: Progress | None = None
     waits_for: tuple[str, ...] = ()
+    reason: WaitReason | None = None
 
     @classmethod
     def of(cls, info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
@@ -132,6 +136,7 @@ class JobView:
             ended_at=_to_datetime(info.ended_at_ms),
             progress=progress,
             waits_for=info.waits_for,
+            reason=reason_of(info),
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -321,6 +326,7 @@ class ClusterView:
         unreachable_nodes: The endpoint of each node that connects to the cluster but cannot be reached, by node name.
         held: The number of jobs that may already have run, and wait until an operator retries or discards them.
         full_disks: The names of the members that refuse jobs because their journal disk is full.
+        limits: The concurrency limits and rate limits, with their current use.
     """
 
     members: tuple[MemberView, ...]
@@ -339,6 +345,7 @@ class ClusterView:
     unreachable_nodes: Mapping[str, str] = field(default_factory=dict[str, str])
     held: int = 0
     full_disks: tuple[str, ...] = ()
+    limits: tuple[LimitView, ...] = ()
 
     @classmethod
     def of(cls, status: ClusterStatus) -> ClusterView:
@@ -360,6 +367,7 @@ class ClusterView:
             unreachable_nodes={info.name: info.endpoint for info in status.unreachable_nodes},
             held=status.held,
             full_disks=tuple(status.full_disks),
+            limits=tuple(LimitView.of(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
         )
 
     @property
@@ -411,7 +419,9 @@ class StatsView:
         return _fields_to_dict(self)
 
 
-View = JobView | Progress | MemberView | PlanView | PauseView | LossView | ClusterView | StatsView
+View = (
+    JobView | Progress | MemberView | PlanView | PauseView | LossView | LimitView | WaitReason | ClusterView | StatsView
+)
 
 
 def to_json_value(value: object, depth: int = _MAX_DEPTH) -> Any:

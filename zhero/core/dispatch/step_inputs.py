@@ -9,6 +9,7 @@ from ..lazy_dataclass import dataclass
 from ..limits import STEPS_MAX_COUNT
 from ..schema.ids import JobId, format_job_id, step_id
 from ..schema.payloads import ENCODED_NONE
+from ..schema.search import BytesSearch, ParamsSearch
 from ..schema.values import Failure, Outcome, Status
 from ..schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
 from .graph import WorkflowGraph, step_of
@@ -31,12 +32,14 @@ class ValueCodec:
         join: Combines encoded values into an encoded list.
         split: Returns the encoded elements of an encoded list, or None if the value is not a list.
         encode: Encodes a plain value.
+        search: Creates the search for a text in encoded arguments.
     """
 
     fill: Callable[[bytes, Sequence[tuple[str, bytes]]], bytes]
     join: Callable[[Sequence[bytes]], bytes]
     split: Callable[[bytes], list[bytes] | None]
     encode: Callable[[object], bytes]
+    search: Callable[[str], ParamsSearch] = BytesSearch
 
 
 NO_VALUE_CODEC = ValueCodec(

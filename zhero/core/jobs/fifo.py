@@ -44,11 +44,12 @@ class _Position:
 class _Line:
     """The unfinished jobs of one permit pool. `ranks` is a heap, and may include the ranks of jobs that have left."""
 
-    __slots__ = ("job_count", "ranks", "started_count")
+    __slots__ = ("job_count", "ranks", "started")
 
     def __init__(self) -> None:
         self.ranks: list[_Rank] = []
-        self.job_count = self.started_count = 0
+        self.started: dict[JobId, None] = {}
+        self.job_count = 0
 
 
 class FifoOrder:
@@ -100,7 +101,7 @@ class FifoOrder:
                 line = self._lines[key] = _Line()
             line.job_count += 1
             if position.rank is None:
-                line.started_count += 1
+                line.started[job] = None
             else:
                 heappush(line.ranks, position.rank)
                 self.changed[key] = None
@@ -115,7 +116,7 @@ class FifoOrder:
         for key in position.keys:
             line = self._lines[key]
             line.job_count -= 1
-            line.started_count -= position.turn is _Turn.STARTED
+            line.started.pop(job, None)
             self.changed[key] = None
             if not line.job_count:
                 del self._lines[key]
@@ -164,12 +165,20 @@ class FifoOrder:
             self._set_turn(position, _Turn.BLOCKED)
         return position.turn in (_Turn.NEXT, _Turn.STARTED)
 
+    def job_ahead(self, key: PoolKey, job: JobId) -> JobId | None:
+        """Return the job that has its turn in the line `key`, or None if that is `job` itself or there is none."""
+        line = self._lines.get(key)
+        if line is None or job in line.started:
+            return None
+        first = next(iter(line.started)) if line.started else line.ranks[0][-1]
+        return None if first == job else first
+
     def _is_first_in_all(self, job: JobId) -> bool:
         return all(self._first(key) == job for key in self._positions[job].keys)
 
     def _first(self, key: PoolKey) -> JobId | None:
         """Return the first waiting job of a line, or None if the line is empty or a started job blocks it."""
-        while (line := self._lines.get(key)) is not None and not line.started_count:
+        while (line := self._lines.get(key)) is not None and not line.started:
             rank = line.ranks[0]
             if not self._is_current(rank):
                 heappop(line.ranks)

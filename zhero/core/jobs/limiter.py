@@ -25,7 +25,7 @@ is marked as changed, and `process_pending` examines all changed pools. Memory u
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from heapq import heappop, heappush
 from typing import Protocol
@@ -35,6 +35,7 @@ from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, TAKE_TASK_PREFIX, Limi
 from ..schema.ids import JobId
 from ..schema.policies import Policies, limits_of, priority_of
 from ..schema.values import Header, WorkKey
+from ..schema.waits import LimitUsage, Wait
 from .fifo import FifoOrder
 from .limiter_states import LimiterStates
 from .permits import Lane, PermitPool, ReadParam, WorkClass, pool_key, read_no_param
@@ -518,6 +519,31 @@ class Limiter:
         for lane in self._lanes.values():
             yield from lane.jobs
         yield from self._fifo
+
+    def wait_of(self, job: JobId) -> Wait | None:
+        """Return the limit that blocks a ready job, or None if the job has no limits or they would let it start."""
+        found = self._jobs.lookup(job)
+        if found is None:
+            return None
+        waits: list[Wait] = []
+        for limit in limits_of(found[0], self._jobs.policies):
+            key = pool_key(limit, found[1], self._read_param)
+            if limit.in_order and (earlier := self._fifo.job_ahead(key, job)):
+                return Wait("in_order", limit, earlier)
+            if key in self._pools and (wait := self._pools[key].wait(self._now_ms)) is not None:
+                waits.append(wait)
+        return max(waits, key=lambda wait: wait.until_ms, default=None)
+
+    def measure(self, usage: Mapping[str, LimitUsage], now_ms: int) -> None:
+        """Fill in the current use of the limits in `usage`, which is keyed by the name of the limit."""
+        for lane in self._assigned.values():
+            for pool in lane.pools:
+                if pool.limit.name in usage:
+                    usage[pool.limit.name].running += 1
+        for name, item in usage.items():
+            single = self._pools.get((name, b""))
+            if single is not None and (wait := single.wait(now_ms)) is not None:
+                item.opens_at_ms = wait.until_ms
 
     def blocked_counts(self) -> Counter[tuple[WorkKey, str]]:
         """Count the blocked jobs by work key and limit name. The counts can include cancelled jobs."""

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from ..schema.constraints import LimitHistory, LimitSpec, PoolKey, RateLimiterState
 from ..schema.ids import NO_JOB, JobId
 from ..schema.values import WorkKey
+from ..schema.waits import Wait
 
 ReadParam = Callable[[bytes, str], bytes | None]
 """A function that extracts one argument, by name or by dotted path, from a job's encoded arguments.
@@ -203,6 +204,13 @@ class PermitPool:
     def opens_at_ms(self, now_ms: int) -> int:
         """Return the earliest time at which the rate limit and the pause allow the next job to start."""
         return self._earliest_start_us(now_ms) // _US_PER_MS
+
+    def wait(self, now_ms: int) -> Wait | None:
+        """Return why this limit lets no further job start now, or None if it has a free permit."""
+        opens_at_ms = self.opens_at_ms(now_ms)
+        if opens_at_ms > now_ms:
+            return Wait("limit_paused" if self.paused_until_ms > now_ms else "rate", self.limit, until_ms=opens_at_ms)
+        return Wait("concurrency", self.limit) if 0 < self.limit.running <= self.held_count else None
 
     def record_start(self, job: JobId, now_ms: int) -> None:
         """Count the start of `job` against the rate limit."""

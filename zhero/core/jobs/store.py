@@ -36,6 +36,7 @@ from ..schema.records import (
 )
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Failure, Header, JobInfo, JobState, Outcome, Progress, SortKey, Status
+from ..schema.waits import Wait
 from .headers import HeaderTable
 from .limiter import Limiter
 from .limiter_states import LimiterStates
@@ -52,17 +53,6 @@ TIMESTAMP_MASK = (1 << 48) - 1
 _NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
 """The smallest and the largest timestamp, each encoded as six bytes, as in the stored form of a queued job."""
 _RAN_STATUSES = frozenset(Status) - {Status.CANCELLED, Status.LOST}
-
-
-def has_text(info: JobInfo, text: str) -> bool:
-    """Return whether `text` occurs in the arguments of a job or in the error of its last run.
-
-    If the task has any sensitive argument, no arguments are searched, because repeated searches could reveal the secret
-    value.
-    """
-    failure = None if info.outcome is None else info.outcome.failure
-    in_error = failure is not None and text in f"{failure.kind}: {failure.message}"
-    return in_error or (not info.sensitive and text.encode(errors="replace") in info.params)
 
 
 def _intersection(first: Collection[JobId], second: Collection[JobId]) -> list[JobId]:
@@ -124,6 +114,11 @@ class JobStore:
             self.in_flight_batches.clear()
             self.in_flight_jobs.clear()
         return self._records
+
+    @property
+    def limiter(self) -> Limiter | None:
+        """The limiter, or None if no job with limits has been ready."""
+        return self._limiter
 
     @property
     def live_bytes(self) -> int:
@@ -252,21 +247,6 @@ class JobStore:
         unrecorded = [job for state, jobs in tables if state in states for job in jobs]
         return [*unrecorded, *[job for job, record in self._records.items() if record.state in states]]
 
-    def search(self, jobs: Sequence[JobId], text: str) -> list[JobId]:
-        """Return the ids in `jobs` whose arguments or last error contain `text`. See `has_text` for the exact rule."""
-        data, found = text.encode(errors="replace"), list[JobId]()
-        for job in jobs:
-            packed = self.ready.get(job) or self.delayed.get(job)
-            if packed is not None:
-                if packed.find(data, PREFIX_BYTES) >= 0 and not self._sensitive(self.headers.header_of(packed), packed):
-                    found.append(job)
-            elif (info := self.info(job)) is not None and has_text(info, text):
-                header = (self.dead.get(job) or self.record_of(job)).header
-                # The stored error can contain a value that was marked as sensitive only after the job was enqueued.
-                if info.sensitive == header.sensitive:
-                    found.append(job)
-        return found
-
     def _hide_step_error(self, outcome: Outcome | None) -> Outcome | None:
         """Remove a step's error from the outcome of its workflow, if the step's task has gained a sensitive argument.
 
@@ -282,7 +262,7 @@ class JobStore:
             return outcome
         return replace(outcome, failure=Failure(failure.kind, f"{subject}{separator}see the dead letter of that step"))
 
-    def _sensitive(self, header: Header, data: bytes) -> tuple[str, ...]:
+    def sensitive_names(self, header: Header, data: bytes) -> tuple[str, ...]:
         """Return the names of the arguments that were sensitive when the job was enqueued, or are sensitive now.
 
         For a runtime schedule, which `data` then contains, the names refer to the arguments of the schedule's jobs.
@@ -392,7 +372,7 @@ class JobStore:
         packed = self.ready.get(job) or self.delayed.get(job)
         return self.record_of(job).header if packed is None else self.headers.header_of(packed)
 
-    def info(self, job: JobId) -> JobInfo | None:
+    def info(self, job: JobId, wait: Wait | None = None) -> JobInfo | None:
         """Return a description of a live job or a dead letter, or None if the shard does not have `job`."""
         record = self.record(job) or self.dead.get(job)
         if record is None:
@@ -431,12 +411,13 @@ class JobStore:
             parent=parent,
             number=self.occurrence_of(record),
             outcome=outcome,
-            sensitive=self._sensitive(header, record.params),
+            sensitive=self.sensitive_names(header, record.params),
             key=header.key,
             ended_at_ms=record.ended_at_ms,
             progress=progress,
             waits_for=waits_for,
             carried=header.carried,
+            wait=wait,
         )
 
     def step_outcome(self, job: JobId) -> Outcome | None:

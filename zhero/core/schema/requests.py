@@ -31,6 +31,7 @@ from .losses import ShardLoss
 from .members import MemberInfo, MemberState
 from .payloads import NO_PARAMS, CarriedHeaders
 from .values import JobInfo, Outcome, Pause
+from .waits import LimitUsage
 from .workflows import StepSpec
 
 # --- calls --------------------------------------------------------------------------------------------------------
@@ -188,6 +189,10 @@ class ListJobs:
         after: With `limit`, return only the jobs whose sort key is greater than this key.
         queue: List only the jobs in this queue; empty means all queues.
         text: List only the jobs that contain this text in their last error or in arguments that are not sensitive.
+        searches_names: Also search `text` in the task name and the id of each job.
+        stage: List only the jobs in this stage (see `search.py`); empty means all stages.
+        is_brief: Leave out the arguments and tracebacks.
+        flow: List all jobs of this workflow instead, including the completed and the failed ones.
     """
 
     task: str | None = None
@@ -196,6 +201,10 @@ class ListJobs:
     after: tuple[int, JobId] | None = None
     queue: str = ""
     text: str = ""
+    searches_names: bool = False
+    stage: str = ""
+    is_brief: bool = False
+    flow: JobId = NO_JOB
 
 
 @dataclass(slots=True)
@@ -490,6 +499,7 @@ class ClusterStatus:
         unreachable_nodes: The nodes that send join requests but receive no reply.
         held: The number of jobs in the state DOUBTFUL.
         full_disks: The names of the members whose journal disk is full.
+        limits: The current use of each limit.
     """
 
     members: list[MemberStatus]
@@ -507,6 +517,7 @@ class ClusterStatus:
     unreachable_nodes: list[MemberInfo] = field(default_factory=list[MemberInfo])
     held: int = 0
     full_disks: list[str] = field(default_factory=list[str])
+    limits: list[LimitUsage] = field(default_factory=list[LimitUsage])
 
 
 @dataclass(slots=True)
@@ -631,4 +642,5 @@ def estimate_job_bytes(info: JobInfo) -> int:
     """Estimate the encoded size of one job in a listing, in bytes."""
     failure = info.outcome.failure if info.outcome is not None else None
     failure_bytes = 0 if failure is None else len(failure.message) + len(failure.traceback)
-    return len(info.params) + failure_bytes + 512
+    # A step lists each dependency among its needs, and possibly again among its inputs.
+    return len(info.params) + failure_bytes + 512 + (0 if info.step is None else 6 * len(info.step.needs))

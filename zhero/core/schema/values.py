@@ -16,6 +16,7 @@ from .definitions import parse_definition
 from .ids import JobId
 from .members import Incarnation
 from .payloads import ENCODED_NONE, NO_PARAMS, CarriedHeaders, carried_size
+from .waits import Wait
 from .workflows import StepSpec
 
 Scope = Literal["any", "all"]
@@ -374,6 +375,8 @@ class JobInfo:
         waits_for: The task names of the workflow steps that this job is waiting for. If the job represents a whole
             workflow, these are the workflow's active steps.
         carried: The name-value headers that were stored with the job, such as a trace context.
+        wait: Why the job has not started, unless its state and its due time show that.
+        step: The job's position in its workflow. Set only in a listing of that workflow.
     """
 
     job: JobId
@@ -398,6 +401,8 @@ class JobInfo:
     progress: Progress | None = None
     waits_for: tuple[str, ...] = ()
     carried: CarriedHeaders = ()
+    wait: Wait | None = None
+    step: StepSpec | None = None
 
     @property
     def sort_key(self) -> SortKey:
