@@ -7,11 +7,11 @@ succeeded. Exceptions propagate to `main`, which prints them.
 from __future__ import annotations
 
 import argparse
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import cast
 
-from ..admin.bulk_actions import for_each_dead_letter, for_each_held_job
+from ..admin.bulk_actions import for_each_held_job
 from ..client import Client
 from ..core.schema.ids import NodeId
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
@@ -19,20 +19,25 @@ from ..runtime.journal.data_dir import unlocked_slots
 from ..settings import resolve as settings
 from ..settings.fields import AUTO
 from ..tasks.job import NO_OPTIONS, enqueue_from_shell
-from ..views.models import ClusterView, JobView, JobViews
+from ..views.internal_tasks import fold_internal_tasks, is_internal_task
+from ..views.models import ClusterView, JobView
 from ..views.outcomes import Outcomes
 from ..views.redaction import safe_repr
+from .job_lists import failed, jobs
+from .job_text import format_progress, format_reason
+from .limits import limits, show_limits
 from .output import (
     format_duration,
     format_time,
     pluralize,
     print_notice,
     printable_lines,
+    report_if_failed,
     show_fields,
     show_json,
     show_table,
+    warn_unresponsive,
 )
-from .parser import DEFAULT_LIST_COUNT
 from .pauses import format_pause as shown_pause
 from .pauses import pause, resume
 from .plans import plan
@@ -77,7 +82,7 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
             for name, outcome in outcomes.items()
         }
     )
-    return _report_if_failed(outcomes.ok, f"{args.name} did not succeed on every member")
+    return report_if_failed(outcomes.ok, f"{args.name} did not succeed on every member")
 
 
 def _return_value(result: object) -> object:
@@ -102,7 +107,7 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
         _show_details(client, view)
     else:
         print(f"cluster {client.cluster}: {', '.join(summary(view))}")
-        _warn_unresponsive(view.silent)
+        warn_unresponsive(view.silent)
     if view.degraded:
         print_notice(f"{pluralize(view.degraded, 'job')} under-replicated (fewer backups than configured)")
     for name in view.full_disks:
@@ -112,8 +117,8 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
             f"{pluralize(view.held, 'job')} may already have run and will not start: `zhero jobs` lists such jobs as "
             "doubtful; decide with `zhero retry` or `zhero discard` (ID or --held)"
         )
-    for folder, jobs in _orphaned_journals(args, view):
-        print_notice(f"no node uses the journal in {folder}: start one more node to recover {jobs} from it")
+    for folder, contents in _orphaned_journals(args, view):
+        print_notice(f"no node uses the journal in {folder}: start one more node to recover {contents} from it")
     for member in view.members:
         if member.fenced:
             print_notice(
@@ -127,7 +132,7 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
         )
     for loss in view.losses:
         jobs = "an unknown number of jobs" if loss.jobs is None else pluralize(loss.jobs, "job")
-        print_notice(f"{loss.node} died at {loss.at:%Y-%m-%d %H:%M:%S} UTC with {jobs}: {loss.explanation}")
+        print_notice(f"{loss.node} died at {format_time(loss.at)} with {jobs}: {loss.explanation}")
     for task in view.missing:
         print_notice(
             f"jobs are waiting for {task}, but no member defines it: was the task renamed? (`zhero jobs --name {task}`)"
@@ -184,10 +189,13 @@ def _show_details(client: Client, view: ClusterView) -> None:
         print("PAUSED", shown_pause(pause_view))
     print(f"cluster {client.cluster}, elected leader: {owner}, up {format_duration(view.uptime_ms)}")
     print("queues  ", "  ".join(f"{queue} {count}" for queue, count in view.queues.items()), f" failed {view.dead}")
-    if view.limited:
+    if view.limited and not view.limits:  # An elected leader with zhero 0.2.0 reports only these counts.
         print("limits  ", "  ".join(f"{limit} {count}" for limit, count in view.limited.items()))
     print()
     _show_members(view)
+    if view.limits:
+        print()
+        show_limits(view.limits)
     if view.plans:
         print()
         show_periodic_tasks(view.plans)
@@ -223,112 +231,23 @@ def _show_members(view: ClusterView) -> None:
                 member.endpoint,
                 member.pid,
                 member.version,
-                ", ".join(member.tasks),
+                ", ".join(task for task in member.tasks if not is_internal_task(task)),
             )
             for member in view.members
         ),
     )
-    _warn_unresponsive(view.silent)
-
-
-def _warn_unresponsive(names: Sequence[str]) -> None:
-    """Warn that the output is incomplete, if any members did not reply."""
-    if names:
-        print_notice(f"no reply from {', '.join(names)}: their jobs are not counted")
+    warn_unresponsive(view.silent)
 
 
 def _yes_no(flag: bool) -> str:
     return "yes" if flag else "no"
 
 
-async def jobs(client: Client, args: argparse.Namespace) -> bool:
-    show_jobs(await client.all_jobs(args.name, text=args.text, limit=list_limit(args)), args)
-    return True
-
-
-def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
-    """Print a list of unfinished jobs."""
-    if args.json:
-        show_json(list(page.values()))
-    else:
-        show_table(
-            ("ID", "TASK", "QUEUE", "NODE", "ATTEMPT", "RUN AT", "PROGRESS", "PARAMS"),
-            (
-                (
-                    job.id,
-                    job.name,
-                    _queue_label(job),
-                    job.node,
-                    job.attempt,
-                    job.run_at,
-                    _format_progress(job),
-                    _format_params(job),
-                )
-                for job in page.values()
-            ),
-        )
-        _note_more_pages(page)
-    _warn_unresponsive(page.silent)
-
-
-def list_limit(args: argparse.Namespace) -> int | None:
-    """Return the maximum number of jobs to list, or None for no limit.
-
-    With `--json` there is no limit by default, because a program that reads the output expects all jobs.
-    """
-    return args.limit or (None if args.json else DEFAULT_LIST_COUNT)
-
-
-def _note_more_pages(page: JobViews) -> None:
-    if page.more is not None:
-        print_notice(f"showing the first {len(page)} of {page.total} jobs: --limit {page.total} shows all")
-
-
-def _queue_label(job: JobView) -> str | None:
-    """Return the text for a job's QUEUE column: the name of its queue, or "doubtful"."""
-    # "doubtful" marks an at-most-once job that may already have started on a lost member. Such a job waits until the
-    # member returns, or until an operator retries or cancels the job.
-    return "doubtful" if job.state == "doubtful" else job.queue
-
-
-async def failed(client: Client, args: argparse.Namespace) -> bool:
-    show_failed(await client.failed_jobs(args.name, text=args.text, limit=list_limit(args)), args)
-    return True
-
-
-def show_failed(page: JobViews, args: argparse.Namespace) -> None:
-    """Print a list of dead letters."""
-    if args.json:
-        show_json(list(page.values()))
-    else:
-        show_table(
-            ("ID", "TASK", "STATUS", "AT", "ATTEMPT", "ERROR", "PARAMS"),
-            (
-                (
-                    job.id,
-                    job.name,
-                    job.status,
-                    job.ended_at or job.started_at,
-                    job.attempt,
-                    job.error,
-                    _format_params(job),
-                )
-                for job in page.values()
-            ),
-        )
-        _note_more_pages(page)
-    _warn_unresponsive(page.silent)
-
-
-def _format_params(job: JobView) -> str:
-    return " ".join(f"{key}={safe_repr(value)}" for key, value in job.params.items())
-
-
 async def job(client: Client, args: argparse.Namespace) -> bool:
     if args.stack:
         stack = await client.stack(args.id)
         print(printable_lines(stack))
-        return _report_if_failed(
+        return report_if_failed(
             bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node's event loop"
         )
     try:
@@ -367,8 +286,9 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
     yield "id", job.id
     yield "task", job.name
     yield "state", " ".join(_describe_state(job))
+    yield "reason", format_reason(job.reason)
     if job.progress is not None:
-        yield "progress", _format_progress(job)
+        yield "progress", format_progress(job)
     yield "enqueued", job.enqueued_at
     yield "attempts", job.attempt
     yield from ((f"param {key}", safe_repr(value)) for key, value in job.params.items())
@@ -376,15 +296,6 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
         yield "part of", job.parent
     if job.error is not None:
         yield "error", job.error
-
-
-def _format_progress(job: JobView) -> str | None:
-    """Format a job's progress as `DONE/TOTAL TEXT`, followed by any workflow steps that the job waits for."""
-    waits = f"waits for {', '.join(job.waits_for)}" if job.waits_for else None
-    if job.progress is None:
-        return waits
-    succeeded, total, text = job.progress.done, job.progress.total, job.progress.text
-    return " ".join(filter(None, (f"{succeeded}/{total}" if total else str(succeeded), text, waits)))
 
 
 def _describe_state(job: JobView) -> Iterator[str]:
@@ -412,17 +323,19 @@ async def stats(client: Client, args: argparse.Namespace) -> bool:
         show_json(view)
     else:
         names = list(view.totals)
-        rows = [(task, *(counts.get(name) for name in names)) for task, counts in sorted(view.tasks.items())]
+        rows = [
+            (task, *(counts.get(name) for name in names)) for task, counts in fold_internal_tasks(view.tasks).items()
+        ]
         show_table(("TASK", *(name.upper() for name in names)), [*rows, ("all", *view.totals.values())])
         if view.dropped:
             print()
             show_table(("REJECTED OR DROPPED", "COUNT"), sorted(view.dropped.items()))
-    _warn_unresponsive(view.silent)
+    warn_unresponsive(view.silent)
     return True
 
 
 async def cancel(client: Client, args: argparse.Namespace) -> bool:
-    return _report_if_failed(
+    return report_if_failed(
         await client.cancel(args.id), f"job {args.id} was not cancelled: it has finished, or cannot be stopped"
     )
 
@@ -431,40 +344,35 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
     if args.held:
         print(f"{pluralize(await for_each_held_job(client, client.retry), 'held job')} will run")
         return True
-    if args.all is not None:
-        print(
-            f"{pluralize(await for_each_dead_letter(client, args.all, client.retry), 'job')} of {args.all} will "
-            "run again"
-        )
+    if args.id is None:
+        count = await client.retry_failed(args.all, text=args.text or "", error=args.error)
+        print(f"{_count_of(count, args.all)} will run again")
         return True
     problem = f"job {args.id} is not in the list of failed jobs, or a newer unique job has replaced it"
-    return _report_if_failed(await client.retry(args.id), problem)
+    return report_if_failed(await client.retry(args.id), problem)
 
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:
     if args.held:
         print(f"{pluralize(await for_each_held_job(client, client.discard), 'held job')} discarded")
         return True
-    if args.all is not None:
-        print(
-            f"{pluralize(await for_each_dead_letter(client, args.all, client.discard), 'job')} of {args.all} discarded"
-        )
+    if args.id is None:
+        count = await client.discard_failed(args.all, text=args.text or "", error=args.error)
+        print(f"{_count_of(count, args.all)} discarded")
         return True
-    return _report_if_failed(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")
+    return report_if_failed(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")
+
+
+def _count_of(count: int, task: str | None) -> str:
+    return pluralize(count, "job") + ("" if task is None else f" of {task}")
 
 
 async def stop_task(client: Client, args: argparse.Namespace) -> bool:
-    return _report_if_failed(await client.stop_task(args.name), f"task {args.name} is already stopped")
+    return report_if_failed(await client.stop_task(args.name), f"task {args.name} is already stopped")
 
 
 async def start_task(client: Client, args: argparse.Namespace) -> bool:
-    return _report_if_failed(await client.start_task(args.name), f"task {args.name} is not stopped")
-
-
-def _report_if_failed(succeeded: bool, message: str) -> bool:
-    if not succeeded:
-        print_notice(message)
-    return succeeded
+    return report_if_failed(await client.start_task(args.name), f"task {args.name} is not stopped")
 
 
 COMMANDS: dict[str, Command] = {
@@ -475,6 +383,7 @@ COMMANDS: dict[str, Command] = {
     "job": job,
     "failed": failed,
     "members": members,
+    "limits": limits,
     "stats": stats,
     "top": top,
     "ui": ui,

@@ -17,7 +17,7 @@ from ..exports.from_journals import StoppedCluster, read_stopped_cluster
 from ..exports.listing import list_jobs
 from ..exports.restore import restore
 from ..views.exports import ExportSummary, ImportSummary
-from .commands import list_limit, show_failed, show_jobs
+from .job_lists import list_limit, show_failed, show_jobs
 from .output import pluralize, print_notice
 
 STANDARD_STREAM = "-"
@@ -46,6 +46,9 @@ def run_export_command(args: argparse.Namespace) -> bool:
     elif args.command == "import":
         _import(args)
     else:
+        for name in ("stage", "group", "error"):
+            if getattr(args, name, None):
+                raise ConfigError(f"--{name} needs a running cluster: remove it, or remove --data-dir")
         cluster = _read_journals(args, _ProgressLines() if sys.stderr.isatty() else no_progress)
         is_dead = args.command == "failed"
         (show_failed if is_dead else show_jobs)(

@@ -52,7 +52,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             stream.reconfigure(errors="backslashreplace")  # Do not fail on a character that the terminal cannot show.
     try:
         parser = build_parser(_version())
-        args = parser.parse_args(argv)
+        args = parser.parse_command(argv)
         if args.command is None:
             parser.print_help()
             return WRONG_USAGE

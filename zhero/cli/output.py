@@ -24,6 +24,17 @@ CELL_MAX_LENGTH = 60
 _NOT_ASCII = re.compile(r"[^\x00-\x7e]")
 
 
+class Untruncated(str):
+    """The text of a table cell that is shown in full, however long it is."""
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, value: object) -> Untruncated | None:
+        """Return the text of a value, or None if the value is None."""
+        return None if value is None else cls(value)
+
+
 def show_json(value: object, indent: int | None = 2) -> None:
     """Print a value as one JSON document, on a single line if `indent` is None."""
     text = json.dumps(to_json_value(value), indent=indent, ensure_ascii=False)
@@ -77,8 +88,8 @@ def printable_lines(text: str) -> str:
 
 
 def format_time(at: datetime) -> str:
-    """Format a timestamp in the local time zone."""
-    return at.astimezone().strftime("%Y-%m-%d %H:%M:%S")
+    """Format a timestamp in the local time zone, followed by the name of that zone."""
+    return at.astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")
 
 
 def print_notice(text: str) -> None:
@@ -86,17 +97,30 @@ def print_notice(text: str) -> None:
     print(f"zhero: {printable(redact_keys(text))}", file=sys.stderr)
 
 
+def warn_unresponsive(names: Sequence[str]) -> None:
+    """Warn that the output is incomplete, if any members did not reply."""
+    if names:
+        print_notice(f"no reply from {', '.join(names)}: their jobs are not counted")
+
+
+def report_if_failed(succeeded: bool, message: str) -> bool:
+    """Print `message` as a notice unless the command has succeeded, and return `succeeded`."""
+    if not succeeded:
+        print_notice(message)
+    return succeeded
+
+
 def pluralize(count: int, noun: str) -> str:
     """Format a count with its noun, such as "2 jobs"."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
-def format_duration(ms: int) -> str:
+def format_duration(ms: float) -> str:
     """Format a duration in the largest unit that fits, such as "1.5h"."""
     for unit, size_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)):
         if ms >= size_ms:
             return f"{ms / size_ms:.3g}{unit}"
-    return f"{ms}ms"
+    return f"{ms:.0f}ms" if ms >= 10 else f"{ms:.2g}ms"
 
 
 def _format_cell(value: object) -> str:
@@ -105,4 +129,5 @@ def _format_cell(value: object) -> str:
     if isinstance(value, datetime):
         return format_time(value)
     text = printable(str(value))
-    return text if len(text) <= CELL_MAX_LENGTH else text[: CELL_MAX_LENGTH - 3] + "..."
+    is_whole = len(text) <= CELL_MAX_LENGTH or isinstance(value, Untruncated)
+    return text if is_whole else text[: CELL_MAX_LENGTH - 3] + "..."

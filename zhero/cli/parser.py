@@ -11,13 +11,14 @@ import argparse
 import difflib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
 from ..cluster.directory import PORT_MAX
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
+from ..core.schema.search import STATES_BY_STAGE
 from ..settings.fields import parse_number
 from ..views.log import printable
 from ..views.redaction import redact_keys
@@ -34,19 +35,35 @@ Each refresh queries every member, so a very short interval would put load on th
 class Parser(argparse.ArgumentParser):
     """An `ArgumentParser` that prints errors on one line and suggests corrections for typos."""
 
-    def error(self, message: str) -> NoReturn:
-        self.exit(2, f"zhero: {printable(redact_keys(self._with_suggestion(message)))} (see {self.prog} --help)\n")
+    def parse_command(self, argv: Sequence[str] | None) -> argparse.Namespace:
+        """Parse a command line like `parse_args`, and also check the options that depend on each other."""
+        args, unknown = self.parse_known_args(argv)
+        command = commands_of(self).get(args.command, self)
+        if unknown:
+            option = next((text.partition("=")[0] for text in reversed(unknown) if text.startswith("--")), "")
+            command.error(_with_suggestion(f"unrecognized arguments: {' '.join(unknown)}", option, options_of(command)))
+        if args.command in ("retry", "discard") and (problem := _target_problem(args)):
+            command.error(problem)
+        return args
 
-    def _with_suggestion(self, message: str) -> str:
-        """Add a "did you mean" suggestion to an error message about an unknown command or option."""
-        known = list(commands_of(self))
-        unknown = re.match(r"argument COMMAND: invalid choice: '([^']*)'", message)
-        if unknown is not None:
-            message = f"unknown command {unknown[1]!r}"
-        elif unknown := re.match(r"unrecognized arguments:.* (--[a-z-]+)", message):
-            known = [option for command in commands_of(self).values() for option in options_of(command)]
-        suggestions = difflib.get_close_matches(unknown[1], known, 1) if unknown else []
-        return f"{message}; did you mean {suggestions[0]}?" if suggestions else message
+    def error(self, message: str) -> NoReturn:
+        if unknown := re.match(r"argument COMMAND: invalid choice: '([^']*)'", message):
+            message = _with_suggestion(f"unknown command {unknown[1]!r}", unknown[1], list(commands_of(self)))
+        self.exit(2, f"zhero: {printable(redact_keys(message))} (see {self.prog} --help)\n")
+
+
+def _with_suggestion(message: str, unknown: str, known: list[str]) -> str:
+    """Add a "did you mean" suggestion to an error message about an unknown command or option."""
+    suggestions = difflib.get_close_matches(unknown, known, 1)
+    return f"{message}; did you mean {suggestions[0]}?" if suggestions else message
+
+
+def _target_problem(args: argparse.Namespace) -> str | None:
+    """Return what is wrong with the selection of jobs for `zhero retry` or `zhero discard`, or None."""
+    has_filter = args.text is not None or args.error is not None
+    if args.id is not None or args.held:
+        return "--text and --error select failed jobs, and cannot be used with an ID or --held" if has_filter else None
+    return None if has_filter or args.all is not None else "one of ID, --all, --text, --error and --held is required"
 
 
 def commands_of(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
@@ -65,6 +82,7 @@ def options_of(parser: argparse.ArgumentParser) -> list[str]:
 
 _PLAN_EXAMPLE = 'zhero plan sync-acme sync -p customer=7 --cron "0 * * * *"'
 _JOB_ID_HELP = "id of the job, as `zhero jobs` or `zhero failed` lists it"
+_ERROR_HELP = "the failed jobs with this error, as `zhero failed --group` prints it"
 _JSON_HELP = "print the output as one JSON document"
 
 
@@ -96,7 +114,12 @@ def build_parser(version: str) -> Parser:
     status.add_argument("--long", action="store_true", help="show each member, queue and schedule")
     jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
     failed = add("failed", "list permanently failed jobs (dead letters), newest first", "zhero failed --json")
-    job = add("job", "show the state, arguments and error of one job", "zhero job order-17")
+    jobs.add_argument("--stage", choices=list(STATES_BY_STAGE), help="list only jobs in this stage")
+    grouping = failed.add_mutually_exclusive_group()
+    grouping.add_argument("--group", action="store_true", help="count the failed jobs by task and error")
+    grouping.add_argument("--error", type=_parse_text, help=f"list {_ERROR_HELP}")
+    limits = add("limits", "list the concurrency limits and rate limits with their current use", "zhero limits")
+    job = add("job", "show the state, arguments and attempts of one job, and why it is waiting", "zhero job order-17")
     job.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     job.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
     members = add("members", "list the members of the cluster", "zhero members")
@@ -112,7 +135,7 @@ def build_parser(version: str) -> Parser:
         help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
         query_command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
         _add_journal_options(query_command)
-    for query_command in (status, schedules, jobs, failed, job, members, stats):
+    for query_command in (status, schedules, jobs, failed, job, members, stats, limits):
         query_command.add_argument("--json", action="store_true", help=_JSON_HELP)
         _add_connection_options(query_command)
 
@@ -130,12 +153,15 @@ def build_parser(version: str) -> Parser:
         ("discard", "delete a failed job"),
     ):
         command = add(name, help_text, f"zhero {name} {example_id}")
-        target = command.add_mutually_exclusive_group(required=True) if name != "cancel" else command
+        target = command.add_mutually_exclusive_group() if name != "cancel" else command
         count = "?" if name != "cancel" else None
         target.add_argument("id", nargs=count, metavar="ID", help=_JOB_ID_HELP)
         if name != "cancel":
             target.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
             target.add_argument("--held", action="store_true", help=f"{name} all jobs that are listed as doubtful")
+            help_text = f"{name} the failed jobs whose arguments or error contain this text"
+            command.add_argument("--text", type=_parse_text, help=help_text)
+            command.add_argument("--error", type=_parse_text, help=f"{name} {_ERROR_HELP}")
         _add_connection_options(command)
     for name, help_text in (
         ("stop-task", "stop scheduling new runs of a periodic task; also works during a run"),
@@ -404,6 +430,12 @@ def _parse_count(text: str) -> int:
     if not text.isdecimal() or not int(text):
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
     return int(text)
+
+
+def _parse_text(text: str) -> str:
+    if not text.strip():  # An unset shell variable must not select every job.
+        raise argparse.ArgumentTypeError("the text is empty")
+    return text
 
 
 def _parse_address(text: str) -> tuple[str, int]:

@@ -11,11 +11,12 @@ import asyncio
 import shutil
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from ..client import Client
 from ..errors import NotReached
+from ..views.internal_tasks import fold_internal_tasks
 from ..views.log import printable
 from ..views.models import ClusterView, StatsView
 from .output import format_duration, format_table, print_notice, show_json
@@ -61,7 +62,7 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
     """Yield the lines of one screen of `zhero top`. Job rates are measured since the `previous` sample."""
     status = sample.status
     owner = status.owner.name if status.owner is not None else "no member"
-    yield printable(f"cluster {cluster}, elected leader: {owner}, at {time.strftime('%H:%M:%S')}")
+    yield printable(f"cluster {cluster}, elected leader: {owner}, at {time.strftime('%H:%M:%S %Z')}")
     queues = "  ".join(f"{queue} {count}" for queue, count in status.queues.items())
     yield f"queues   {queues}  failed {status.dead}  under-replicated {status.degraded}"
     if status.silent:
@@ -83,8 +84,11 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
     )
     yield ""
     totals = sample.stats.totals
+    earlier = {} if previous is None else fold_internal_tasks(previous.stats.tasks)
+    elapsed_s = 0 if previous is None else sample.at_s - previous.at_s
     rows = [
-        (name, _per_second(name, sample, previous), sample.stats.tasks[name]) for name in sorted(sample.stats.tasks)
+        (name, _per_second(counts, earlier.get(name, {}), elapsed_s), counts)
+        for name, counts in fold_internal_tasks(sample.stats.tasks).items()
     ]
     rows.sort(key=lambda row: -(row[1] or 0))
     yield from format_table(
@@ -93,13 +97,11 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
     )
 
 
-def _per_second(task: str, sample: Sample, previous: Sample | None) -> float | None:
-    """Return the task's successful jobs per second between two samples, or None if the rate is unknown."""
-    if previous is None:
-        return None
-    increase = sample.stats.tasks[task].get("succeeded", 0) - previous.stats.tasks.get(task, {}).get("succeeded", 0)
+def _per_second(counts: Mapping[str, int], earlier: Mapping[str, int], elapsed_s: float) -> float | None:
+    """Return a task's successful jobs per second between two samples, or None if the rate is unknown."""
+    increase = counts.get("succeeded", 0) - earlier.get("succeeded", 0)
     # A total decreases when a member leaves, because its counters leave with it.
-    return round(increase / (sample.at_s - previous.at_s), 1) if increase >= 0 else None
+    return round(increase / elapsed_s, 1) if elapsed_s and increase >= 0 else None
 
 
 def _show(lines: list[str]) -> None:

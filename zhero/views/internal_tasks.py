@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Mapping
+
 from ..core.schema.exports import RESTORE_TASK
 from ..core.schema.search import is_bookkeeping
 
@@ -12,3 +15,12 @@ _WRAPPERS = frozenset(("runAction", "zhero.function", "zhero.coroutine"))
 def is_internal_task(name: str) -> bool:
     """Return whether zhero, and not the application, has defined the task."""
     return name in _WRAPPERS or name == RESTORE_TASK or is_bookkeeping(name)
+
+
+def fold_internal_tasks(counters: Mapping[str, Mapping[str, int]]) -> dict[str, Mapping[str, int]]:
+    """Sort the job counters of tasks by name. The internal tasks are summed in a last entry, so that totals add up."""
+    folded = {task: counters[task] for task in sorted(counters) if not is_internal_task(task)}
+    internal = Counter[str]()
+    for task in counters.keys() - folded.keys():
+        internal.update(counters[task])
+    return folded | {"(internal)": internal} if internal.total() else folded

@@ -72,7 +72,7 @@ class FakeClient(Client):
 
 
 def parse(*argv: str) -> argparse.Namespace:
-    return build_parser("0").parse_args(argv)
+    return build_parser("0").parse_command(argv)
 
 
 def run_command(node: Callable[[Any], Answer], *argv: str) -> tuple[bool, FakeClient]:
@@ -297,8 +297,8 @@ def test_jobs_command_lists_the_jobs_of_a_task(capsys: Capture) -> None:
     assert succeeded
     assert client.calls == [ListJobs("add", limit=51)]
     header, row = capsys.readouterr().out.splitlines()
-    assert header.split()[:3] == ["ID", "TASK", "QUEUE"]
-    assert row.split() == [format_job_id(JobId(5)), "add", "global", "-", "0", "-", "-", "a=1"]
+    assert header.split()[:3] == ["ID", "TASK", "STATE"]
+    assert row.split()[:8] == [format_job_id(JobId(5)), "add", "waiting", "-", "0", "-", "-", "a=1"]
     run_command(node, "jobs", "--json")
     (printed,) = json.loads(capsys.readouterr().out)
     assert (printed["id"], printed["params"]) == (format_job_id(JobId(5)), {"a": 1})
@@ -363,12 +363,7 @@ def test_one_command_can_retry_or_discard_all_failed_jobs_of_a_task(
 
     def node(request: Any) -> Answer:
         if isinstance(request, ListJobs):
-            return JobList(
-                [item for item in failed_jobs if request.after is None or item.sort_key > request.after][
-                    : request.limit
-                ],
-                250,
-            )
+            return JobList(failed_jobs, 250)
         return ActionResult(request.job != JobId(7))  # Another user acted on job 7 first.
 
     succeeded, client = run_command(node, command, "--all", "add")

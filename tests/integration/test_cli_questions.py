@@ -1,0 +1,126 @@
+"""Tests of the commands that answer an operator's questions, against a real node."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zhero
+from zhero.cli.main import main
+
+CLUSTER = "questions"
+
+Cli = Callable[..., str]
+
+
+@zhero.task
+async def receipt(order: int, error: str = "") -> str:
+    if error:
+        raise OSError(error)
+    return f"sent {order}"
+
+
+@zhero.task(limits=[zhero.Limit("stripe", running=2, rate="1/h")])
+async def charge() -> None: ...
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[zhero.Node]:
+    node = zhero.Node([receipt, charge], cluster=CLUSTER, data_dir=tmp_path, drain_timeout=0.1)
+    node.start()
+    yield node
+    node.stop()
+
+
+@pytest.fixture
+def cli(capsys: pytest.CaptureFixture[str]) -> Cli:
+    """Return a function that runs a command, checks its exit code, and returns what it has printed."""
+
+    def run(*argv: str, code: int = 0) -> str:
+        actual = main([*argv, "--cluster", CLUSTER])
+        captured = capsys.readouterr()
+        assert actual == code, captured.err
+        return captured.out + captured.err
+
+    return run
+
+
+def until(check: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 10
+    while not check():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+def finished(node: zhero.Node, order: int, error: str = "") -> zhero.Job[Any]:
+    job = node.enqueue_sync(receipt, {"order": order, "error": error})
+    with suppress(zhero.JobFailed):
+        job.result_sync(10)
+    return job
+
+
+def rows(table: str) -> list[dict[str, str]]:
+    header, *lines = [re.split("  +", line) for line in table.splitlines() if not line.startswith("zhero: ")]
+    return [dict(zip(header, cells, strict=False)) for cells in lines]
+
+
+def test_waiting_job_shows_its_reason_and_the_limit_shows_its_use(node: zhero.Node, cli: Cli) -> None:
+    node.enqueue_sync(charge).result_sync(10)
+    job = node.enqueue_sync(charge)
+    until(lambda: "the limit stripe is reached: 1/h (until 2" in cli("job", job.id))
+    (row,) = rows(cli("jobs", "--stage", "waiting"))
+    assert row["WAITS BECAUSE"].startswith("the limit stripe is reached")
+    assert not rows(cli("jobs", "--stage", "retrying"))
+    (limit,) = rows(cli("limits"))
+    assert (limit["ALLOWS"], limit["RUNNING"], limit["WAITING"]) == ("2 at once, 1/h", "0", "1")
+    assert limit["NEXT START"].endswith(time.tzname)
+    assert json.loads(cli("limits", "--json"))[0]["tasks"] == ["charge"]
+
+
+def test_failures_are_grouped_and_then_retried_or_discarded(node: zhero.Node, cli: Cli) -> None:
+    for order in range(3):
+        finished(node, order, f"SMTP rejected order {order}")
+    finished(node, 4711, "disk full")
+    groups = rows(cli("failed", "--group"))
+    assert [(row["COUNT"], row["ERROR"]) for row in groups] == [
+        ("3", "OSError: SMTP rejected order *"),
+        ("1", "OSError: disk full"),
+    ]
+    assert "first 2 of 3 jobs" in cli("failed", "--error", groups[0]["ERROR"], "--limit", "2")
+    assert cli("retry", "--all", "charge", "--text", "smtp") == "0 jobs of charge will run again\n"
+    assert cli("retry", "--text", "smtp") == "3 jobs will run again\n"
+    until(lambda: sorted(job.attempt for job in node.failed_jobs_sync().values()) == [1, 2, 2, 2])
+    assert cli("discard", "--error", groups[0]["ERROR"]) == "3 jobs discarded\n"
+    assert [job["params"]["order"] for job in json.loads(cli("failed", "--json"))] == [4711]
+
+
+@pytest.mark.parametrize(
+    ("argv", "message"),
+    [
+        (["discard"], "one of ID, --all, --text, --error and --held is required"),
+        (["discard", "--text", ""], "the text is empty"),
+        (["discard", "an-id", "--text", "smtp"], "cannot be used with an ID"),
+        (["retry", "--txet", "smtp"], "did you mean --text?"),
+        (["cancel", "an-id", "--text", "smtp"], "--text smtp (see zhero cancel --help)"),
+        (["failed", "--group", "--data-dir", "."], "--group needs a running cluster"),
+    ],
+)
+def test_wrong_selection_is_a_usage_error(cli: Cli, argv: list[str], message: str) -> None:
+    assert message in cli(*argv, code=2)
+
+
+def test_internal_tasks_are_hidden(node: zhero.Node, cli: Cli) -> None:
+    flow = zhero.Flow("site")
+    flow.add(receipt, 1)
+    flow.enqueue_soon().result_sync(10)
+    node.plan_sync("hourly", "receipt", {"order": 1}, frequency=3_600_000)
+    assert rows(cli("members"))[0]["TASKS"] in ("charge, receipt", "receipt, charge")
+    assert [row["TASK"] for row in rows(cli("stats"))] == ["receipt", "(internal)", "all"]
+    assert [row["TASK"] for row in rows(cli("jobs"))] == ["(schedule)"]

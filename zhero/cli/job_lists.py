@@ -1,0 +1,101 @@
+"""The commands that list unfinished jobs and dead letters: `zhero jobs` and `zhero failed`."""
+
+from __future__ import annotations
+
+import argparse
+
+from ..client import Client
+from ..queries.failures import FailureGroups
+from ..views.models import JobViews
+from .job_text import format_params, format_progress, format_reason, state_label, task_label
+from .output import Untruncated, print_notice, show_json, show_table, warn_unresponsive
+from .parser import DEFAULT_LIST_COUNT
+
+
+async def jobs(client: Client, args: argparse.Namespace) -> bool:
+    show_jobs(await client.all_jobs(args.name, stage=args.stage, text=args.text, limit=list_limit(args)), args)
+    return True
+
+
+def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
+    """Print a list of unfinished jobs."""
+    if args.json:
+        show_json(list(page.values()))
+    else:
+        show_table(
+            ("ID", "TASK", "STATE", "NODE", "ATTEMPT", "RUN AT", "PROGRESS", "PARAMS", "WAITS BECAUSE"),
+            (
+                (
+                    *(job.id, task_label(job), state_label(job), job.node, job.attempt, job.run_at),
+                    *(format_progress(job), format_params(job) or None),
+                    # The column RUN AT already shows when a delayed job is due.
+                    Untruncated.of(job.reason if job.state == "delayed" else format_reason(job.reason)),
+                )
+                for job in page.values()
+            ),
+        )
+        _note_more_pages(page)
+    warn_unresponsive(page.silent)
+
+
+async def failed(client: Client, args: argparse.Namespace) -> bool:
+    if args.group:
+        _show_groups(await client.failure_groups(args.name, text=args.text), args)
+    elif args.error is not None:
+        # The members cannot select by group, so a page of a given size might contain none of its jobs.
+        found = await client.failed_jobs(args.name, text=args.text, error=args.error)
+        newest = sorted(found.values(), key=lambda job: job.ended_at.timestamp() if job.ended_at else 0, reverse=True)
+        shown = newest[: list_limit(args)]
+        show_failed(JobViews(shown, found.silent, len(newest), "more" if len(shown) < len(newest) else None), args)
+    else:
+        show_failed(await client.failed_jobs(args.name, text=args.text, limit=list_limit(args)), args)
+    return True
+
+
+def show_failed(page: JobViews, args: argparse.Namespace) -> None:
+    """Print a list of dead letters."""
+    if args.json:
+        show_json(list(page.values()))
+    else:
+        show_table(
+            ("ID", "TASK", "STATUS", "AT", "ATTEMPT", "ERROR", "PARAMS"),
+            (
+                (
+                    *(job.id, task_label(job), job.status, job.ended_at or job.started_at, job.attempt, job.error),
+                    format_params(job),
+                )
+                for job in page.values()
+            ),
+        )
+        _note_more_pages(page)
+    warn_unresponsive(page.silent)
+
+
+def _show_groups(groups: FailureGroups, args: argparse.Namespace) -> None:
+    shown = groups[: list_limit(args)]
+    if args.json:
+        show_json([group.to_dict() for group in shown])
+    else:
+        show_table(
+            ("COUNT", "TASK", "FIRST", "LAST", "EXAMPLE", "ERROR"),
+            (
+                (group.count, group.name, group.first_at, group.last_at, group.example, Untruncated(group.error))
+                for group in shown
+            ),
+        )
+        if len(shown) < len(groups):
+            print_notice(f"showing the largest {len(shown)} of {len(groups)} groups: --limit {len(groups)} shows all")
+    warn_unresponsive(groups.silent)
+
+
+def list_limit(args: argparse.Namespace) -> int | None:
+    """Return the maximum number of jobs to list, or None for no limit.
+
+    With `--json` there is no limit by default, because a program that reads the output expects all jobs.
+    """
+    return args.limit or (None if args.json else DEFAULT_LIST_COUNT)
+
+
+def _note_more_pages(page: JobViews) -> None:
+    if page.more is not None:
+        print_notice(f"showing the first {len(page)} of {page.total} jobs: --limit {page.total} shows all")

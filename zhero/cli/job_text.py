@@ -1,0 +1,52 @@
+"""The text forms of a job's task, state, arguments and reason for waiting, which several commands print."""
+
+from __future__ import annotations
+
+from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.workflows import WORKFLOW_TASK
+from ..views.models import JobView
+from ..views.reasons import WaitReason
+from ..views.redaction import safe_repr
+from .output import format_time
+
+_LABEL_BY_TASK = {WORKFLOW_TASK: "(workflow)", SCHEDULE_TASK: "(schedule)"}
+_LABEL_BY_STATE = {"lent": "assigned", "ready": "waiting", "spread": "running", "timed_out": "timed out"}
+
+
+def task_label(job: JobView) -> str:
+    """Return the name of a job's task, or what the job represents if it runs no code of the application."""
+    return _LABEL_BY_TASK.get(job.name, job.name)
+
+
+def state_label(job: JobView) -> str:
+    """Return the state of a job in one or two words."""
+    if job.state == "delayed":
+        return "retrying" if job.attempt else "scheduled"
+    if job.state == "waiting" and job.name == WORKFLOW_TASK:
+        return "running"
+    state = (job.status or "failed") if job.state == "dead" else job.state
+    return _LABEL_BY_STATE.get(state, state)
+
+
+def format_params(job: JobView) -> str:
+    """Format the arguments of a job on one line."""
+    if job.name == SCHEDULE_TASK:  # Its arguments are an internal record. `zhero schedules` shows them properly.
+        return ""
+    return " ".join(f"{key}={safe_repr(value)}" for key, value in job.params.items())
+
+
+def format_progress(job: JobView) -> str | None:
+    """Format a job's progress as `DONE/TOTAL TEXT`, followed by any workflow steps that the job waits for."""
+    waits = f"waits for {', '.join(job.waits_for)}" if job.waits_for else None
+    if job.progress is None:
+        return waits
+    succeeded, total, text = job.progress.done, job.progress.total, job.progress.text
+    return " ".join(filter(None, (f"{succeeded}/{total}" if total else str(succeeded), text, waits)))
+
+
+def format_reason(reason: WaitReason | None) -> str | None:
+    """Format the reason why a job is waiting, with the job that it waits for and the time at which the reason ends."""
+    if reason is None:
+        return None
+    job = "" if reason.job is None else f" (job {reason.job})"
+    return reason.text + job + ("" if reason.until is None else f" (until {format_time(reason.until)})")
