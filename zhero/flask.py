@@ -2,13 +2,11 @@
 
 Each worker of the server runs one node, which starts once the worker has loaded the application. Every job runs in an
 application context. A `flask` command other than `flask run` starts no node; it acts as a client of the nodes that are
-already running.
+already running, and writes jobs to the journal if there are none.
 """
 
 from __future__ import annotations
 
-import asyncio
-import atexit
 import concurrent.futures
 import contextlib
 from collections.abc import Iterable
@@ -20,17 +18,16 @@ from typing import Any
 from flask import Flask
 from flask.cli import ScriptInfo
 
-from .client import Client
-from .core.schema.requests import Answer, Call
+from .core.schema.requests import Answer, Call, Enqueue
 from .diagnostics.logger import LOG
-from .errors import NotReached, NotRunning
+from .errors import NotRunning
 from .hosting.worker_boot import after_loading
 from .node import Node
+from .producer.default import producer_of
+from .runtime.execution.parent import parent_node
 from .tasks.task import Task
 
 __all__ = ["Zhero"]
-
-CLIENT_OPTIONS = ("cluster", "join", "runtime_dir", "secret", "secret_file", "insecure", "key_file", "allow")
 
 _latest: Zhero | None = None
 
@@ -107,40 +104,32 @@ class Zhero:
 class _FlaskNode(Node):
     """The node of a Flask application.
 
-    Inside a `flask` CLI command, this node is normally not started. It then forwards its calls, as a client, to the
-    nodes that are already running.
+    Inside a `flask` CLI command, this node is normally not started. It then forwards its calls to a producer, which
+    uses the nodes that are already running, or the journal if there are none.
     """
 
     def __init__(self, tasks: Any, **options: Any) -> None:
         super().__init__(tasks, **options)
-        self._client_options = {name: options[name] for name in CLIENT_OPTIONS if name in options}
-        self._client: Client | None = None
+        self._producer = producer_of(self, "your web server or `zhero run app:node`")
+        self.ids = self._producer.ids  # a command may fork; the node gets its own ids when it starts
+        self._is_in_command = False
 
     def _is_client(self) -> bool:
-        if self.state != "new":
+        if self.state != "new" or parent_node() is not None:
             return False
-        context = import_module("click").get_current_context(silent=True)
-        return self._client is not None or (context is not None and context.find_object(ScriptInfo) is not None)
-
-    def _connect(self) -> Client:
-        if self._client is None:
-            client = Client(**self._client_options)
-            try:
-                client.__enter__()
-            except NotReached as error:
-                raise NotReached(str(error).replace("`zhero run`", "your web server or `zhero run app:node`")) from None
-            atexit.register(client.__exit__, None, None, None)
-            self._client = client
-        return self._client
+        if not self._is_in_command:  # remembered, because the command's other threads have no click context
+            context = import_module("click").get_current_context(silent=True)
+            self._is_in_command = context is not None and context.find_object(ScriptInfo) is not None
+        return self._is_in_command
 
     async def ask(self, call: Call) -> Answer:
-        if self._is_client():
-            client: Client = await asyncio.to_thread(self._connect)
-            return await client.ask(call)
-        return await super().ask(call)
+        return await (self._producer.ask(call) if self._is_client() else super().ask(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        return self._connect().ask_soon(call) if self._is_client() else super().ask_soon(call)
+        return self._producer.ask_soon(call) if self._is_client() else super().ask_soon(call)
+
+    def check_enqueue(self, call: Enqueue) -> None:
+        return self._producer.check_enqueue(call) if self._is_client() else super().check_enqueue(call)
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
         return contextlib.nullcontext() if self._is_client() else super().waiting()

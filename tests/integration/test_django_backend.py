@@ -206,7 +206,7 @@ def test_process_forked_by_a_task_acts_as_a_client_and_exits_on_sigterm(project,
             until(lambda: zhero("status").returncode == 0)
             done = zhero("enqueue", "shop.tasks.forks", "--wait")
             assert done.returncode == 0, done.stderr
-            assert json.loads(done.stdout) == [-signal.SIGTERM, "Client", "READY"]
+            assert json.loads(done.stdout) == [-signal.SIGTERM, "Producer", "READY"]
         finally:
             os.killpg(process.pid, signal.SIGKILL)
 

@@ -164,6 +164,7 @@ async def decorated(unknown: Any) -> None:
     assert_type(await send_email.options(run_in=30, priority=5).enqueue(to="ann"), Job[str])
     assert_type(await send_email.options(run_at=datetime.now(UTC), id="one", announce=False).enqueue("ann"), Job[str])
     assert_type(send_email.enqueue_soon(to="ann"), Job[str])
+    assert_type(send_email.options(run_in=1).enqueue_sync(to="ann"), Job[str])
     assert_type(send_email.enqueue_soon(to="ann").result_sync(5), str)
     assert_type(await send_email.enqueue_many([{"to": "ann"}]), list[Job[str]])
     assert_type(await send_email.run(to="ann"), str)
@@ -220,6 +221,7 @@ async def classes() -> None:
     assert_type(await (await Clean().enqueue()).outcomes(), Outcomes[int])
     assert_type(await Clean().options(run_in=3).enqueue(5), Job[int])
     assert_type(Clean().enqueue_soon(5), Job[int])
+    assert_type(Clean().enqueue_sync(5), Job[int])
     assert_type(await Clean().run(5), int)
     assert_type(await Resize().enqueue("a.png", width=3), Job[bytes])
     assert_type(Resize().run("a.png", 3), bytes)
@@ -245,6 +247,7 @@ async def wrong_params() -> None:
     await send_email.enqueue(to=5)  # type: ignore[arg-type]
     await send_email.options(run_in=3).enqueue(5)  # type: ignore[arg-type]
     send_email.enqueue_soon(to=5)  # type: ignore[arg-type]
+    send_email.enqueue_sync(to=5)  # type: ignore[arg-type]
     await send_email.run(to=5)  # type: ignore[arg-type]
     await resize.enqueue("a.png")  # type: ignore[call-arg]
     await clean.enqueue(max_bytes="5")  # type: ignore[arg-type]

@@ -14,6 +14,7 @@ from ..core.schema.requests import FindJob, JobList
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError, JobFailed, JobLost, JobNotFound, NotAccepted, NotReached, TaskError, TaskNotFound
 from ..hub import Hub
+from ..producer.producer import Producer
 from ..settings.process_kind import is_test
 from ..tasks.job import JobOptions, encode_params, enqueue_all, require_no_event_loop
 from ..views.models import JobView
@@ -241,7 +242,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
         Raises:
             InvalidTask, TypeError, ParamsInvalid: The task or its arguments are invalid; nothing was enqueued.
-            ZheroError: The cluster refused the job or cannot be reached.
+            ZheroError: The cluster refused the job, or neither a node nor the journal can take it.
             ImproperlyConfigured: The database alias in `enqueue_on_commit` does not exist.
         """
         require_no_event_loop("enqueue()", "`await task.aenqueue(...)` here")
@@ -294,6 +295,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         )
         params = backend_task.params_for(call, prefer_wrapped=False)
         hub = self._process.hub()
+        if is_deferred and isinstance(hub, Producer):
+            hub.check_way()
         with backend_task.redacting_errors(params):
             encode_params(hub, backend_task.name, params)  # an error after the commit would be too late
         # Without `using(priority=...)`, the job follows the priority that its task has after a deploy.
@@ -476,7 +479,7 @@ def start_at_request(**_: object) -> None:
 
 
 def get_hub(alias: str = "default") -> Hub:
-    """Return the zhero node or client that a Django task backend uses.
+    """Return the node that a Django task backend uses, or in a management command an object with the same calls.
 
     Use the returned object to pause tasks, create schedules, cancel jobs and so on.
 
@@ -485,7 +488,6 @@ def get_hub(alias: str = "default") -> Hub:
 
     Raises:
         ImproperlyConfigured: The backend is not a zhero backend.
-        NotReached: This process is a client, and no node is running.
     """
     backend = task_backends[alias]
     if not isinstance(backend, Backend):

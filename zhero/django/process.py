@@ -1,26 +1,26 @@
-"""This process's connection to the cluster: a node if it runs tasks, otherwise a client.
+"""This process's connection to the cluster: a node if it runs tasks, otherwise a producer.
 
 Django creates a backend for each thread and alias. All backends with the same node options share one `Process`.
 """
 
 from __future__ import annotations
 
-import atexit
 import os
 import sys
 import threading
 import time
 from collections.abc import Mapping
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
 from .._version import __version__
-from ..client import Client
 from ..diagnostics.logger import LOG
 from ..errors import NotReached
 from ..hub import Hub
 from ..node import Node
+from ..producer.default import producer_of
 from ..runtime.execution.forks import is_child_of_job
+from ..runtime.execution.parent import parent_node
 from ..settings.process_kind import django_command, is_reloader, is_test
 from .contract import autodiscover_modules, settings
 from .definition import BackendTask
@@ -28,17 +28,7 @@ from .duplicates import redirect
 
 SERVING_COMMANDS = ("runserver", "runserver_plus", "zhero")
 """The management commands whose process runs a node, and therefore runs tasks."""
-CLIENT_OPTIONS = (
-    "cluster",
-    "join",
-    "runtime_dir",
-    "secret",
-    "secret_file",
-    "insecure",
-    "key_file",
-    "allow",
-    "middleware",
-)
+START_HINT = 'your web server or `manage.py zhero` (which needs "zhero.django" in INSTALLED_APPS)'
 WRAPPED_FORM_VERSIONS = frozenset({"0.1.0", "0.2.0"}) - {__version__}
 """The old zhero versions that cannot run a Django job whose arguments are stored by parameter name."""
 VERSION_CHECK_S = 5.0
@@ -46,14 +36,16 @@ VERSION_CHECK_S = 5.0
 
 
 class Process:
-    """The Django tasks of this process, together with the node or client that connects the process to the cluster.
+    """The Django tasks of this process, together with the node or producer that connects the process to the cluster.
 
     Raises:
         TypeError, ConfigError: The options are not valid for a node.
     """
 
     def __init__(self, options: Mapping[str, Any]) -> None:
-        Node(**options)  # report invalid options now, not at the first request
+        # This node never starts. It reports invalid options now, and gives its settings to `enqueue_sync`.
+        self._unstarted_node = Node(**options)
+        self._producer = producer_of(self._unstarted_node, START_HINT)
         self._options = options
         self._tasks: dict[str, BackendTask] = {}
         self._configured: set[str] = set()
@@ -68,7 +60,7 @@ class Process:
         self._versions_expire_at_s = 0.0
 
     def _locked(self) -> threading.RLock:
-        # A node or client works only in the process that opened it. Detect a fork by the process id, because uWSGI
+        # A node works only in the process that opened it. Detect a fork by the process id, because uWSGI
         # forks without calling Python's fork hooks.
         if self._pid != os.getpid():
             self._reset()
@@ -85,6 +77,7 @@ class Process:
         """Add or replace a task."""
         with self._locked():
             self._tasks[task.name] = task
+            self._producer.learn(task)
             if isinstance(self._hub, Node):
                 self._hub.set_tasks(self._node_tasks())
 
@@ -113,7 +106,7 @@ class Process:
             if path not in self._tasks and module != "__main__":
                 self.warn_once(f'OPTIONS["TASKS"] has options for {path}, but the backend has no such task')
 
-    # --- node and client ------------------------------------------------------------------------------------------
+    # --- node and producer ----------------------------------------------------------------------------------------
 
     def node(self, *, renew: bool = False) -> Node:
         """Return the node of this process without starting it.
@@ -132,30 +125,18 @@ class Process:
             return hub
 
     def hub(self) -> Hub:
-        """Return the node or client of this process, and start it if necessary.
-
-        Raises:
-            NotReached: This process is a client, and no node is running.
-        """
+        """Return the node of this process, and start it if necessary. In a short-lived process, return a producer."""
+        if (parent := parent_node()) is not None:
+            return cast("Hub", parent)
         with self._locked():
             if self._hub is None and is_client():
-                self._hub = self._open_client()
-            if isinstance(self._hub, Client):
-                return self._hub
+                self._hub = self._producer
+            if self._hub is self._producer:
+                return self._producer
         node = self.node(renew=is_test())
         if node.state in ("new", "starting"):
             node.start()
         return node
-
-    def _open_client(self) -> Client:
-        client = Client(**{name: self._options[name] for name in CLIENT_OPTIONS if name in self._options})
-        try:
-            client.__enter__()
-        except NotReached as error:
-            advice = 'your web server or `manage.py zhero` (which needs "zhero.django" in INSTALLED_APPS)'
-            raise NotReached(str(error).replace("`zhero run`", advice)) from None
-        atexit.register(client.__exit__, None, None, None)
-        return client
 
     async def stop(self) -> None:
         """Shut this process's node down gracefully, if the process has a node."""
@@ -165,7 +146,10 @@ class Process:
     async def has_old_nodes(self, hub: Hub) -> bool:
         """Return whether any member runs zhero 0.1.0 or 0.2.0, as during a rolling upgrade."""
         if time.monotonic() >= self._versions_expire_at_s:
-            members = hub.members() if isinstance(hub, Node) else (await hub.status()).members
+            try:
+                members = hub.members() if isinstance(hub, Node) else (await hub.status()).members
+            except NotReached:  # The job may still go to the journal. Otherwise the enqueue call reports the problem.
+                return self._has_old_nodes
             self._has_old_nodes = any(
                 member.version in WRAPPED_FORM_VERSIONS and member.standing in ("alive", "suspect")
                 for member in members

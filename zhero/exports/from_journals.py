@@ -30,6 +30,7 @@ from ..core.schema.members import ShardId, ShardName
 from ..core.schema.records import Chunk
 from ..core.schema.values import Pause
 from ..errors import DataDirInvalid
+from ..runtime.inbox.files import Inbox
 from ..runtime.journal.offline import StoredJournal, find_journals, read_journal
 from .contents import Contents, Progress
 
@@ -83,7 +84,14 @@ def read_stopped_cluster(
         progress("reading journals", len(journals), len(folders))
     name = _cluster_name(journals, cluster)
     journals = [journal for journal in journals if journal.cluster in (name, "")]
-    return merge_journals(journals, time.time_ns() // 1_000_000, progress, salvage=salvage)
+    stopped = merge_journals(journals, time.time_ns() // 1_000_000, progress, salvage=salvage)
+    for inbox in map(Inbox, dict.fromkeys(path for item in journals for path in (item.folder, item.folder.parent))):
+        if count := len(inbox.entries()):
+            stopped.warnings.append(
+                f"the jobs in {inbox.folder} (files: {count}) are left out, because no node has taken them yet: start "
+                "a node first, or copy that directory too"
+            )
+    return stopped
 
 
 def merge_journals(journals: list[StoredJournal], now_ms: int, progress: Progress, *, salvage: bool) -> StoppedCluster:

@@ -18,6 +18,7 @@ from ..testing import TestNode
 FORWARDED_METHODS = (
     "ask",
     "ask_soon",
+    "check_enqueue",
     "run_sync",
     "wait",
     "waiting",

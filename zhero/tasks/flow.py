@@ -395,6 +395,7 @@ class Flow:
         """
         node = self._hub or default_node(repr(self), "flow.on(node).enqueue()")
         call = self._build_enqueue(node)
+        node.check_enqueue(call)
         with run_enqueue_hooks(call, node.around) if node.around else nullcontext():
             return self._attach_result_loader(Job(node, WORKFLOW_TASK, call.jobs[0][0], node.ask_soon(call), call.key))
 

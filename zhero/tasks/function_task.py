@@ -122,6 +122,7 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         # cannot see that the two are equivalent.
         async def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
         async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[R_co]]: ...
+        def enqueue_sync(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
         def enqueue_soon(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
 
     def _clone(self) -> Self:

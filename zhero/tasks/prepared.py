@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from ..codec.values import encode
-from ..errors import NotBound
+from ..diagnostics.logger import LOG
+from ..errors import NoMajority, NotBound, QueueFull, TaskNotFound
 from .internals import internals
 from .job import Channel, Job, encode_params, enqueue_encoded, enqueue_encoded_soon
 from .task import Task
@@ -47,6 +48,9 @@ class PreparedJob:
         """Enqueue the job and wait until it is accepted."""
         return await enqueue_encoded(self.node, self.name, self._data, internals(self._task).job_options)
 
-    def enqueue_soon(self) -> Job[Any]:
+    def enqueue_soon(self) -> None:
         """Enqueue the job from any thread, without waiting. If the cluster refuses the job, the error is logged."""
-        return enqueue_encoded_soon(self.node, self.name, self._data, internals(self._task).job_options)
+        try:
+            enqueue_encoded_soon(self.node, self.name, self._data, internals(self._task).job_options)
+        except (TaskNotFound, QueueFull, NoMajority) as error:  # the caller has committed or replied, and cannot react
+            LOG.error("! job not accepted task=%s error=%s", self.name, error)

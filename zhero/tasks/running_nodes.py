@@ -1,18 +1,51 @@
-"""The list of nodes that run in this process, and the choice of the default node through which jobs are enqueued."""
+"""The nodes of this process, and the choice of the node or producer through which jobs are enqueued."""
 
 from __future__ import annotations
 
-from typing import cast
+import os
+import weakref
+from collections.abc import Callable
+from typing import Any, cast
 
 from ..errors import NotBound
 from ..runtime.execution.context import RUNNING
+from ..settings.resolve import PREFIX
 from .job import Channel
 
 BIND_HINT = "task.on(node).enqueue(...)"
 """Example code that chooses a node explicitly. Error messages show it to the user."""
+THREAD_HINT = "use `await task.enqueue(...)` here, or `asyncio.to_thread` in a process without a node"
+"""Advice for a caller of `enqueue_sync` in async code."""
+_ENDED_STATES = ("forked", "closing", "closed")
 
 running_nodes: list[Channel] = []
 """The nodes that are running in this process. A node adds itself when it starts and removes itself when it stops."""
+
+_created_nodes: weakref.WeakKeyDictionary[Channel, dict[str, str]] = weakref.WeakKeyDictionary()
+"""Each node of this process, with the environment variables from which it read its settings."""
+_fallback: Callable[[str, Any], Channel]
+
+
+def add_created_node(node: Channel) -> None:
+    """Record a new node. Its settings apply to `enqueue_sync` even while it is not running."""
+    _created_nodes[node] = setting_variables()
+
+
+def created_nodes(variables: dict[str, str]) -> list[Channel]:
+    """Return the nodes, in any state and oldest first, that were created with these environment variables."""
+    nodes = [reference() for reference in _created_nodes.keyrefs()]
+    return [node for node in nodes if node is not None and _created_nodes[node] == variables]
+
+
+def setting_variables() -> dict[str, str]:
+    """Return the environment variables that hold settings."""
+    return {name: os.environ.get(name, "") for name in os.environ if name.startswith(PREFIX)}
+
+
+def set_fallback(producer_for: Callable[[str, Any], Channel]) -> None:
+    """Set the function that `any_channel` calls in a process without a node. Producers belong to a higher layer."""
+    global _fallback
+    _fallback = producer_for
 
 
 def default_node(subject: str, hint: str) -> Channel:
@@ -33,7 +66,35 @@ def default_node(subject: str, hint: str) -> Channel:
     if len(running_nodes) == 1:
         return running_nodes[0]
     if running_nodes:
-        problem = f"{len(running_nodes)} nodes are running in this process; choose one"
-    else:
-        problem = "no node is running in this process; start one (`async with zhero.Node(tasks=...)`) or use a client"
-    raise NotBound(f"{subject}: {problem}: {hint}")
+        raise _several_nodes_error(subject, len(running_nodes), hint)
+    raise NotBound(
+        f"{subject}: no node is running in this process; start one (`async with zhero.Node(tasks=...)`), call "
+        f"`task.enqueue_sync`, which needs none, or use a client: {hint}"
+    )
+
+
+def any_channel(name: str, task: object) -> Channel:
+    """Return the node that `default_node` chooses or, if that node cannot be used in this process, a producer.
+
+    Args:
+        name: The name of the task being enqueued.
+        task: The task itself, or None if the caller has only its name.
+
+    Raises:
+        NotBound: This process has several nodes.
+    """
+    running = RUNNING.get(None)
+    if running is not None and _is_usable(running.node):
+        return cast("Channel", running.node)
+    nodes = [node for node in (*running_nodes,) if _is_usable(node)]
+    if len(nodes) > 1:
+        raise _several_nodes_error(f"task {name}", len(nodes), "task.on(node).enqueue_sync(...)")
+    return nodes[0] if nodes else _fallback(name, task)
+
+
+def _is_usable(node: object) -> bool:
+    return node is not None and getattr(node, "state", "") not in _ENDED_STATES
+
+
+def _several_nodes_error(subject: str, count: int, hint: str) -> NotBound:
+    return NotBound(f"{subject}: {count} nodes are running in this process; choose one: {hint}")

@@ -6,6 +6,7 @@ function's parameters (`Signature`), and the function itself.
 
 Defining a task does not register it anywhere: you pass each node its tasks explicitly. A task enqueues its jobs through
 the node that was chosen with `Task.on`. If no node was chosen, it uses the node that `default_node` returns.
+Only `enqueue_sync` also works without a node.
 
 Type checkers derive the parameter types and the result type of `enqueue` from the task's `run` method. The tests in
 `tests/typing` verify these types with mypy and pyright.
@@ -23,11 +24,11 @@ from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.backoff import Backoff
 from . import options
 from .internals import TaskInternals, internals
-from .job import Channel, Job, encode_params, enqueue_all, enqueue_encoded, enqueue_soon
+from .job import Channel, Job, encode_params, enqueue_all, enqueue_encoded, require_no_event_loop
 from .limits import Limit
 from .middleware import MiddlewareLike
 from .options import Delivery, Executor
-from .running_nodes import BIND_HINT, default_node
+from .running_nodes import BIND_HINT, THREAD_HINT, default_node
 from .unique import Unique
 
 P = ParamSpec("P")
@@ -261,6 +262,50 @@ class Task(TaskInternals):
             return task.typed(await enqueue_all(task._node(), task.name, sent, task._job_options))
 
     @overload
+    def enqueue_sync(self: HasApiParamsRun[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
+    @overload
+    def enqueue_sync(self: HasApiParamsRun[R], *args: Any, **kwargs: Any) -> Job[R]: ...
+    @overload
+    def enqueue_sync(self: HasRun[P, Async[R]], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    @overload
+    def enqueue_sync(self: HasRun[P, R], *args: P.args, **kwargs: P.kwargs) -> Job[R]: ...
+    def enqueue_sync(self, *args: Any, **kwargs: Any) -> Job[Any]:
+        """Enqueue a job from synchronous code in any process, and block until it is accepted.
+
+        The job goes through the node of this process, or else through a running node of the cluster. If no node is
+        running, the job is written to the project's journal, where the next node finds it. That requires a data
+        directory that a node has used before, and no `join` setting.
+
+        Example:
+            ```python
+            job = send_email.enqueue_sync(to="ann@example.com")
+            ```
+
+        Args:
+            *args: Positional arguments for the task's function, without the `api` argument.
+            **kwargs: Keyword arguments for the task's function.
+
+        Returns:
+            A handle to the job.
+
+        Raises:
+            NotReached: No node is running and the journal cannot be used, or a node did not reply. The message says
+                why, and whether the job may exist.
+            NotBound: This process has several nodes. Choose one with `on`.
+            NotRunning: An event loop is running in this thread. Use `await task.enqueue(...)` there.
+            DataDirInvalid: No node is running, and the job cannot be written to the journal.
+            ZheroError: Any other error that `enqueue` raises.
+        """
+        require_no_event_loop("enqueue_sync()", THREAD_HINT)
+        task = internals(self)
+        params = task._signature.params_of(task.name, args, kwargs)
+        channel = task._any_channel()
+        with task.redacting_errors(params), channel.waiting_sync():
+            data = encode_params(channel, task.name, params)
+            job = channel.run_sync(enqueue_encoded(channel, task.name, data, task._job_options))
+        return task.typed([job])[0]
+
+    @overload
     def enqueue_soon(self: HasApiParamsRun[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
     @overload
     def enqueue_soon(self: HasApiParamsRun[R], *args: Any, **kwargs: Any) -> Job[R]: ...
@@ -271,7 +316,8 @@ class Task(TaskInternals):
     def enqueue_soon(self, *args: Any, **kwargs: Any) -> Job[Any]:
         """Enqueue a job without waiting for the cluster to accept it. Safe to call from any thread.
 
-        If the cluster refuses the job later, the error is logged, and `Job.wait_accepted` and `Job.result` raise it.
+        The call raises every error that this process can foresee. If the cluster refuses the job later, the error is
+        logged, and `Job.wait_accepted` and `Job.result` raise it. To know that the job is stored, use `enqueue_sync`.
 
         Args:
             *args: Positional arguments for the task's function, without the `api` argument.
@@ -283,11 +329,15 @@ class Task(TaskInternals):
         Raises:
             ParamsInvalid: The arguments do not match the function, cannot be encoded, or are too large.
             NotBound: No node is running in this process, or several are. Choose one with `on`.
+            NotRunning: The node has stopped.
+            AlreadyQueued: The task is periodic.
+            TaskNotFound, QueueFull, NoMajority: The node of this process would refuse the job.
         """
         task = internals(self)
         params = task._signature.params_of(task.name, args, kwargs)
         try:
-            job = enqueue_soon(task._node(), task.name, params, task._job_options)
+            node = task._node()
+            job = task._enqueue_soon(node, encode_params(node, task.name, params))
         except ParamsInvalid:
             with task.redacting_errors(params):
                 raise

@@ -124,7 +124,7 @@ class Majority:
 
     def _active_voters(self) -> list[NodeId]:
         """Return the nodes that currently count towards the cluster size from which the majority is computed."""
-        return [node for node, voter in self._voters.items() if voter.counts_at_ms <= self._now_ms]
+        return [node for node, voter in self._voters.copy().items() if voter.counts_at_ms <= self._now_ms]
 
     def has_replied_since(self, incarnation: Incarnation, at_ms: int) -> bool:
         """Return whether the member has answered a ping that was sent after `at_ms`.
@@ -135,6 +135,7 @@ class Majority:
 
     def describe_missing_quorum(self) -> str:
         """Return a message for users that explains why this node cannot reach a majority."""
+        # `enqueue_soon` calls this method from other threads, so the helpers iterate over copies.
         reachable_count = 1 + len(self._granting_members())
         if self._quorum:
             return f"too few members are reachable ({reachable_count}); the quorum setting requires {self._quorum}"
@@ -204,7 +205,7 @@ class Majority:
         since_ms = self._now_ms - self.lease_ms
         return [
             incarnation
-            for incarnation, pinged_at_ms in self._granted_at_ms.items()
+            for incarnation, pinged_at_ms in self._granted_at_ms.copy().items()
             if pinged_at_ms > since_ms and incarnation in self._member_list
         ]
 

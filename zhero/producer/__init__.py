@@ -1,0 +1,1 @@
+"""Enqueueing from a process that has no running node."""

@@ -1,0 +1,108 @@
+"""The producer that `enqueue_sync` uses if no node runs in this process, and the function `zhero.enqueue_sync`."""
+
+from __future__ import annotations
+
+import functools
+import os
+import weakref
+from collections.abc import Mapping
+from typing import Any, cast
+
+from ..errors import NotBound
+from ..hub import Hub
+from ..node import Node
+from ..settings.process_kind import is_test
+from ..settings.resolve import resolve
+from ..tasks import running_nodes
+from ..tasks.internals import internals
+from ..tasks.job import Job, require_no_event_loop
+from ..tasks.task import Task
+from .producer import ZHERO_RUN, Producer
+
+_producers: weakref.WeakKeyDictionary[Node, Producer] = weakref.WeakKeyDictionary()
+
+
+def enqueue_sync(task: str | Task, params: Mapping[str, Any] | None = None, **options: Any) -> Job[Any]:
+    """Enqueue a job from any process, and block until it is accepted. This is `Task.enqueue_sync` for a task's name.
+
+    Example:
+        ```python
+        job = zhero.enqueue_sync("send_email", {"to": "ann@example.com"}, run_in=60)
+        ```
+
+    Args:
+        task: A task or its name.
+        params: The job's keyword arguments.
+        **options: The job's options, as for `Node.enqueue`.
+
+    Returns:
+        A handle to the job.
+
+    Raises:
+        ZheroError: One of the errors that `Task.enqueue_sync` lists.
+    """
+    require_no_event_loop("enqueue_sync()", running_nodes.THREAD_HINT)
+    if isinstance(task, Task):
+        channel = internals(task)._any_channel()  # pyright: ignore[reportPrivateUsage]
+    else:
+        channel = running_nodes.any_channel(task, None)
+    return cast("Hub", channel).enqueue_sync(task, params, **options)
+
+
+def producer_of(node: Node, start_hint: str = ZHERO_RUN) -> Producer:
+    """Return the producer that has the settings and the middleware of a node that is not running in this process."""
+    producer = _producers.get(node)
+    if producer is None:
+        producer = _producers.setdefault(node, Producer(node.settings, node.around, start_hint))
+        for task in node.tasks.values():
+            producer.learn(task)
+    return producer
+
+
+def _default_producer(name: str, task: Task | None) -> Producer:
+    """Return the producer for a task, which is given by its name and, if this process has it, its definition."""
+    variables = running_nodes.setting_variables()
+    node = _configured_node(name, variables)
+    producer = _project_producer(_working_directory(), tuple(variables.items())) if node is None else producer_of(node)
+    if task is not None:
+        producer.learn(task)
+    return producer
+
+
+@functools.lru_cache(maxsize=1)
+def _project_producer(cwd: str, variables: tuple[tuple[str, str], ...]) -> Producer:
+    """Return a producer with the settings of the project. The arguments are what these settings depend on."""
+    return Producer(resolve())
+
+
+def _working_directory() -> str:
+    try:
+        return os.getcwd()
+    except FileNotFoundError:  # `resolve` explains the problem
+        return ""
+
+
+def _configured_node(task: str, variables: dict[str, str]) -> Node | None:
+    """Return the node whose settings apply although it is not running, or None if the program has created no node.
+
+    A script that imports the application often creates the application's node, whose arguments name the cluster. A
+    node does not count if the program has changed the settings in its environment since.
+
+    Raises:
+        NotBound: The nodes that could run the task belong to different clusters.
+    """
+    nodes = [node for node in running_nodes.created_nodes(variables) if isinstance(node, Node)]
+    unstopped = [node for node in nodes if node.state != "closed"]
+    if not unstopped:  # In a test run, a stopped node belongs to an earlier test.
+        return None if is_test() or not nodes else nodes[-1]
+    nodes = [node for node in unstopped if node.find_task(task) is not None] or unstopped
+    clusters = sorted({node.settings.cluster for node in nodes})
+    if len(clusters) > 1:
+        raise NotBound(
+            f"task {task}: this process has nodes of several clusters ({', '.join(clusters)}), and none is running; "
+            "use a client of one cluster: task.on(client).enqueue_sync(...)"
+        )
+    return nodes[-1]
+
+
+running_nodes.set_fallback(_default_producer)

@@ -1,0 +1,80 @@
+"""The rules for writing jobs to the journal's inbox: where a node will find them, and how many fit."""
+
+from __future__ import annotations
+
+import errno
+import math
+import time
+from pathlib import Path
+
+from ..core.schema.ids import JobId
+from ..core.schema.requests import Enqueue, Refusal, Refused
+from ..errors import DataDirInvalid
+from ..runtime.inbox.files import Inbox, InboxEntry
+from ..settings.resolve import Settings
+
+INBOX_MAX_COUNT = 100_000
+"""The maximum number of calls in the inbox, unless `max_jobs` is lower."""
+RECOUNT_INTERVAL_S = 1.0
+"""How long a writer counts only its own files. Listing the inbox for each call would take quadratic time."""
+
+
+class InboxWriter:
+    """Writes enqueue calls to the inbox of the data directory that `settings` specify."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        data_dir = settings.possible_data_dir()
+        self._inbox = None if data_dir is None else Inbox(data_dir)
+        self._count = self._size_bytes = 0
+        self._recount_at_s = -math.inf
+
+    @property
+    def folder(self) -> Path | None:
+        return None if self._inbox is None else self._inbox.folder
+
+    def refusal(self) -> str:
+        """Return the reason why no job may be written, or "" if the next node will find it."""
+        origins = self._settings.origins
+        if self._settings.join:
+            return f"`join` is set ({origins['join']}), so the next node may start on another host"
+        if self._inbox is None:
+            name = "durability" if self._settings.durability == "memory" else "data_dir"
+            return f"`{name}` ({origins[name]}) turns the journal off"
+        return self._inbox.refusal()
+
+    def write(self, call: Enqueue, called_at_ns: int) -> InboxEntry | Refused:
+        """Store a call, or return a refusal if it does not fit. `refusal` must have returned "".
+
+        Raises:
+            DataDirInvalid: The file cannot be written.
+        """
+        inbox = self._inbox
+        assert inbox is not None
+        if time.monotonic() >= self._recount_at_s:
+            entries = inbox.entries()
+            self._count, self._size_bytes = len(entries), sum(entry.size_bytes for entry in entries)
+            self._recount_at_s = time.monotonic() + RECOUNT_INTERVAL_S
+        max_count, max_bytes = min(INBOX_MAX_COUNT, self._settings.max_jobs), self._settings.max_bytes
+        if self._count >= max_count or self._size_bytes + sum(len(params) for _, params in call.jobs) > max_bytes:
+            limit = f"{max_count} jobs or {max_bytes} bytes"
+            return Refused(Refusal.QUEUE_FULL, f"no node is running, and at most {limit} can wait in {inbox.folder}")
+        try:
+            entry = inbox.write(call, called_at_ns)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                return Refused(Refusal.DISK_FULL, f"no node is running, and the disk of {inbox.folder} is full")
+            raise DataDirInvalid(
+                f"no node is running, and the job cannot be written to {inbox.folder}: {error.strerror or error}; "
+                "nothing was enqueued"
+            ) from error
+        self._count, self._size_bytes = self._count + 1, self._size_bytes + entry.size_bytes
+        return entry
+
+    def entries_of(self, job: JobId) -> list[InboxEntry]:
+        """Return the waiting calls that enqueue this job."""
+        return [] if self._inbox is None else [entry for entry in self._inbox.entries() if entry.job == job]
+
+    def is_waiting(self, entry: InboxEntry) -> bool:
+        """Return whether a call is still in the inbox."""
+        return self._inbox is not None and entry in self._inbox

@@ -1,0 +1,205 @@
+"""The `Producer`, which enqueues through a running node, or into the journal's inbox if no node is running.
+
+The way is chosen before anything is sent. Once a node may have received a call, the call never goes to the inbox,
+because the job could then run twice. The only exception is a call that a stopping node has refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import os
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, TypeVar
+
+from ..cluster.cluster import is_gone
+from ..core.schema.ids import IdSource, JobId, display_id
+from ..core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue, Refusal, Refused
+from ..errors import NotReached
+from ..hub import Hub
+from ..runtime.inbox.files import InboxEntry
+from ..settings.resolve import Settings
+from ..tasks.internals import internals
+from ..tasks.middleware import Middleware
+from ..tasks.task import Task
+from .inbox_writer import InboxWriter
+from .session import TIMEOUT_S, Session, SessionClient
+
+T = TypeVar("T")
+
+PICKUP_POLL_S = 0.05
+"""The interval at which a producer checks whether a node has taken a job from the inbox."""
+ZHERO_RUN = "`zhero run`"
+
+
+class _ProcessIds(Iterator[JobId]):
+    """A thread-safe source of job ids that reseeds itself after a fork, even one that bypasses Python's fork hooks."""
+
+    def __init__(self) -> None:
+        self._pid = 0
+
+    def __next__(self) -> JobId:
+        if self._pid != os.getpid():
+            self._lock, self._source = threading.Lock(), IdSource(int.from_bytes(os.urandom(8)))
+            self._pid = os.getpid()
+        with self._lock:
+            return self._source.take()
+
+
+class Producer(Hub):
+    """A client that needs no opening or closing, survives a fork, and accepts jobs while no node is running.
+
+    Args:
+        around: The middleware that wraps each enqueue call.
+        start_hint: How the user starts a node, for error messages.
+    """
+
+    def __init__(self, settings: Settings, around: tuple[Middleware, ...] = (), start_hint: str = ZHERO_RUN) -> None:
+        super().__init__()
+        self.ids = _ProcessIds()
+        self.settings = settings
+        self.around = around
+        self.payload_max_bytes = settings.max_payload
+        self._start_hint = start_hint
+        self._writer = InboxWriter(settings)
+        self._tasks: dict[str, Task] = {}
+        self._session: Session | None = None
+        self._session_locks: dict[int, threading.Lock] = {}  # by process id: a lock may be held at a fork
+        self._last_written: InboxEntry | None = None
+        self._last_call_at_ns = 0
+
+    def learn(self, task: Task) -> None:
+        """Remember a task's definition, which decides whether its jobs may be written to the inbox."""
+        self._tasks[task.name] = task
+
+    def find_task(self, name: str) -> Task | None:
+        """Return the task with this name if `learn` has been called with it."""
+        return self._tasks.get(name)
+
+    async def ask(self, call: Call) -> Answer:
+        """Send a call and wait for its reply. Safe to call from any event loop.
+
+        Raises:
+            NotReached: No node replied. For an enqueue call, the message says whether the job may exist.
+        """
+        return await asyncio.wrap_future(self.ask_soon(call))
+
+    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
+        """Send a call from any thread, and return a future of its reply. The program's exit waits for enqueues."""
+        if not isinstance(call, Enqueue) or call.replaces:  # a request about a schedule needs the owner's answer
+            return self._submit(lambda session: self._ask_node(session, call))
+        # Strictly increasing, because this time is also the order of the calls in the inbox.
+        called_at_ns = self._last_call_at_ns = max(time.time_ns(), self._last_call_at_ns + 1)
+        return self._submit(lambda session: self._enqueue_anywhere(session, call, called_at_ns), delays_exit=True)
+
+    def check_enqueue(self, call: Enqueue) -> None:
+        """Raise `NotReached` if a job has nowhere to go."""
+        self.check_way()
+
+    def check_way(self) -> None:
+        """Block until it is known that a job could be enqueued now.
+
+        Raises:
+            NotReached: No node replies, and the inbox cannot be used.
+        """
+        self._submit(self._choose_way).result()
+
+    def _submit(
+        self, start: Callable[[Session], Coroutine[Any, Any, T]], *, delays_exit: bool = False
+    ) -> concurrent.futures.Future[T]:
+        with self._session_locks.setdefault(os.getpid(), threading.Lock()):
+            while True:
+                session = self._session = self._session or Session(self.settings)
+                coroutine = start(session)
+                if (future := session.submit(coroutine, delays_exit=delays_exit)) is not None:
+                    return future
+                coroutine.close()
+                self._session = None
+
+    # --- enqueue calls ------------------------------------------------------------------------------------------------
+
+    async def _enqueue_anywhere(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:
+        async with session.order:
+            client = await self._choose_way(session)
+            if client is None:
+                return self._write(call, called_at_ns)
+            if self._last_written is not None:  # this job must not overtake the earlier ones
+                await self._wait_for_pickup([self._last_written], TIMEOUT_S)
+                self._last_written = None
+        try:
+            answer = await client.ask(call)
+        except NotReached as error:
+            raise NotReached(
+                f"{error}, so it is unknown whether job {display_id(call.jobs[0][0], call.key)} of task {call.task} "
+                "was enqueued. To repeat an enqueue call safely, give the job an id with options(id=...)"
+            ) from None
+        is_stopping = isinstance(answer, Refused) and answer.reason is Refusal.LEAVING
+        return self._write(call, called_at_ns) if is_stopping and not self._writer.refusal() else answer
+
+    async def _choose_way(self, session: Session) -> SessionClient | None:
+        """Return a client whose node accepts jobs, or None if jobs must be written to the inbox.
+
+        Raises:
+            NotReached: Neither way can be used.
+        """
+        try:
+            client = await session.client()
+        except NotReached as error:
+            problem = self._explain(error)
+            # A node that refuses this process, or does not reply, may have another data directory.
+            if not self.settings.join and await self._has_local_node():
+                raise NotReached(f"{problem}; nothing was enqueued") from None
+        else:
+            if await client.find_serving_node(0):
+                return client
+            if self._writer.refusal() and await client.find_serving_node(TIMEOUT_S):
+                return client
+            problem = f"node {client.welcome.member.name} is stopping or gone, and no other node replies"
+        if refusal := self._writer.refusal():
+            raise NotReached(f"{problem}. Nothing was enqueued, and the job cannot wait in the journal: {refusal}")
+        return None
+
+    async def _has_local_node(self) -> bool:
+        clusters = self.settings.as_cluster().with_each_name()
+        return any([not await is_gone(entry) for cluster in clusters for entry in cluster.local_discovery().entries()])
+
+    def _write(self, call: Enqueue, called_at_ns: int) -> Answer:
+        task = self.find_task(call.task)
+        if task is not None and internals(task).spec.is_periodic:
+            return Refused(Refusal.ALREADY_QUEUED, call.task)
+        written = self._writer.write(call, called_at_ns)
+        if isinstance(written, Refused):
+            return written
+        self._last_written = written
+        return Accepted([job for job, _ in call.jobs])
+
+    # --- other calls --------------------------------------------------------------------------------------------------
+
+    async def _ask_node(self, session: Session, call: Call) -> Answer:
+        job: JobId | None = getattr(call, "job", None)
+        entries = self._writer.entries_of(job) if job else []
+        if isinstance(call, AwaitResult):
+            await self._wait_for_pickup(entries, None)
+        try:
+            client = await session.client()
+        except NotReached as error:
+            note = ". The job waits in the journal until a node starts" if entries else ""
+            raise NotReached(f"{self._explain(error)}{note}") from None
+        if not await self._wait_for_pickup(entries, TIMEOUT_S):
+            raise NotReached(f"the job waits in {self._writer.folder}, and no node has accepted it yet")
+        return await client.ask(call)
+
+    async def _wait_for_pickup(self, entries: list[InboxEntry], timeout_s: float | None) -> bool:
+        """Wait until a node has taken these calls from the inbox. Return False after the timeout."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while any(map(self._writer.is_waiting, entries)):
+                    await asyncio.sleep(PICKUP_POLL_S)
+        except TimeoutError:
+            return False
+        return True
+
+    def _explain(self, error: NotReached) -> str:
+        return str(error).replace(ZHERO_RUN, self._start_hint)

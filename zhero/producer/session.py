@@ -1,0 +1,137 @@
+"""A producer's connection to a node, in a background thread that ends when it is no longer used."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import concurrent.futures
+import os
+import threading
+import time
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from ..client import Client
+from ..hub import Hub
+from ..settings.resolve import Settings
+
+T = TypeVar("T")
+
+IDLE_S = 2.0
+"""The time without calls after which a session closes its connection and ends its thread."""
+TIMEOUT_S = 5.0
+"""The time limit for finding a node, and for its replies."""
+
+_open_sessions: set[Session] = set()
+"""In a forked child, this set also keeps the parent's sessions from being finalized, which would disturb the parent."""
+
+
+class SessionClient(Client):
+    """A client that can tell, before it sends a call, whether its node still accepts jobs."""
+
+    def __init__(self, settings: Settings) -> None:
+        Hub.__init__(self)
+        self._set_up(settings, TIMEOUT_S)
+
+    async def find_serving_node(self, wait_s: float) -> bool:
+        """Leave a node that is stopping, silent or gone. Return whether the client has a node that is not."""
+        if self._probes:  # the connection has just been lost
+            await asyncio.wait(self._probes)
+        until_s = self._loop.time() + wait_s
+        if not self._has_serving_node:
+            await self._switch_node(self._require_connection())
+        while not self._has_serving_node and await self._switch_node_until(self._require_connection(), until_s):
+            pass
+        return self._has_serving_node
+
+    @property
+    def _has_serving_node(self) -> bool:
+        return self._connection not in (self._suspect_connection, self._dead_connection)
+
+
+class Session:
+    """An event loop in a daemon thread, with a client that connects at its first use.
+
+    Attributes:
+        order: A lock that callers hold while they prepare an enqueue call, so that the calls keep their order.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self.pid = os.getpid()
+        self.order = asyncio.Lock()
+        self._settings = settings
+        self._client: SessionClient | None = None
+        self._connecting = asyncio.Lock()
+        self._lock = threading.Lock()
+        self._calls: dict[concurrent.futures.Future[Any], bool] = {}  # unfinished call -> whether exit waits for it
+        self._used_at_s = time.monotonic()
+        self._is_open = True
+        self._must_close = asyncio.Event()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._run, name="zhero-producer", daemon=True)
+        self._thread.start()
+        _open_sessions.add(self)
+
+    def submit(self, coroutine: Coroutine[Any, Any, T], *, delays_exit: bool) -> concurrent.futures.Future[T] | None:
+        """Run a coroutine in the session's thread. Return None, without starting it, if the session has ended."""
+        if self.pid != os.getpid():
+            return None
+        with self._lock:
+            if not self._is_open:
+                return None
+            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            self._calls[future] = delays_exit
+        future.add_done_callback(self._on_done)
+        return future
+
+    def _on_done(self, future: concurrent.futures.Future[Any]) -> None:
+        self._used_at_s = time.monotonic()
+        del self._calls[future]
+
+    async def client(self) -> SessionClient:
+        """Return the client, and connect it if necessary.
+
+        Raises:
+            NotReached: No node replied.
+        """
+        async with self._connecting:
+            if self._client is None:
+                self._client = await SessionClient(self._settings).__aenter__()
+            return self._client
+
+    def close(self) -> None:
+        """Wait for the calls that delay the program's exit, and end the session."""
+        with self._lock:
+            if self._is_open:
+                self._is_open = False
+                self._loop.call_soon_threadsafe(self._must_close.set)
+        self._thread.join()
+
+    def _run(self) -> None:
+        try:
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+                runner.run(self._serve())
+        finally:
+            _open_sessions.discard(self)
+
+    async def _serve(self) -> None:
+        while self._is_open:
+            try:
+                async with asyncio.timeout(IDLE_S / 4):
+                    await self._must_close.wait()
+            except TimeoutError:
+                with self._lock:
+                    if not self._calls and time.monotonic() >= self._used_at_s + IDLE_S:
+                        self._is_open = False
+        awaited = [asyncio.wrap_future(future) for future, delays_exit in self._calls.copy().items() if delays_exit]
+        await asyncio.gather(*awaited, return_exceptions=True)
+        if self._client is not None:
+            await self._client.__aexit__(None, None, None)
+
+
+@atexit.register
+def close_sessions() -> None:
+    """End the sessions of this process, once their enqueue calls have finished."""
+    for session in list(_open_sessions):
+        if session.pid == os.getpid():
+            session.close()

@@ -1,0 +1,171 @@
+"""The files of the inbox: one enqueue call each, in the directory `inbox` beside the journals.
+
+A process without a node must not change a journal itself. It lacks the cluster's tasks, and cannot know which journal
+has the latest delayed queue. It stores its call in the inbox instead, and a node submits the call later.
+
+A file is written under a temporary name, synced and renamed, so writers need no lock and readers see only whole files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import replace
+from hashlib import blake2b
+from pathlib import Path
+from typing import NamedTuple
+
+from ...codec.encodings import WireInvalid
+from ...codec.records import packer
+from ...core.schema.ids import JobId, format_job_id
+from ...core.schema.requests import Enqueue
+from ..journal.data_dir import LOCATION_FILE, last_holders, private_opener, sync_directory
+
+FOLDER = "inbox"
+JOINED_FILE = "joined"
+"""A file that exists if the last node that started in the data directory had the `join` setting."""
+SUFFIX = ".job"
+_MAGIC = b"zhero-inbox-1\n"
+_CHECKSUM_BYTES = 8
+
+_pack, _unpack = packer(Enqueue, "inbox")
+
+
+def _prefix_of(body: bytes) -> bytes:
+    return _MAGIC + blake2b(body, digest_size=_CHECKSUM_BYTES).digest()
+
+
+class InboxEntry(NamedTuple):
+    """The name of an inbox file. Entries sort in the order of their enqueue calls.
+
+    Attributes:
+        called_at_ns: The time of the enqueue call, in nanoseconds since the Unix epoch.
+        job: The id of the call's first job.
+    """
+
+    called_at_ns: int
+    job: JobId
+    size_bytes: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.called_at_ns}-{format_job_id(self.job)}-{self.size_bytes}{SUFFIX}"
+
+    @classmethod
+    def parse(cls, name: str) -> InboxEntry | None:
+        """Return the entry for a file name, or None if the file is incomplete or was not written by zhero."""
+        try:
+            called_at_ns, job, size_bytes = name.removesuffix(SUFFIX).split("-")
+            entry = cls(int(called_at_ns), JobId(int(job, 16)), int(size_bytes))
+        except ValueError:
+            return None
+        return entry if entry.name == name else None
+
+
+class Inbox:
+    """The inbox of a data directory.
+
+    Args:
+        data_dir: The directory of a node's journal, or the parent of the numbered directories.
+    """
+
+    def __init__(self, data_dir: Path) -> None:
+        self.data_dir = data_dir
+        self.folder = data_dir / FOLDER
+
+    # --- writers ------------------------------------------------------------------------------------------------------
+
+    def refusal(self) -> str:
+        """Return the reason why no node may find a job that this process writes here, or "" if a node will."""
+        if not (os.path.exists(self.data_dir / LOCATION_FILE) or self._has_used_slot()):
+            return f"no node has used the data directory {self.data_dir} yet"
+        if os.path.exists(self.data_dir / JOINED_FILE):
+            return f"the last node that used {self.data_dir} had `join`, so the next node may start on another host"
+        if os.name == "posix" and self.data_dir.stat().st_uid not in (os.geteuid(), 0):
+            return f"{self.data_dir} belongs to another user, whose nodes could not read the job"
+        return ""
+
+    def _has_used_slot(self) -> bool:
+        return os.path.exists(self.data_dir / "0" / LOCATION_FILE) or bool(last_holders([self.data_dir]))
+
+    def write(self, call: Enqueue, called_at_ns: int) -> InboxEntry:
+        """Store an enqueue call so that it survives a power failure.
+
+        Raises:
+            OSError: The file cannot be written. The inbox then does not contain the call.
+        """
+        with contextlib.suppress(FileExistsError):
+            self.folder.mkdir(mode=0o700)
+            sync_directory(self.data_dir)
+        body = _pack(call)
+        entry = InboxEntry(called_at_ns, call.jobs[0][0], len(body))
+        temporary = self.folder / f"{entry.name}.{os.getpid()}.new"
+        try:
+            with open(temporary, "wb", opener=private_opener) as file:
+                file.writelines([_prefix_of(body), body])
+                file.flush()
+                os.fsync(file.fileno())
+            temporary.rename(self.folder / entry.name)
+        except OSError:
+            with contextlib.suppress(OSError):
+                temporary.unlink()
+            raise
+        # A node may already have read the file, so an error must no longer be reported as a refusal.
+        with contextlib.suppress(OSError):
+            sync_directory(self.folder)
+        return entry
+
+    def __contains__(self, entry: InboxEntry) -> bool:
+        return os.path.exists(self.folder / entry.name)
+
+    # --- readers ------------------------------------------------------------------------------------------------------
+
+    def record_node(self, *, has_join: bool) -> None:
+        """Record whether the node that now uses the data directory has the `join` setting."""
+        with contextlib.suppress(OSError):  # the disk may be full
+            if has_join:
+                (self.data_dir / JOINED_FILE).touch(0o600)
+            else:
+                (self.data_dir / JOINED_FILE).unlink(missing_ok=True)
+
+    def has_entries(self) -> bool:
+        """Return whether a call is waiting, without listing the whole directory."""
+        try:
+            with os.scandir(self.folder) as files:
+                return any(InboxEntry.parse(file.name) is not None for file in files)
+        except OSError:
+            return False
+
+    def entries(self) -> list[InboxEntry]:
+        """Return the waiting calls, oldest first."""
+        try:
+            return sorted(filter(None, map(InboxEntry.parse, os.listdir(self.folder))))
+        except OSError:
+            return []
+
+    def read(self, entry: InboxEntry) -> Enqueue:
+        """Return a stored call. Its delay counts from `entry.called_at_ns`.
+
+        Raises:
+            OSError: The file cannot be read.
+            WireInvalid: The file is damaged, or has the format of a newer zhero.
+        """
+        data = (self.folder / entry.name).read_bytes()
+        start = len(_MAGIC) + _CHECKSUM_BYTES
+        body = data[start:]
+        if data[:start] != _prefix_of(body):
+            raise WireInvalid("the file is damaged or has an unknown format")
+        # `is_resent`: if a node dies before it has removed the file, the next node submits the call again.
+        # `is_id_exposed`: the writer has returned the job's id, which must also work if the job is a duplicate.
+        call: Enqueue = replace(_unpack(body), is_resent=True, is_id_exposed=True)
+        return call
+
+    def remove(self, entries: list[InboxEntry]) -> None:
+        """Remove calls that the cluster has accepted.
+
+        Raises:
+            OSError: A file cannot be removed.
+        """
+        for entry in entries:
+            (self.folder / entry.name).unlink(missing_ok=True)
+        sync_directory(self.folder)

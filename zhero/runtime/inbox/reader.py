@@ -1,0 +1,186 @@
+"""Submit the calls in the inbox to the cluster, and remove each file once its jobs are accepted.
+
+The calls are ordinary enqueue calls, so delays, limits, custom ids and deduplication apply as usual. They go to the
+owner, which remembers their ids. A call that is submitted again after a crash therefore creates no second job.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import os
+import stat
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from ...cluster.private_files import try_lock
+from ...codec.encodings import WireError
+from ...core.schema.requests import Answer, Enqueue, Refusal, Refused
+from ...diagnostics.logger import LOG
+from ...errors import NotRunning
+from ...views.refusals import error_from_refusal
+from ..blocking import in_thread
+from .files import Inbox, InboxEntry
+
+BATCH_COUNT = 100
+BATCH_BYTES = 4 * 1024 * 1024
+"""The size at which a batch of calls is complete. A batch has at most `BATCH_COUNT` calls."""
+FIRST_SCAN_INTERVAL_S = 0.25
+SCAN_INTERVAL_S = 4.0
+"""The time between two scans. It starts at `FIRST_SCAN_INTERVAL_S` and doubles until it reaches this value.
+
+The first scans find the jobs of a process that looked for a node just before this node started.
+"""
+RETRY_INTERVAL_S = 3.0
+"""The time after which a refused call is submitted again."""
+_REFUSALS_OF_ONE_CALL = (Refusal.UNKNOWN_TASK, Refusal.TOO_LARGE, Refusal.PARAMS_INVALID)
+"""The refusals that do not keep the later calls from being accepted."""
+
+_Submitted = list[tuple[InboxEntry, Enqueue, concurrent.futures.Future[Answer]]]
+
+
+class InboxReader:
+    """A background task that moves the jobs in the inbox into the cluster.
+
+    Args:
+        submit: Passes a call to this process's node.
+        is_stopping: Returns whether the node has begun to shut down.
+    """
+
+    def __init__(
+        self,
+        inbox: Inbox,
+        submit: Callable[[Enqueue], concurrent.futures.Future[Answer]],
+        is_stopping: Callable[[], bool],
+    ) -> None:
+        self._inbox = inbox
+        self._submit = submit
+        self._is_stopping = is_stopping
+        self._lock: int | None = None
+        self._has_new_jobs = False
+        self._retry_at: dict[InboxEntry, float] = {}
+        self._last_problems: set[str] = set()
+        self._submitted = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Start reading. Return once the oldest calls are submitted, so that they precede those of this process."""
+        self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-inbox")
+        if self._inbox.has_entries():
+            await self._submitted.wait()
+
+    def has_new_jobs(self) -> bool:
+        """Return whether the inbox may have jobs that the cluster is about to accept."""
+        return self._has_new_jobs
+
+    async def close(self) -> None:
+        """Stop reading. The calls that have not been removed stay for the next node."""
+        task = self._task
+        if task is not None and task.get_loop() is asyncio.get_running_loop():
+            task.cancel()
+            await asyncio.wait([task])
+        self.unlock()
+
+    def unlock(self) -> None:
+        """Close the lock on the inbox. A forked child must call this too, or it would keep other nodes out."""
+        lock, self._lock = self._lock, None
+        if lock is not None:
+            os.close(lock)
+
+    async def _run(self) -> None:
+        interval_s = FIRST_SCAN_INTERVAL_S
+        while not self._is_stopping():
+            problems: set[str] = set()
+            try:
+                await self._scan(problems)
+            except NotRunning:
+                return
+            except OSError as error:
+                self._has_new_jobs = False
+                problems.add(str(error))
+            finally:
+                self.unlock()
+                self._submitted.set()
+            for problem in sorted(problems - self._last_problems):
+                LOG.warning("! jobs stay in the inbox for now path=%s error=%s", self._inbox.folder, problem)
+            self._last_problems = problems or (self._last_problems if self._retry_at else set())
+            await asyncio.sleep(interval_s)
+            interval_s = min(2 * interval_s, SCAN_INTERVAL_S)
+        self._submitted.set()
+
+    async def _scan(self, problems: set[str]) -> None:
+        """Submit the waiting calls. Add to `problems` the reasons why calls stay in the inbox."""
+        self._has_new_jobs = self._inbox.has_entries()
+        # Nodes that start together can each be the owner for a moment, so only one of them may read.
+        if not self._has_new_jobs or not self._try_lock():
+            return
+        entries = await in_thread("zhero-inbox", self._inbox.entries)
+        now = time.monotonic()
+        self._retry_at = {entry: self._retry_at[entry] for entry in self._retry_at.keys() & entries}
+        waiting = deque(entry for entry in entries if self._retry_at.get(entry, now) <= now)
+        accepted_count = 0
+        while waiting and not self._is_stopping():
+            batch = await in_thread("zhero-inbox", partial(self._read_batch, waiting, problems))
+            submitted = [(entry, call, self._submit(_with_remaining_delay(call, entry))) for entry, call in batch]
+            self._submitted.set()
+            finished, may_continue = await self._wait_for_answers(submitted, problems)
+            await in_thread("zhero-inbox", partial(self._inbox.remove, finished))
+            accepted_count += len(finished)
+            if not may_continue:
+                self._postpone(*waiting)  # so that later jobs do not overtake the refused ones
+                break
+        self._has_new_jobs = False
+        if accepted_count:
+            LOG.info("· jobs taken from the inbox path=%s calls=%d", self._inbox.folder, accepted_count)
+
+    def _try_lock(self) -> bool:
+        self._lock = os.open(self._inbox.folder, os.O_RDONLY | os.O_CLOEXEC)
+        for folder in (self._inbox.data_dir, self._inbox.folder):
+            if folder.stat().st_mode & stat.S_IWOTH:
+                raise PermissionError(f"any user could add jobs to {folder}; to fix this, run: chmod 700 {folder}")
+        return try_lock(self._lock)
+
+    def _read_batch(self, waiting: deque[InboxEntry], problems: set[str]) -> list[tuple[InboxEntry, Enqueue]]:
+        """Take the oldest entries from `waiting`, and read their calls. This method runs in a thread."""
+        batch: list[tuple[InboxEntry, Enqueue]] = []
+        size_bytes = 0
+        while waiting and len(batch) < BATCH_COUNT and size_bytes < BATCH_BYTES:
+            entry = waiting.popleft()
+            try:
+                batch.append((entry, self._inbox.read(entry)))
+                size_bytes += entry.size_bytes
+            except (OSError, WireError) as error:
+                problems.add(f"cannot read {entry.name}: {error}")
+                self._postpone(entry)
+        return batch
+
+    async def _wait_for_answers(self, submitted: _Submitted, problems: set[str]) -> tuple[list[InboxEntry], bool]:
+        """Return the entries that can be removed, and whether the cluster can accept more calls now."""
+        finished: list[InboxEntry] = []
+        may_continue = True
+        for entry, call, future in submitted:
+            answer = await asyncio.wrap_future(future)
+            if not isinstance(answer, Refused):
+                finished.append(entry)
+            elif answer.reason is Refusal.ALREADY_QUEUED:
+                LOG.warning("! duplicate job in the inbox dropped task=%s: %s", call.task, error_from_refusal(answer))
+                finished.append(entry)
+            else:
+                # The writer has reported the job as accepted, so keep it. A later deploy may add its task.
+                if not self._is_stopping():
+                    problems.add(f"task {call.task}: {error_from_refusal(answer)}")
+                self._postpone(entry)
+                may_continue = may_continue and answer.reason in _REFUSALS_OF_ONE_CALL
+        return finished, may_continue
+
+    def _postpone(self, *entries: InboxEntry) -> None:
+        self._retry_at.update(dict.fromkeys(entries, time.monotonic() + RETRY_INTERVAL_S))
+
+
+def _with_remaining_delay(call: Enqueue, entry: InboxEntry) -> Enqueue:
+    """Return the call without the part of its delay that has passed in the inbox."""
+    waited_ms = (time.time_ns() - entry.called_at_ns) // 1_000_000  # rounded down, so that no job starts early
+    return replace(call, delay_ms=max(0, call.delay_ms - waited_ms)) if call.delay_ms else call
