@@ -16,6 +16,7 @@ PUBLIC = [
     "Node",
     "Task",
     "current",
+    "enqueue_sync",
     "run",
     "serve",
     "task",

@@ -30,10 +30,11 @@ core.message_router
 core.engine
 cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox runtime.program_exit
 views runtime.callers runtime.journal runtime.alarm runtime.lookups
-settings runtime.execution runtime.log_limit runtime.network
+settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 exports queries tasks runtime.driver
 hub runtime.adoption runtime.lifecycle
 admin client node
+producer
 testing hosting.serving hosting.worker_boot web
 hosting.substitute
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy

@@ -75,6 +75,7 @@ from .runtime.execution.main_module import refuse_while_imported
 from .runtime.mailbox import Mailbox, ThreadCall
 from .runtime.network.connection import ClientConnection
 from .settings import resolve as settings
+from .settings.resolve import Settings
 from .tasks.job import require_no_event_loop
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .views.log import sanitize_untrusted
@@ -236,7 +237,7 @@ class Client(Hub):
     ) -> None:
         super().__init__()
         self.around = enqueue_middleware(parse_hub_middleware(middleware))
-        self.settings = settings.resolve(
+        resolved = settings.resolve(
             cluster=cluster,
             join=join,
             runtime_dir=runtime_dir,
@@ -246,7 +247,11 @@ class Client(Hub):
             key_file=key_file,
             allow=allow,
         )
-        self._timeout_s = timeout
+        self._set_up(resolved, timeout)
+
+    def _set_up(self, resolved: Settings, timeout_s: float) -> None:
+        self.settings = resolved
+        self._timeout_s = timeout_s
         self._cluster = self.settings.as_cluster()
         self._incarnation: (
             Incarnation  # set on opening: an identity created before a fork would be shared by all children

@@ -26,7 +26,7 @@ from ._version import __version__
 from .cluster.secrets import permissions_warning
 from .core.limits import BOUNDS, PROFILES
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft
-from .core.schema.requests import Answer, Call
+from .core.schema.requests import Answer, Call, Enqueue, Refusal
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import TaskSpec
 from .core.schema.workflows import WORKFLOW_TASK
@@ -41,6 +41,8 @@ from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import refuse_while_imported
+from .runtime.inbox.files import Inbox
+from .runtime.inbox.reader import InboxReader
 from .runtime.journal.data_dir import DataDir, lock_free_slot
 from .runtime.lifecycle import Lifecycle
 from .runtime.network.network import NetworkConfig
@@ -53,12 +55,13 @@ from .tasks.internals import internals
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
-from .tasks.running_nodes import running_nodes
+from .tasks.running_nodes import add_created_node, running_nodes
 from .tasks.schedule_jobs import run_schedule_job
 from .tasks.starts import bind_limits, permit_tasks_for
 from .tasks.task import Task
 from .views.events import BUFFER_MAX_COUNT, Events, to_public_event
 from .views.models import MemberView
+from .views.refusals import error_from_refusal
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -240,11 +243,13 @@ class Node(Hub):
         self._driver: Driver | None = None
         self._data_directory: DataDir | None = None
         self._adoption: JournalAdopter | None = None
+        self._inbox: InboxReader | None = None
         self._lifecycle = Lifecycle(self.name, self.settings.drain_timeout, self._open, self._on_fork)
         self._events: weakref.WeakSet[Events] = weakref.WeakSet()
         source = self.settings.tasks or () if tasks is None else tasks
         is_collection = isinstance(source, Iterable) and not isinstance(source, str | Mapping)
         self.set_tasks(cast("Iterable[Any]", source) if is_collection else [source])
+        add_created_node(self)
 
     # --- tasks and actions ----------------------------------------------------------------------------------------
 
@@ -438,11 +443,22 @@ class Node(Hub):
             )
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.stop
-            driver.lookups.is_recovering = adoption.is_recovering
             adoption.start()
+        if data_directory is not None and config.data_dir is not None:
+            inbox = Inbox(config.data_dir)
+            inbox.record_node(has_join=bool(config.join))
+            self._inbox = InboxReader(inbox, driver.ask_soon, lambda: self.state not in ("starting", "running"))
+            stack.push_async_callback(self._inbox.close)
+            driver.lookups.is_recovering = self._has_jobs_on_disk
+            await self._inbox.start()
         reloader_watch = asyncio.create_task(self._stop_if_reloader())
         stack.callback(lambda: reloader_watch.get_loop().is_closed() or reloader_watch.cancel())
         return driver
+
+    def _has_jobs_on_disk(self) -> bool:
+        """Return whether the cluster is about to receive jobs from an orphaned journal or from the inbox."""
+        is_recovering = self._adoption is not None and self._adoption.is_recovering()
+        return is_recovering or (self._inbox is not None and self._inbox.has_new_jobs())
 
     async def _stop_if_reloader(self) -> None:
         """Stop the node if this process turns out to be the auto-reloader of a development server."""
@@ -568,6 +584,8 @@ class Node(Hub):
             self._data_directory.close()
         if self._adoption is not None:
             self._adoption.close_in_child()
+        if self._inbox is not None:
+            self._inbox.unlock()
 
     # --- members and events ---------------------------------------------------------------------------------------
 
@@ -687,6 +705,14 @@ class Node(Hub):
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call to the engine from any thread, and return a future of its reply."""
         return self._running().ask_soon(call)
+
+    def check_enqueue(self, call: Enqueue) -> None:
+        """Raise the error with which this node would refuse an enqueue call now. Safe to call from any thread."""
+        refused = None if self._driver is None else self._driver.foresee_refusal(call)
+        # The engine may not have received the tasks that another thread has just set.
+        if refused is not None and not (refused.reason is Refusal.UNKNOWN_TASK and call.task in self._tasks):
+            self._running()  # In a forked child, the engine's state is that of the parent at the fork.
+            raise error_from_refusal(refused)
 
     def _running(self) -> Driver:
         driver = self._driver

@@ -143,6 +143,8 @@ class Engine:
         self._ownership = components.ownership
         self._task_tables = components.task_tables
         self._calls = components.calls
+        self.foresee_refusal = self._calls.foresee_refusal
+        """Returns the refusal that an enqueue call is certain to get, or None. Any thread may call it."""
         self._transfers = components.transfers
         self._flows = components.flows
         self._eviction = components.eviction

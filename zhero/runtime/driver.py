@@ -407,6 +407,16 @@ class Driver:
             raise self._not_running_error()
         return self._engine.members(self.clock.now_ms())
 
+    def foresee_refusal(self, call: Enqueue) -> Refused | None:
+        """Return the refusal that an enqueue call is certain to get, or None. Safe to call from any thread.
+
+        Raises:
+            NotRunning: The node has stopped.
+        """
+        if not self._running:
+            raise self._not_running_error()
+        return self._engine.foresee_refusal(call)
+
     def _submit(self, ref: int, call: Call) -> None:
         """Pass a call from this process to the engine. `ref` is the number that identifies the engine's reply."""
         engine, now_ms = self._engine, self.clock.now_ms()

@@ -191,6 +191,15 @@ class Settings:
         """
         return [self.data_dir, *self.former_slots()] if self.uses_journal_slot and self.data_dir is not None else []
 
+    def possible_data_dir(self) -> Path | None:
+        """Return the directory in which the cluster's nodes may keep journals, or None if a setting disables them."""
+        if self.durability == "memory":
+            return None
+        # A process such as `python -c` has no journal by default, although the server in the same folder has one.
+        if self.data_dir is None and self.origins["data_dir"] == "default":
+            return _journal_root(self.project) / self.cluster
+        return self.data_dir
+
     def former_slots(self) -> list[Path]:
         """Return the directories that might still contain journals from earlier deployments of the application."""
         if not self.uses_journal_slot or is_test():

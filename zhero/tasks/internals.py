@@ -27,11 +27,12 @@ from .failures import retries_timeouts, with_retry_policy
 from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
 from .inline import run_inline
-from .job import NO_OPTIONS, Channel, Job, JobOptions
+from .job import NO_OPTIONS, Channel, Job, JobOptions, enqueue_encoded_soon
 from .middleware import MiddlewareLike, enqueue_middleware, with_middleware
 from .options import Executor, TaskDefinition
 from .param_limits import with_param_limits
-from .running_nodes import BIND_HINT, default_node
+from .periodic_calls import enqueue_periodic_soon
+from .running_nodes import BIND_HINT, any_channel, default_node
 from .signature import Signature
 from .unique import parse_unique as read_unique
 from .unique import with_defaults
@@ -443,6 +444,14 @@ class TaskInternals:
 
     def _node(self) -> Channel:
         return self._hub or default_node(f"task {self.name}", BIND_HINT)
+
+    def _any_channel(self) -> Channel:
+        return self._hub or any_channel(self.name, self._instance or self)
+
+    def _enqueue_soon(self, channel: Channel, data: bytes) -> Job[Any]:
+        if self._definition.spec.is_periodic:
+            return enqueue_periodic_soon(channel, self.name, data, self._job_options)
+        return enqueue_encoded_soon(channel, self.name, data, self._job_options)
 
     def _source(self) -> TaskSource:
         """Return the module name and attribute name that a child process uses to import this task."""

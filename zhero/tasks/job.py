@@ -87,6 +87,9 @@ class Channel(ABC):
         """Send a request to the cluster, and return a future for the reply. Safe to call from any thread."""
         ...
 
+    def check_enqueue(self, call: Enqueue) -> None:  # noqa: B027  # only a node knows the state of the cluster
+        """Raise the error with which the cluster would refuse `call`, if this process can know it without waiting."""
+
     def renew_ids(self) -> None:
         """Reseed the generator of job ids, so that a forked child process and its parent generate different ids."""
         first = IdSource(int.from_bytes(os.urandom(8))).take()
@@ -404,8 +407,10 @@ def enqueue_encoded_soon(channel: Channel, task: str, data: bytes, job_options: 
     call = _build_single_enqueue(channel, task, data, job_options)
     call.is_id_exposed = True
     if not (channel.around or job_options.around):
+        channel.check_enqueue(call)
         return Job(channel, task, call.jobs[0][0], channel.ask_soon(call), call.key)
     with run_enqueue_hooks(call, (*channel.around, *job_options.around)):
+        channel.check_enqueue(call)
         return Job(channel, task, call.jobs[0][0], channel.ask_soon(call), call.key)
 
 

@@ -120,6 +120,7 @@ class Calls:
         )
         jobs = self.jobs = JobCalls(member_list, shards, scheduler, waiters, routing, replies, limits, outbox, stop)
         enqueues = EnqueueCalls(member_list, shards, ownership, scheduler, admission, waiters, routing, replies, limits)
+        self._enqueues = enqueues
         schedules = ScheduleCalls(member_list, shards, scheduler, routing, replies)
         cluster = self._cluster = ClusterCalls(
             member_list,
@@ -182,6 +183,11 @@ class Calls:
             self._defer(caller, call)
         else:
             self._entry_handlers[type(call)](caller, call, now_ms)
+
+    def foresee_refusal(self, call: Enqueue) -> Refused | None:
+        """Return the refusal that an enqueue call would get now, if it is certain. Any thread may call this method."""
+        refused = self._enqueues.foresee_refusal(call)
+        return None if refused is None or self._must_defer(call) else refused
 
     def _route_restore(self, caller: Caller, call: Call, now_ms: int) -> None:
         refused = refuse_old_members(self._member_list)

@@ -73,6 +73,7 @@ class EnqueueCalls:
         elif (
             call.delay_ms
             or call.keyed
+            or call.is_resent  # only the owner recognizes a call that another node has submitted before
             or call.replaces
             or call.unique is not None
             or call.steps
@@ -93,6 +94,24 @@ class EnqueueCalls:
             self._routing.route(caller, call, now_ms, to_owner=True)
         else:
             self._put(self._shards.own, caller, call, now_ms)
+
+    def foresee_refusal(self, call: Enqueue) -> Refused | None:
+        """Return the refusal that `enqueue` would send now for one new job, or None if none is certain.
+
+        This method changes nothing and iterates over nothing that changes, so any thread may call it.
+        """
+        members, own = self._member_list, self._shards.own
+        if call.keyed:  # The call is accepted in any state if the job exists.
+            return None
+        if call.task not in members.specs:  # This dict is briefly incomplete while it is rebuilt.
+            is_missing = all(call.task not in member.specs for member in (members.local, *members.others))
+            return Refused(Refusal.UNKNOWN_TASK, call.task) if is_missing and not members.awaits_task_tables else None
+        refused = self._admission.check_capacity(1, len(call.jobs[0][1]))
+        if refused is None or refused.reason is Refusal.NO_MAJORITY:
+            return refused
+        # The owner may have the capacity that this node lacks, and a duplicate of a unique job needs none.
+        needs_owner = call.delay_ms or call.unique or call.steps or call.task in own.shard.coordinated_tasks
+        return None if needs_owner or self._admission.is_draining else refused
 
     def _may_not_know_all_tasks(self) -> bool:
         """Return whether this node has just joined, so that the owner knows better which tasks the cluster has."""
