@@ -9,7 +9,7 @@ import pytest
 
 from zhero.core.schema.values import Disposition, RunReport, Status
 from zhero.errors import Discard, Retry, TaskInvalid
-from zhero.runtime.execution.child import find_function
+from zhero.runtime.execution.children.imports import find_function
 from zhero.runtime.execution.results import call_task
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task

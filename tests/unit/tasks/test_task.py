@@ -16,7 +16,7 @@ from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.values import Header, Run, TaskSpec
 from zhero.errors import NotBound, ParamsInvalid, TaskInvalid
 from zhero.runtime.execution.backoff import Backoff
-from zhero.runtime.execution.child import find_function
+from zhero.runtime.execution.children.imports import find_function
 from zhero.runtime.execution.context import RUNNING, RunningJob
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.running_nodes import running_nodes

@@ -15,7 +15,7 @@ import pytest
 
 from zhero.codec.values import decode
 from zhero.errors import TaskInvalid
-from zhero.runtime.execution.child import find_function
+from zhero.runtime.execution.children.imports import find_function
 from zhero.tasks.decorator import task
 
 from ..runtime.execution.test_executor import Harness

@@ -21,7 +21,7 @@ from ...core.schema.ids import display_id
 from ...core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, scheduled_run_of
 from ...core.schema.schedules import scheduled_at_ms
 from ...core.schema.values import Progress, Run, Status
-from ...errors import NotRunning, ParamsInvalid
+from ...errors import Interrupted, NotRunning, ParamsInvalid
 from ...views.redaction import Redactor
 from ..cron import in_zone
 from .progress import parse_progress
@@ -191,9 +191,30 @@ class Context:
         """Whether the job has been asked to stop.
 
         A job that runs in a thread cannot be interrupted, so it should check this regularly and exit. Coroutines are
-        cancelled and child processes are killed, so they need not check.
+        cancelled and jobs in child processes get `Interrupted`, so they need not check.
         """
         return self._running.stop is not None
+
+    def interrupt_with(self, convert: Callable[[Interrupted], BaseException]) -> None:
+        """Choose the exception that this run gets in place of `Interrupted`. Call this in the task or its middleware.
+
+        Only a job in a child process can get `Interrupted`. The outcome of the job does not depend on the exception.
+
+        Example:
+            ```python
+            zhero.current().interrupt_with(lambda error: OutOfTime() if error.reason == "timeout" else error)
+            ```
+
+        Args:
+            convert: A function that receives the `Interrupted` and returns the exception to raise. It runs in a signal
+                handler, so it must not block.
+
+        Raises:
+            TypeError: `convert` is not callable.
+        """
+        if not callable(convert):
+            raise TypeError(f"interrupt_with takes a function that returns an exception, not {convert!r}")
+        INTERRUPT_WITH.set(convert)
 
     @property
     def saved(self) -> Any:
@@ -263,6 +284,8 @@ ON_PROGRESS: ContextVar[ProgressCallback] = ContextVar("zhero_report")
 """The callback that receives the current job's progress."""
 ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
+INTERRUPT_WITH: ContextVar[Callable[[Interrupted], BaseException]] = ContextVar("zhero_interrupt_with")
+"""The function that the current job has passed to `Context.interrupt_with`."""
 # `RUNNING` is set only for jobs that occupy a worker slot, and a direct call occupies none.
 INLINE: ContextVar[Context] = ContextVar("zhero_inline")
 """The `Context` of a task that was called directly with `task.run()`, instead of being enqueued.

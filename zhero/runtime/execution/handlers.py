@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import field, replace
 from typing import Any, Literal
 
 from ...core.lazy_dataclass import dataclass
@@ -42,6 +42,21 @@ class TaskSource:
 
 
 @dataclass(frozen=True, slots=True)
+class ChildOptions:
+    """The options of a task that runs in a child process.
+
+    Attributes:
+        grace_ms: The time between the interrupt of a job and the kill of its process.
+        jobs: The number of this task's jobs after which a child is replaced, or None for no limit.
+        memory_bytes: The resident memory above which a child is replaced after a job, or None for no limit.
+    """
+
+    grace_ms: int = 5_000
+    jobs: int | None = None
+    memory_bytes: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Handler:
     """The parts of a task definition that the executor needs.
 
@@ -57,6 +72,7 @@ class Handler:
             when it runs in a thread.
         retries_timeouts: Whether a run that has timed out may be retried.
         is_exclusive: Whether the task has limits or a deduplication rule, so that a running job can block other jobs.
+        child: The options that apply in "process" mode.
     """
 
     name: str
@@ -71,6 +87,7 @@ class Handler:
     polls_stop: bool = False
     retries_timeouts: bool = True
     is_exclusive: bool = False
+    child: ChildOptions = field(default_factory=ChildOptions)
 
     def sensitive_in(self, run: Run) -> tuple[str, ...]:
         """Return the names of the parameters that are sensitive now, or were when the job was enqueued."""
@@ -99,14 +116,14 @@ class Handler:
             result = replace(result, failure=redact_failure(result.failure, run.params, sensitive))
         # After a timeout, the job fails regardless of what it returned or raised.
         if stop is Status.TIMED_OUT:
-            trace = result.failure.traceback if isinstance(result, Raised) and self.mode == "async" else ""
+            trace = result.failure.traceback if isinstance(result, Raised) and self.mode != "thread" else ""
             text = f"timed out after {(self.timeout_ms or 0) / 1000:g} s"
             result = Raised(Failure("JobTimedOut", text, trace), "retry" if self.retries_timeouts else "dead", stop)
         # A job that returned a value succeeds even if it was cancelled. If it raised instead, it counts as cancelled.
         if isinstance(result, Outcome):
             return RunReport(run.job, run.attempt, Disposition.DONE, result)
         if stop is Status.CANCELLED:
-            cause = None if result.failure.kind == "CancelledError" else result.failure
+            cause = None if result.failure.kind in ("CancelledError", "Interrupted") else result.failure
             return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED, failure=cause))
         outcome = Outcome(result.status, failure=result.failure)
         if result.action in ("snooze", "rest"):

@@ -12,6 +12,8 @@ from __future__ import annotations
 import importlib.util
 import os
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from types import ModuleType
 
 from ...diagnostics.logger import LOG
@@ -23,6 +25,7 @@ GUARD_HINT = 'move the startup code under `if __name__ == "__main__":`'
 
 _log = LOG
 _importing: list[str] = []  # the program's path while `import_main` runs
+_is_importing_tasks = False
 
 
 class StopMainImport(BaseException):
@@ -46,6 +49,22 @@ def refuse_while_imported() -> None:
             "a node or client was started while multiprocessing was importing the main module in a child process: "
             f"{GUARD_HINT}"
         )
+
+
+@contextmanager
+def importing_tasks() -> Generator[None]:
+    """Mark the `with` block as an import of the application's modules in a child process or the fork server."""
+    global _is_importing_tasks
+    previous, _is_importing_tasks = _is_importing_tasks, True
+    try:
+        yield
+    finally:
+        _is_importing_tasks = previous
+
+
+def is_importing_tasks() -> bool:
+    """Return whether a child process or the fork server is importing a module, which must then start no node."""
+    return _is_importing_tasks
 
 
 def main_module_name() -> str | None:

@@ -1,0 +1,67 @@
+"""The options `grace`, `jobs_per_child` and `child_memory`, and the argument of `on_child_start`."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+import zhero
+from zhero.runtime.execution.handlers import ChildOptions
+
+
+def convert() -> None:
+    pass
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, ChildOptions(5_000, None, None)),
+        ({"grace": 0, "jobs_per_child": 3}, ChildOptions(0, 3, None)),
+        ({"grace": timedelta(seconds=2), "child_memory": "1.5GiB"}, ChildOptions(2_000, None, 3 * 2**29)),
+        ({"child_memory": "200 MB"}, ChildOptions(5_000, None, 200_000_000)),
+        ({"child_memory": 2**30}, ChildOptions(5_000, None, 2**30)),
+    ],
+)
+def test_options_reach_the_handler(options: dict[str, Any], expected: ChildOptions) -> None:
+    assert zhero.task(executor="process", **options)(convert).handler(None).child == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("grace", -1), ("jobs_per_child", 0), ("jobs_per_child", True), ("child_memory", "big"), ("child_memory", 512)],
+)
+def test_invalid_value_is_refused(name: str, value: Any) -> None:
+    with pytest.raises(zhero.TaskInvalid, match=f"{name}="):
+        zhero.task(executor="process", **{name: value})(convert)
+
+
+@pytest.mark.parametrize("options", [{"grace": 5}, {"jobs_per_child": 1}, {"child_memory": "1GiB"}])
+def test_option_is_refused_with_another_executor(options: dict[str, Any]) -> None:
+    with pytest.raises(zhero.TaskInvalid, match="add executor='process'"):
+        zhero.task(**options)(convert)
+
+
+def test_task_class_keeps_its_own_attributes_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    class Remind(zhero.Task):
+        name = "remind"
+        grace: Any = "three days"
+        trace = True
+
+        def run(self) -> None:
+            pass
+
+    assert Remind().grace == "three days"
+    assert "grace is not used as an option" in caplog.text
+
+
+async def coroutine() -> None:
+    pass
+
+
+@pytest.mark.parametrize("function", [lambda: None, coroutine, test_invalid_value_is_refused, print])
+def test_hook_that_a_child_cannot_call_is_refused(function: Any) -> None:
+    with pytest.raises(zhero.ConfigError, match="top level of a module"):
+        zhero.on_child_start(function)

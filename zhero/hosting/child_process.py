@@ -1,0 +1,78 @@
+"""The entry point of the fork server and its child processes, and the node as the code in a child process sees it."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import os
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, contextmanager
+
+from ..core.schema.requests import Answer, Call
+from ..hub import Hub
+from ..runtime.execution.children import fork_server
+from ..runtime.execution.children.link import Link
+from ..runtime.execution.children.program import Program
+from ..runtime.execution.parent import set_parent_node
+from ..tasks.running_nodes import running_nodes
+
+
+class ParentNode(Hub):
+    """A proxy in a child process for the node that has started the child.
+
+    The node frees the job's worker slot for as long as the child waits for a result.
+
+    Attributes:
+        name: The node's name.
+    """
+
+    def __init__(self, link: Link, program: Program) -> None:
+        super().__init__()
+        self.name = program.node_name
+        self.payload_max_bytes = program.payload_max_bytes
+        self._link = link
+
+    async def ask(self, call: Call) -> Answer:
+        """Send a call to the node and wait for its reply."""
+        return await asyncio.wrap_future(self._link.call(call))
+
+    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
+        """Send a call to the node from any thread, and return a future of its reply."""
+        return self._link.call(call)
+
+    @asynccontextmanager
+    async def waiting(self) -> AsyncGenerator[None]:
+        """Return an async context manager that, if a wait times out, continues only when the job has a slot again."""
+        try:
+            yield
+        except TimeoutError:
+            for resumed in self._link.abandoned_waits():
+                await asyncio.shield(asyncio.wrap_future(resumed))
+            raise
+
+    @contextmanager
+    def waiting_sync(self) -> Generator[None]:
+        """Return a context manager that, if a wait times out, continues only when the job has a slot again."""
+        try:
+            yield
+        except TimeoutError:
+            concurrent.futures.wait(self._link.abandoned_waits())
+            raise
+
+
+def main() -> None:
+    """Run the fork server or a child process."""
+    fork_server.main(_connect)
+
+
+def _connect(link: Link, program: Program) -> None:
+    node = ParentNode(link, program)
+    set_parent_node(node)
+    running_nodes.append(node)
+
+    def disconnect() -> None:
+        set_parent_node(None)
+        if node in running_nodes:
+            running_nodes.remove(node)
+
+    os.register_at_fork(after_in_child=disconnect)  # a process that a job forks does not have the connection

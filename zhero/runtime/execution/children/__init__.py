@@ -1,0 +1,13 @@
+"""Run jobs in child processes.
+
+    node --starts--> fork server --forks--> child, child, ...
+      |                                       |
+      +----------- one socket each -----------+
+
+| process     | modules                                                                 |
+|-------------|-------------------------------------------------------------------------|
+| node        | `pool`, `launcher` (controls the fork server), `connection` (one child) |
+| fork server | `fork_server`, `fork_safety`                                            |
+| child       | `job_loop`, `link` (its connection), `interrupts`                       |
+| several     | `protocol`, `program`, `imports`, `hooks`, `logs`, `frameworks`         |
+"""

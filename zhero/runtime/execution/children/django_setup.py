@@ -1,0 +1,59 @@
+"""Set up Django in a child process, if the node's process has set it up.
+
+This module is not part of `zhero.django`, because a project with native tasks never imports that package.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Generator
+from contextlib import AbstractContextManager, contextmanager
+from importlib import import_module
+from typing import Any
+
+from .frameworks import Framework
+
+
+def describe() -> Framework | None:
+    """In the node, return how a child process sets up Django, or None if this process has no Django project."""
+    apps: Any = getattr(sys.modules.get("django.apps"), "apps", None)
+    if apps is None or not apps.ready:
+        return None
+    settings: Any = import_module("django.conf").settings
+    # An attribute of overridden settings, as in a test, is None.
+    module = settings.SETTINGS_MODULE or os.environ.get("DJANGO_SETTINGS_MODULE")
+    if not module:  # the program calls `settings.configure`, and so sets up Django itself
+        return None
+    names = {alias: str(options["NAME"]) for alias, options in settings.DATABASES.items() if options.get("NAME")}
+    return Framework("Django", __name__, [module, names])
+
+
+def set_up(settings_module: str, database_names: dict[str, str]) -> None:
+    """Load the settings and the apps."""
+    os.environ["DJANGO_SETTINGS_MODULE"] = settings_module
+    databases = import_module("django.conf").settings.DATABASES
+    # A test runner replaces the names, and a job of a test must not use the real database.
+    for alias in databases.keys() & database_names.keys():
+        databases[alias]["NAME"] = database_names[alias]
+    import_module("django").setup()
+
+
+def before_fork() -> None:
+    """Close the database connections that imports have opened. Django opens new ones on demand."""
+    import_module("django.db").connections.close_all()
+
+
+def around_job() -> AbstractContextManager[None]:
+    """Close unusable and obsolete database connections before and after a job, as Django does for a request."""
+    return _fresh_connections(import_module("django.db"))
+
+
+@contextmanager
+def _fresh_connections(db: Any) -> Generator[None]:
+    db.reset_queries()
+    db.close_old_connections()
+    try:
+        yield
+    finally:
+        db.close_old_connections()

@@ -1,0 +1,210 @@
+"""The fork server: a process that imports the program once, starts the child processes and cleans up after them.
+
+It is a fresh interpreter and not a fork of the node, so children inherit none of the node's threads and connections.
+Each child leads a process group. The server kills that group when the child exits, and all groups when the node exits.
+
+The node sends the `Program` with a length prefix. After that, it sends one byte with a socket's descriptor for each new
+child. The server replies with lines of JSON:
+
+    ["ready"]                   the server can start children
+    ["unsafe", reason]          the server exits, because it cannot fork after importing the program
+    ["started", pid]            the reply to a request for a child, or else:
+    ["failed", errno, text]
+    ["exited", pid, code]       the code is -N if signal N killed the child
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import gc
+import json
+import os
+import select
+import signal
+import socket
+import sys
+from types import FrameType
+from typing import Literal, NoReturn
+
+from .fork_safety import find_obstacle, open_descriptors
+from .job_loop import Connect, flush_streams, run_jobs
+from .link import Link
+from .program import Loader, Program
+
+Mode = Literal["preload", "fork", "spawn"]
+"""How the server starts children: by a fork after importing the program, by a plain fork, or as fresh interpreters."""
+
+COMMAND = ("-P", "-c", "from zhero.hosting.child_process import main; main()")
+"""The interpreter's arguments. The mode or "child", a socket's descriptor and the parent's process id follow."""
+LENGTH_PREFIX_BYTES = 4
+PARENT_CHECK_S = 1.0
+"""The interval at which the server checks that the node is alive, where the kernel does not notify it."""
+
+_PR_SET_PDEATHSIG = 1
+
+
+def main(connect: Connect) -> NoReturn:
+    """Run this process as a fork server, or as a child that was started as a fresh interpreter."""
+    mode, descriptor, parent = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+    _signal_at_parent_exit(signal.SIGKILL, parent)
+    _ignore_node_signals()
+    os.set_inheritable(descriptor, False)  # subprocesses must not keep the connection open
+    connection = socket.socket(fileno=descriptor)
+    if mode == "child":
+        run_jobs(Link(connection), None, connect)
+    length = int.from_bytes(_receive_exactly(connection, LENGTH_PREFIX_BYTES))
+    program = Program.unpack(_receive_exactly(connection, length))
+    loader = _preload(program, connection) if mode == "preload" else None
+    child_end = _Server(connection, parent, can_fork=mode != "spawn").serve()
+    run_jobs(Link(child_end), loader, connect)
+
+
+def _preload(program: Program, connection: socket.socket) -> Loader:
+    """Import the program. If children cannot be forked afterwards, notify the node and exit."""
+    loader, descriptors = Loader(program), open_descriptors()
+    try:
+        loader.preload(program)
+    except BaseException as error:  # each child repeats the import, and fails its job with the traceback
+        obstacle = f"importing the program raises {type(error).__name__}"
+    else:
+        gc.collect()  # closes files and connections that are no longer referenced
+        obstacle = find_obstacle(descriptors)
+    flush_streams()  # otherwise each child would write the buffered output again
+    if obstacle:
+        _send(connection, "unsafe", obstacle)
+        os.killpg(0, signal.SIGKILL)
+    gc.freeze()  # a collection in a child would write to every object, and so copy the shared memory
+    return loader
+
+
+class _Server:
+    """The main loop of the fork server."""
+
+    def __init__(self, connection: socket.socket, node_pid: int, *, can_fork: bool) -> None:
+        self._connection = connection
+        self._node_pid = node_pid
+        self._can_fork = can_fork
+        self._children: set[int] = set()
+        self._wakeups, self._wakeup_sender = socket.socketpair()
+        self._wakeup_sender.setblocking(False)
+        signal.set_wakeup_fd(self._wakeup_sender.fileno(), warn_on_full_buffer=False)
+        self._program_handler = signal.signal(signal.SIGCHLD, _ignore)
+        # A fork of the node can keep the connection open, so its end does not always show that the node has exited.
+        _signal_at_parent_exit(signal.SIGCHLD, node_pid)
+
+    def serve(self) -> socket.socket:
+        """Serve the node until it exits. Return only in a forked child, with the child's connection to the node."""
+        _send(self._connection, "ready")
+        poller = select.poll()
+        poller.register(self._connection, select.POLLIN)
+        poller.register(self._wakeups, select.POLLIN)
+        while os.getppid() == self._node_pid:
+            readable = dict(poller.poll(1000 * PARENT_CHECK_S))
+            if self._wakeups.fileno() in readable:
+                self._wakeups.recv(4096)
+                self._reap()
+            if self._connection.fileno() in readable:
+                try:
+                    request, descriptors, _, _ = socket.recv_fds(self._connection, 1, 1)
+                except ConnectionError:
+                    break
+                if not request:
+                    break
+                if self._start_child(descriptors[0]):
+                    return socket.socket(fileno=descriptors[0])
+        self._exit()
+
+    def _start_child(self, descriptor: int) -> bool:
+        """Start a child process. Return True in a forked child, and False in the server."""
+        server_pid = os.getpid()
+        os.set_inheritable(descriptor, not self._can_fork)
+        try:
+            if self._can_fork:
+                pid = os.fork()
+            else:
+                command = [sys.executable, *COMMAND, "child", str(descriptor), str(server_pid)]
+                pid = os.posix_spawn(sys.executable, command, os.environ, setpgroup=0)
+        except OSError as error:
+            _send(self._connection, "failed", error.errno, error.strerror)
+        else:
+            if pid == 0:
+                self._become_child(server_pid)
+                return True
+            # The child also does this, but the node may kill the group before the child has run.
+            with contextlib.suppress(OSError):
+                os.setpgid(pid, pid)
+            self._children.add(pid)
+            _send(self._connection, "started", pid)
+        os.close(descriptor)
+        return False
+
+    def _become_child(self, server_pid: int) -> None:
+        os.setpgid(0, 0)
+        _signal_at_parent_exit(signal.SIGKILL, server_pid)
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, self._program_handler or signal.SIG_DFL)
+        for inherited in (self._connection, self._wakeups, self._wakeup_sender):
+            inherited.close()
+        # The exit functions of the imports would clean up what other children still use, such as a temporary directory.
+        atexit._clear()  # pyright: ignore[reportPrivateUsage]
+        # Python reseeds `random` after a fork, but NumPy would produce the same numbers in every child.
+        if (numpy_random := sys.modules.get("numpy.random")) is not None:
+            numpy_random.seed()
+
+    def _reap(self) -> None:
+        for pid in list(self._children):
+            reaped, status = os.waitpid(pid, os.WNOHANG)
+            if reaped:
+                self._children.remove(pid)
+                kill_group(pid)
+                _send(self._connection, "exited", pid, os.waitstatus_to_exitcode(status))
+
+    def _exit(self) -> NoReturn:
+        for pid in self._children:
+            kill_group(pid)
+        for pid in self._children:
+            os.waitpid(pid, 0)
+        os.killpg(0, signal.SIGKILL)  # includes processes that imports have started
+        os._exit(0)
+
+
+def kill_group(pid: int) -> None:
+    """Kill the process group that the process `pid` leads or has led, if the group still has members."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        os.killpg(pid, signal.SIGKILL)
+
+
+def _send(connection: socket.socket, *fields: object) -> None:
+    with contextlib.suppress(ConnectionError):  # the main loop notices that the node has exited
+        connection.sendall(json.dumps(fields).encode() + b"\n")
+
+
+def _receive_exactly(connection: socket.socket, count: int) -> bytes:
+    received = b""
+    while len(received) < count:
+        if not (data := connection.recv(count - len(received))):
+            os._exit(0)
+        received += data
+    return received
+
+
+def _signal_at_parent_exit(number: int, parent: int) -> None:
+    """On Linux, ask the kernel to send a signal when the parent exits. This works even if a job holds the GIL."""
+    if sys.platform == "linux":
+        import ctypes  # imported late: the node does not need it
+
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
+    if os.getppid() != parent:  # the parent exited before the `prctl` call
+        os._exit(1)
+
+
+def _ignore_node_signals() -> None:
+    # Ctrl-C and service managers address the node, which drains and then stops its children. SIGUSR1 matters only
+    # during a job. Use a handler and not SIG_IGN, because processes that a job starts would inherit SIG_IGN.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1):
+        signal.signal(number, _ignore)
+
+
+def _ignore(number: int, frame: FrameType | None) -> None:
+    pass

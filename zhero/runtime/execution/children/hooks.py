@@ -1,0 +1,58 @@
+"""The functions that an application runs at the start of each child process."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import TypeVar
+
+from ....errors import ConfigError
+from ..handlers import TaskSource
+from .imports import source_of
+
+F = TypeVar("F", bound=Callable[[], object])
+
+registered: dict[TaskSource, Callable[[], object]] = {}
+"""The hooks of this process, in order of registration."""
+
+
+def on_child_start(function: F) -> F:
+    """Register a function that runs once in each child process, before the first job (`executor="process"`).
+
+    Use it to open what processes cannot share, such as connections and threads. If the function raises an exception,
+    the job fails with it, and the function runs again before the next job.
+
+    Example:
+        ```python
+        @zhero.on_child_start
+        def connect() -> None:
+            global connection
+            connection = psycopg.connect(DSN)
+        ```
+
+    Args:
+        function: A plain function without parameters, defined at the top level of a module.
+
+    Returns:
+        The function, unchanged.
+
+    Raises:
+        ConfigError: A child process could not import or call the function.
+    """
+    if not _is_valid(function):
+        raise ConfigError(
+            f"on_child_start: a child process cannot import and call {function!r}: pass a plain function without "
+            "parameters that is defined at the top level of a module"
+        )
+    registered[source_of(function.__module__, function.__name__)] = function
+    return function
+
+
+def _is_valid(function: object) -> bool:
+    if not inspect.isfunction(function) or inspect.iscoroutinefunction(function):
+        return False
+    try:
+        inspect.signature(function).bind()
+    except TypeError:
+        return False
+    return function.__qualname__.isidentifier()

@@ -1,0 +1,129 @@
+"""The main thread of a child process, which runs one job at a time.
+
+Jobs run in the main thread, where libraries expect to be and where a signal can interrupt them. The child keeps the
+modules that it has imported, so a node starts new children after a code reload.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import concurrent.futures
+import contextlib
+import inspect
+import os
+import sys
+from collections.abc import Callable
+from contextvars import copy_context
+from functools import partial
+from typing import Any, NoReturn
+
+from ....core.schema.values import Outcome
+from ....errors import TaskNotFound
+from ..context import ON_PROGRESS, ON_SAVE, RUNNING, RunningJob
+from ..failures import failure_from_exception
+from ..forks import watch_forks
+from ..handlers import TaskSource
+from ..results import Raised, call_task, result_from_exception
+from .imports import TaskFunction, find_function, snooze_if_deleted
+from .link import Link
+from .logs import adopt_levels, forward_records
+from .program import Loader, Program
+from .protocol import MemoryUse, pack_result, unpack_run
+
+ANSWER_TIMEOUT_S = 2.0
+"""How long an exiting child waits for the answers to its `enqueue_soon` calls, so that it can log a refusal."""
+
+Connect = Callable[[Link, Program], None]
+"""A function that makes the node available to the code of a child process."""
+
+
+def run_jobs(link: Link, loader: Loader | None, connect: Connect) -> NoReturn:
+    """Run jobs until the node retires this child, and then exit.
+
+    Args:
+        loader: The fork server's loader, or None if the program has not been loaded.
+    """
+    program = Program.unpack(link.commands.get().payload)
+    runner = _Runner(link, program, loader or Loader(program))
+    watch_forks()
+    forward_records(link)
+    connect(link, program)
+    ON_PROGRESS.set(link.report)
+    ON_SAVE.set(link.save)
+    while (command := link.commands.get()).fields[0] == "run":
+        copy_context().run(runner.run, *unpack_run(command))
+        del command  # an idle child must not keep large arguments
+    concurrent.futures.wait(link.unanswered_calls(), ANSWER_TIMEOUT_S)
+    atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]  # a normal exit would wait for the jobs' threads
+    flush_streams()
+    os._exit(0)
+
+
+class _Runner:
+    """The state that a child process keeps between jobs."""
+
+    def __init__(self, link: Link, program: Program, loader: Loader) -> None:
+        self._link = link
+        self._program = program
+        self._loader = loader
+        self._functions: dict[TaskSource, TaskFunction] = {}
+        self._initial_bytes = 0
+
+    def run(self, running: RunningJob, source: TaskSource, result_max_bytes: int) -> None:
+        """Run a job and send its result."""
+        RUNNING.set(running)
+        self._link.running = running
+        result = self._prepare(source) or call_task(
+            partial(self._call, self._functions[source]), running.run.params, result_max_bytes
+        )
+        assert isinstance(result, Outcome | Raised)
+        flush_streams()
+        if self._link.is_inherited:  # the job has forked, and both processes have returned from the task
+            os._exit(0)
+        if isinstance(result, Raised):
+            result.reported = running.reported
+        self._link.send_result(pack_result(result, MemoryUse(self._initial_bytes, _resident_bytes())))
+
+    def _prepare(self, source: TaskSource) -> Raised | None:
+        """Import the task and run the start hooks, unless that has been done. Return the job's failure, or None."""
+        try:
+            with self._link.interrupter.allowed():
+                if source not in self._functions:
+                    self._loader.set_up_frameworks()
+                    self._functions[source] = find_function(source, self._program.main_name)
+                    adopt_levels(self._program.log_levels)
+                self._loader.run_hooks(self._program)
+        except TaskNotFound as error:
+            return snooze_if_deleted(source.path) or Raised(failure_from_exception(error), "dead")
+        except BaseException as error:  # importing runs application code
+            return snooze_if_deleted(source.path) or result_from_exception(error)
+        self._initial_bytes = self._initial_bytes or _resident_bytes()
+        return None
+
+    def _call(self, function: TaskFunction, params: dict[str, Any]) -> Any:
+        interrupter = self._link.interrupter
+        with contextlib.ExitStack() as stack:
+            for framework in self._loader.frameworks:
+                stack.enter_context(framework.around_job())
+            with interrupter.allowed():
+                value = function(params)
+                return asyncio.run(interrupter.run_coroutine(value)) if inspect.isawaitable(value) else value
+
+
+def flush_streams() -> None:
+    """Write the buffered output of `print`."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # closed, or None
+            stream.flush()
+
+
+def _resident_bytes() -> int:
+    """Return the resident memory of this process. On a system without /proc, return its peak."""
+    try:
+        with open("/proc/self/statm", "rb", buffering=0) as file:
+            return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    except OSError:
+        import resource  # imported late: Windows does not have it
+
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)

@@ -1,0 +1,121 @@
+"""Forward the log records of a child process to the node's logging handlers.
+
+Importing the program often gives the child the same handlers as the node. To log each line once, the node skips its
+handlers on every logger on which the child has handled the record itself.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+from msgpack import unpackb
+
+from ....codec.records import pack_row
+from .link import Link
+
+_FORMATTER = logging.Formatter()
+
+
+class LogLevels(NamedTuple):
+    """The part of the node's logging configuration that decides which records a child process creates.
+
+    Attributes:
+        levels: The level of each logger that has one, by name.
+        disabled: The argument of `logging.disable`.
+        has_root_handler: Whether the application has given the root logger a handler.
+    """
+
+    levels: dict[str, int]
+    disabled: int
+    has_root_handler: bool
+
+
+class _Placeholder(logging.NullHandler):
+    """A handler that keeps functions such as `logging.info` from configuring the root logger implicitly."""
+
+
+def current_levels() -> LogLevels:
+    """Describe the logging configuration of this process."""
+    root = logging.root
+    loggers = [root, *[item for item in list(root.manager.loggerDict.values()) if isinstance(item, logging.Logger)]]
+    levels = {logger.name: logger.level for logger in loggers if logger.level or logger is root}
+    return LogLevels(levels, root.manager.disable, bool(root.handlers))
+
+
+def adopt_levels(node_levels: LogLevels) -> None:
+    """In a child process, copy the node's levels to the loggers that importing the program has not configured."""
+    for name, level in node_levels.levels.items():
+        logger = logging.getLogger(name)
+        if logger.level == (logging.WARNING if logger is logging.root else logging.NOTSET):
+            logger.setLevel(level)
+    logging.disable(max(node_levels.disabled, logging.root.manager.disable))
+    if node_levels.has_root_handler and not logging.root.handlers:
+        logging.root.addHandler(_Placeholder())
+
+
+def forward_records(link: Link) -> None:
+    """In a child process, send every log record to the node."""
+    # A handler on the root logger would miss loggers that do not propagate, and would disable `logging.basicConfig`.
+    call_handlers = logging.Logger.callHandlers
+
+    def call_handlers_and_forward(self: logging.Logger, record: logging.LogRecord) -> None:
+        handled = [logger.name for logger in _chain(self) if _has_output(logger)]
+        if link.is_inherited:
+            logging.root.handlers = [item for item in logging.root.handlers if not isinstance(item, _Placeholder)]
+            call_handlers(self, record)
+            return
+        # Python writes a record that has no handler to stderr, which the node does already.
+        if self.hasHandlers():
+            call_handlers(self, record)
+        link.send_log(_pack_record(record, handled))
+
+    logging.Logger.callHandlers = call_handlers_and_forward  # type: ignore[method-assign]
+
+
+def _pack_record(record: logging.LogRecord, handled: list[str]) -> bytes:
+    fields = {str(name): _plain(value) for name, value in vars(record).items() if name not in ("args", "exc_info")}
+    try:
+        fields["msg"] = record.getMessage()
+    except Exception as error:  # a mistake in a log call must not fail the job
+        fields["msg"] = f"{fields['msg']} (the arguments of this message cannot be formatted: {type(error).__name__})"
+    if record.exc_info and not record.exc_text:
+        fields["exc_text"] = _FORMATTER.formatException(record.exc_info)
+    return pack_row([fields, handled])
+
+
+def _plain(value: object) -> object:
+    if value is None or type(value) in (str, bool, float) or (type(value) is int and abs(value) < 2**63):
+        return value
+    try:
+        return str(value)
+    except Exception:
+        return f"unprintable {type(value).__name__}"
+
+
+def handle_record(data: bytes) -> None:
+    """In the node, pass a record from a child process to the handlers."""
+    fields: dict[str, Any]
+    fields, handled = unpackb(data)
+    record = logging.makeLogRecord(fields)
+    has_handler = bool(handled)
+    for logger in _chain(logging.getLogger(record.name)):
+        for handler in logger.handlers:
+            has_handler = True
+            if record.levelno >= handler.level and logger.name not in handled:
+                handler.handle(record)
+    if not has_handler and logging.lastResort is not None and record.levelno >= logging.lastResort.level:
+        logging.lastResort.handle(record)
+
+
+def _chain(first: logging.Logger) -> Iterator[logging.Logger]:
+    """Yield a logger and the ancestors to which it propagates records."""
+    logger: logging.Logger | None = first
+    while logger is not None:
+        yield logger
+        logger = logger.parent if logger.propagate else None
+
+
+def _has_output(logger: logging.Logger) -> bool:
+    return not all(isinstance(handler, logging.NullHandler) for handler in logger.handlers)

@@ -1,0 +1,246 @@
+"""A pool of child processes for jobs that need their own CPU core or must be stoppable.
+
+The pool can stop a single child when its job times out. `ProcessPoolExecutor` is not used, because it fails as a whole
+when one child dies.
+
+A job runs in the most recently used idle child. If no child is idle, a new child is started. Each running job occupies
+a worker slot, so there are at most as many children as slots and jobs that wait for other jobs.
+
+A child has these state transitions:
+
+    idle --job--> busy --result--> idle
+    busy --interrupt--> stopping --result, or the end of `grace`--> killed with its process group
+    busy --result that reaches `jobs_per_child` or `child_memory`--> retired
+    idle --`IDLE_TIMEOUT_S`, or a code reload--> retired
+    busy: connection closed  ->  the job has crashed, and the exit code shows how
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Mapping
+from contextvars import Context
+from typing import Any
+
+from ....core.limits import MIB
+from ....core.schema.values import Failure, Status
+from ....diagnostics.logger import LOG
+from ....errors import Interrupted, InterruptReason
+from ..context import RunningJob
+from ..handlers import ChildOptions, Handler, TaskSource
+from ..results import CallResult, Raised
+from .connection import Child
+from .imports import CODE_DELETED, snooze_if_deleted
+from .launcher import Launcher
+from .program import Program
+from .protocol import Message, pack_run
+
+IDLE_TIMEOUT_S = 60.0
+"""Time after which a child process without a job exits."""
+RETIRE_TIMEOUT_S = 5.0
+"""Time that a retired child process gets for its `atexit` functions. After that, it is killed."""
+
+_KILLED = Raised(Failure(Interrupted.__name__, "the job did not stop within its grace period, and was killed"))
+
+
+class _ChildJob:
+    """A job that is running in a child process, with the timers that stop it."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, child: Child, grace_s: float) -> None:
+        self.child = child
+        self.reason: InterruptReason | None = None
+        self._loop = loop
+        self._grace_s = grace_s
+        self._timers: list[asyncio.TimerHandle] = []
+
+    def interrupt(self, reason: InterruptReason) -> None:
+        """Raise `Interrupted` in the job, and kill it after the grace period. Only the first call has an effect."""
+        if self.reason is None and self.child.is_busy:
+            self.reason = reason
+            self.child.interrupt(reason)
+            self._timers.append(self._loop.call_later(self._grace_s, self.child.kill, _KILLED))
+
+    def stop_within(self, remaining_s: float) -> None:
+        """Make the job stop within `remaining_s`, which includes its grace period."""
+        # A short drain is shared equally, so that a long grace period does not interrupt jobs that could finish.
+        grace_s = min(self._grace_s, remaining_s / 2)
+        self._timers.append(self._loop.call_later(remaining_s - grace_s, self.interrupt, "shutdown"))
+        self._timers.append(self._loop.call_later(remaining_s, self._kill_for_shutdown))
+
+    def _kill_for_shutdown(self) -> None:
+        if self.child.is_busy:
+            self.reason = self.reason or "shutdown"
+            self.child.kill(_KILLED)
+
+    def cancel_timers(self) -> None:
+        for timer in self._timers:
+            timer.cancel()
+
+
+class ProcessPool:
+    """The pool of child processes that run jobs for one executor. Use it only on that executor's event loop.
+
+    Args:
+        handlers: The handler for each task name. The fork server imports the tasks that run in child processes.
+        node: The node, which answers the calls of jobs.
+        context: The context in which jobs run, with `ON_PROGRESS` and `ON_SAVE` set.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        handlers: Mapping[str, Handler],
+        node: Any,
+        context: Context,
+        result_max_bytes: int,
+    ) -> None:
+        self._loop = loop
+        self._handlers = handlers
+        self._node = node
+        self._context = context
+        self._result_max_bytes = result_max_bytes
+        self._launcher = Launcher(loop)
+        self._has_warned_of_deletion = False
+        self._oversized_tasks: set[str] = set()  # those for which a warning has been logged
+        self._children: set[Child] = set()
+        self._idle: dict[Child, asyncio.TimerHandle] = {}  # the most recently used child comes last
+        self._exiting: set[asyncio.Future[int]] = set()
+        self._jobs: dict[RunningJob, _ChildJob] = {}
+        self._reload_count = 0
+        self._drain_deadline = math.inf
+
+    async def run(self, source: TaskSource, options: ChildOptions, running: RunningJob) -> CallResult:
+        """Run a job in a child process and return its result. Cancelling this call kills the child process.
+
+        If a deploy has deleted the task's code or the Python interpreter, the job is not started. It returns to the
+        queue, so that another node can run it.
+
+        Raises:
+            OSError: No process can be started.
+        """
+        snooze = None if self._idle else snooze_if_deleted(self._launcher.interpreter)
+        result = snooze or await self._run_in_child(source, options, running)
+        if isinstance(result, Raised) and result.failure.kind == CODE_DELETED and not self._has_warned_of_deletion:
+            self._has_warned_of_deletion = True
+            LOG.warning(
+                "! cannot start process jobs of task %s: %s. The jobs return to the queue so that another node can run "
+                "them, and this does not count as a retry. Stop or restart this node",
+                source.name,
+                result.failure.message,
+            )
+        return result
+
+    async def _run_in_child(self, source: TaskSource, options: ChildOptions, running: RunningJob) -> CallResult:
+        reload_count = self._reload_count
+        child = self._take_idle() or await self._start()
+        job = self._jobs[running] = _ChildJob(self._loop, child, options.grace_ms / 1000)
+        if self._drain_deadline < math.inf:
+            job.stop_within(max(0.0, self._drain_deadline - self._loop.time()))
+        try:
+            result = await child.run(pack_run(running, source, self._result_max_bytes), running)
+        except BaseException:
+            child.kill()
+            raise
+        finally:
+            del self._jobs[running]
+            job.cancel_timers()
+        if not child.is_usable:
+            child.kill()
+        elif reload_count != self._reload_count or self._is_used_up(child, source.name, options):
+            self._retire(child)
+        else:
+            self._idle[child] = self._loop.call_later(IDLE_TIMEOUT_S, self._retire, child)
+        if job.reason == "shutdown" and running.stop is None:
+            # Wait until the executor interrupts the job at the deadline. Before that, this node could start it again.
+            await self._loop.create_future()
+        return result
+
+    def interrupt(self, running: RunningJob) -> bool:
+        """Stop a job for the reason in `running.stop`: raise an exception in it, and kill it after its grace period.
+
+        Return False, and do nothing, if the job is not in a child process.
+        """
+        job = self._jobs.get(running)
+        if job is not None:
+            job.interrupt(
+                "shutdown" if running.interrupted else "timeout" if running.stop is Status.TIMED_OUT else "cancel"
+            )
+        return job is not None
+
+    def stop_within(self, drain_s: float) -> None:
+        """Interrupt each job early enough that its grace period ends within `drain_s` seconds."""
+        self._drain_deadline = self._loop.time() + drain_s
+        for job in self._jobs.values():
+            job.stop_within(drain_s)
+
+    def restart_children(self) -> None:
+        """Replace the existing child processes, because their code is outdated. A busy child finishes its job first."""
+        self._reload_count += 1
+        self._launcher.replace_server()
+        for child in list(self._idle):
+            self._retire(child)
+
+    async def close(self) -> None:
+        """Kill all child processes and the fork server, and wait until they have exited."""
+        for timer in self._idle.values():
+            timer.cancel()
+        self._idle.clear()
+        if not self._loop.is_closed():
+            for child in self._children:
+                child.kill()
+        await self._launcher.close()
+
+    def _take_idle(self) -> Child | None:
+        while self._idle:
+            child, timer = self._idle.popitem()
+            timer.cancel()
+            if child.is_usable:
+                return child
+        return None
+
+    async def _start(self) -> Child:
+        if self._exiting:  # a child must have released its memory before its replacement starts
+            await asyncio.wait(self._exiting, return_when=asyncio.FIRST_COMPLETED)
+        sources = [handler.source for handler in self._handlers.values() if handler.source is not None]
+        program = Program.current(sources, self._node, self._result_max_bytes)
+        process = await self._launcher.start_child(program)
+        child = Child(self._loop, process, self._node, self._context, self._on_child_lost)
+        self._children.add(child)
+        try:
+            await self._loop.create_unix_connection(lambda: child, sock=process.connection)
+            child.send(Message(["program"], program._replace(tasks=[]).pack()))
+        except BaseException:
+            child.kill()
+            self._children.discard(child)
+            process.connection.close()
+            raise
+        return child
+
+    def _is_used_up(self, child: Child, task: str, options: ChildOptions) -> bool:
+        """Return whether a child that has just finished a job must be replaced."""
+        if options.memory_bytes is not None and child.memory.current_bytes > options.memory_bytes:
+            if child.memory.initial_bytes > options.memory_bytes and task not in self._oversized_tasks:
+                self._oversized_tasks.add(task)
+                LOG.warning(
+                    "! child_memory is too low task=%s: a new child process already uses %d MiB, so each job gets a "
+                    "new one. Raise `child_memory`, or use jobs_per_child=1 if that is intended",
+                    task,
+                    child.memory.initial_bytes // MIB,
+                )
+            return True
+        return options.jobs is not None and child.job_counts[task] >= options.jobs
+
+    def _retire(self, child: Child) -> None:
+        self._remove_idle(child)
+        child.retire(RETIRE_TIMEOUT_S)
+        self._exiting.add(child.process.exit_code)
+        child.process.exit_code.add_done_callback(self._exiting.discard)
+
+    def _on_child_lost(self, child: Child) -> None:
+        self._children.discard(child)
+        self._remove_idle(child)
+
+    def _remove_idle(self, child: Child) -> None:
+        if (timer := self._idle.pop(child, None)) is not None:
+            timer.cancel()

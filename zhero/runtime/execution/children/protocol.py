@@ -1,0 +1,148 @@
+"""The messages between a node and a child process.
+
+A frame has two lengths, a small msgpack array and a *payload* of raw bytes. The payload is outside the array, so that
+large arguments and results are not copied again for encoding.
+
+    direction       array                                                      payload
+    node -> child   "program" (once, first)                                    `Program`
+                    "run", the fields of the job and of its task's source      arguments
+                    "interrupt", reason
+                    "reply", number, error or ""                               `Answer`, if the request was "call"
+                    "exit"
+    child -> node   "returned", `MemoryUse`, nil or [kind, message]            result
+                    "raised", `MemoryUse`, the fields of `Raised`
+                    "progress", done, total, text
+                    "log", whether it belongs to the current job               log record
+                    "save", number                                             checkpoint
+                    "call", number                                             `Call`
+                    "abandon", number (the reply is no longer needed)
+
+The protocol does not use the standard streams, so a job's output appears wherever the node's output does.
+"""
+
+from __future__ import annotations
+
+import io
+import struct
+from collections.abc import Iterator
+from typing import Any, NamedTuple, cast
+
+from msgpack import unpackb
+
+from ....codec.records import pack_row, packer
+from ....core.limits import MIB
+from ....core.schema.ids import JobId
+from ....core.schema.requests import Answer, Call
+from ....core.schema.values import SUCCEEDED, Failure, Header, Outcome, Run, Status
+from ..context import RunningJob
+from ..handlers import TaskSource
+from ..results import CallResult, Raised
+
+_LENGTHS = struct.Struct(">IQ")
+_LONGEST_ARRAY_BYTES = MIB
+"""A length above this value shows that a job has written to the connection's descriptor."""
+
+pack_call, unpack_call = packer(Call, "Call")
+pack_answer, unpack_answer = packer(Answer, "Answer")
+
+
+class Message(NamedTuple):
+    """One message. The first of the fields is its type."""
+
+    fields: list[Any]
+    payload: bytes = b""
+
+    def head(self) -> bytes:
+        """Encode the part of the frame that precedes the payload."""
+        array = pack_row(self.fields)
+        return _LENGTHS.pack(len(array), len(self.payload)) + array
+
+
+class MemoryUse(NamedTuple):
+    """The resident memory of a child process before its first job and after its latest job."""
+
+    initial_bytes: int
+    current_bytes: int
+
+
+class FrameReader:
+    """A parser that turns a stream of bytes into messages. Its work for each call is proportional to the new bytes."""
+
+    def __init__(self) -> None:
+        self._buffer = io.BytesIO()  # grows in place, and `getvalue` does not copy
+        self._lengths: tuple[int, int] | None = None
+        self._fields: list[Any] | None = None
+
+    def feed(self, data: bytes) -> Iterator[Message]:
+        """Yield the messages that `data` completes.
+
+        Raises:
+            ValueError: The stream is malformed.
+        """
+        rest = memoryview(data)
+        while True:
+            part_bytes = _LENGTHS.size if self._lengths is None else self._lengths[self._fields is not None]
+            rest = rest[self._buffer.write(rest[: part_bytes - self._buffer.tell()]) :]
+            if self._buffer.tell() < part_bytes:
+                return
+            part, self._buffer = self._buffer.getvalue(), io.BytesIO()
+            if self._lengths is None:
+                self._lengths = cast("tuple[int, int]", _LENGTHS.unpack(part))
+                if self._lengths[0] > _LONGEST_ARRAY_BYTES:
+                    raise ValueError("the message is too large")
+            elif self._fields is None:
+                self._fields = list(unpackb(part))
+            else:
+                message, self._lengths, self._fields = Message(self._fields, part), None, None
+                yield message
+
+
+def pack_run(running: RunningJob, source: TaskSource, result_max_bytes: int) -> Message:
+    """Build the message that starts a job."""
+    run = running.run
+    header = (run.header.task, run.header.key, run.header.carried)
+    counters = (run.attempt, run.tries, run.epoch, run.enqueued_at_ms, run.number)
+    options = (running.zone, running.sensitive, running.is_last_attempt)
+    location = (source.module, source.path, source.attribute)
+    fields = ["run", run.job.to_bytes(16), header, counters, run.checkpoint, options, location, result_max_bytes]
+    return Message(fields, run.params)
+
+
+def unpack_run(message: Message) -> tuple[RunningJob, TaskSource, int]:
+    """Return the arguments of the `pack_run` call that built the message."""
+    _, job, (task, key, headers), counters, checkpoint, options, location, result_max_bytes = message.fields
+    attempt, tries, epoch, enqueued_at_ms, number = counters
+    zone, sensitive, is_last_attempt = options
+    module, path, attribute = location
+    header = Header(task, key=key, carried=tuple([(name, value) for name, value in headers]))
+    job_id = JobId(int.from_bytes(job))
+    run = Run(job_id, header, message.payload, attempt, tries, epoch, enqueued_at_ms, number, checkpoint)
+    running = RunningJob(run, None, zone, tuple(sensitive), is_last_attempt)
+    return running, TaskSource(module, path, attribute, task), result_max_bytes
+
+
+def pack_result(result: CallResult, memory: MemoryUse) -> Message:
+    """Build the message that ends a job."""
+    if isinstance(result, Outcome):
+        result_error = None if result.failure is None else [result.failure.kind, result.failure.message]
+        return Message(["returned", memory, result_error], result.result)
+    error = result.failure
+    disposition = (result.action, result.status.value, result.delay_ms)
+    return Message(["raised", memory, error.kind, error.message, error.traceback, *disposition, result.reported])
+
+
+def unpack_result(message: Message) -> tuple[CallResult, MemoryUse]:
+    """Return the arguments of the `pack_result` call that built the message.
+
+    Raises:
+        ValueError, TypeError: The message is malformed.
+    """
+    tag, sizes, *fields = message.fields
+    memory = MemoryUse(*sizes)
+    if tag == "raised":
+        kind, text, traceback, action, status, delay_ms, reported = fields
+        return Raised(Failure(kind, text, traceback), action, Status(status), delay_ms, reported), memory
+    (result_error,) = fields
+    if result_error is not None:
+        return Outcome(Status.SUCCEEDED, message.payload, Failure(*result_error)), memory
+    return SUCCEEDED if message.payload == SUCCEEDED.result else Outcome(Status.SUCCEEDED, message.payload), memory
