@@ -3,7 +3,7 @@
     python examples/processes.py
 
 A child process imports this file to find the task. Tasks must therefore be defined at the top level, and the code that
-starts the node must be under `if __name__ == "__main__"`. If a run exceeds its `timeout`, its child process is killed.
+starts the node must be under `if __name__ == "__main__"`. If a run exceeds its `timeout`, it is interrupted.
 """
 
 from __future__ import annotations

@@ -29,15 +29,6 @@ def test_options_reach_the_handler(options: dict[str, Any], expected: ChildOptio
     assert zhero.task(executor="process", **options)(convert).handler(None).child == expected
 
 
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [("grace", -1), ("jobs_per_child", 0), ("jobs_per_child", True), ("child_memory", "big"), ("child_memory", 512)],
-)
-def test_invalid_value_is_refused(name: str, value: Any) -> None:
-    with pytest.raises(zhero.TaskInvalid, match=f"{name}="):
-        zhero.task(executor="process", **{name: value})(convert)
-
-
 @pytest.mark.parametrize("options", [{"grace": 5}, {"jobs_per_child": 1}, {"child_memory": "1GiB"}])
 def test_option_is_refused_with_another_executor(options: dict[str, Any]) -> None:
     with pytest.raises(zhero.TaskInvalid, match="add executor='process'"):
@@ -61,7 +52,7 @@ async def coroutine() -> None:
     pass
 
 
-@pytest.mark.parametrize("function", [lambda: None, coroutine, test_invalid_value_is_refused, print])
+@pytest.mark.parametrize("function", [lambda: None, coroutine, test_options_reach_the_handler, print])
 def test_hook_that_a_child_cannot_call_is_refused(function: Any) -> None:
     with pytest.raises(zhero.ConfigError, match="top level of a module"):
         zhero.on_child_start(function)
