@@ -17,6 +17,7 @@ PUBLIC = [
     "Task",
     "current",
     "enqueue_sync",
+    "on_child_start",
     "run",
     "serve",
     "task",
@@ -55,6 +56,7 @@ PUBLIC = [
     "Unique",
     # signals that a task can raise
     "Discard",
+    "Interrupted",
     "Retry",
     "Signal",
     "Snooze",

@@ -33,7 +33,7 @@ views runtime.callers runtime.journal runtime.alarm runtime.lookups
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 exports queries tasks runtime.driver
 hub runtime.adoption runtime.lifecycle
-admin client node
+admin client node hosting.child_process
 producer
 testing hosting.serving hosting.worker_boot web
 hosting.substitute

@@ -15,6 +15,7 @@ Every error derives from `ZheroError`. The groups show where the problem lies:
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Literal
 
 
 class ZheroError(Exception):
@@ -193,6 +194,23 @@ class ExportInvalid(ZheroError):
 
 class Bug(ZheroError):
     """An internal invariant of zhero is broken. Please report this error with its full message."""
+
+
+InterruptReason = Literal["timeout", "cancel", "shutdown"]
+
+
+class Interrupted(BaseException):
+    """Raised in a job that runs in a child process when the job must stop. The process is killed `grace` seconds later.
+
+    Like `KeyboardInterrupt`, it is not caught by `except Exception`.
+
+    Attributes:
+        reason: "timeout", "cancel", or "shutdown" if the node is stopping and the job will run again.
+    """
+
+    def __init__(self, reason: InterruptReason) -> None:
+        super().__init__(reason)
+        self.reason: InterruptReason = reason
 
 
 class Signal(Exception):

@@ -24,6 +24,8 @@ from .errors import NotRunning
 from .hosting.worker_boot import after_loading
 from .node import Node
 from .producer.default import producer_of
+from .runtime.execution.children.flask_setup import note_application
+from .runtime.execution.children.frameworks import Describer
 from .runtime.execution.parent import parent_node
 from .tasks.task import Task
 
@@ -72,7 +74,8 @@ class Zhero:
         config: Any = app.config
         options: dict[str, Any] = {**config.get("ZHERO", {}), **self._options}
         middleware = [app.app_context, *options.pop("middleware", ())]
-        self._node = _FlaskNode(self._tasks, middleware=middleware, **options)
+        self._node = node = _FlaskNode(self._tasks, middleware=middleware, **options)
+        node.describe_framework = note_application(app)
         app.extensions["zhero"] = _latest = self
         app.before_request(self._start)
         after_loading(self._start_at_boot)
@@ -113,6 +116,7 @@ class _FlaskNode(Node):
         self._producer = producer_of(self, "your web server or `zhero run app:node`")
         self.ids = self._producer.ids  # a command may fork; the node gets its own ids when it starts
         self._is_in_command = False
+        self.describe_framework: Describer | None = None
 
     def _is_client(self) -> bool:
         if self.state != "new" or parent_node() is not None:

@@ -11,6 +11,7 @@ import concurrent.futures
 import contextlib
 import logging
 import math
+import os
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -40,7 +41,8 @@ from .runtime.execution.context import RUNNING, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.handlers import Handler
-from .runtime.execution.main_module import refuse_while_imported
+from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
+from .runtime.execution.parent import parent_node
 from .runtime.inbox.files import Inbox
 from .runtime.inbox.reader import InboxReader
 from .runtime.journal.data_dir import DataDir, lock_free_slot
@@ -198,6 +200,8 @@ class Node(Hub):
         middleware: Iterable[MiddlewareLike] = (),
     ) -> None:
         super().__init__()
+        if is_importing_tasks():  # each child that the fork server starts must generate its own job ids
+            os.register_at_fork(after_in_child=self.renew_ids)
         self._middleware = parse_hub_middleware(middleware)
         self.around = enqueue_middleware(self._middleware)
         self.settings = settings.resolve(
@@ -551,7 +555,8 @@ class Node(Hub):
             NotRunning: The node has been stopped.
         """
         refuse_while_imported()
-        self._lifecycle.start()
+        if not is_importing_tasks():  # in a child process, this object forwards calls to the parent's node instead
+            self._lifecycle.start()
 
     def stop(self, drain_timeout: float | timedelta | None = None) -> int:
         """Shut the node down gracefully, and block until it has stopped. This is `aclose` for synchronous code.
@@ -697,6 +702,8 @@ class Node(Hub):
         Raises:
             NotRunning: The node is not running.
         """
+        if self._driver is None and (parent := parent_node()) is not None:
+            return await parent.ask(call)
         driver = self._running()
         if asyncio.get_running_loop() is driver.loop:
             return await driver.ask(call)
@@ -704,6 +711,8 @@ class Node(Hub):
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call to the engine from any thread, and return a future of its reply."""
+        if self._driver is None and (parent := parent_node()) is not None:
+            return parent.ask_soon(call)
         return self._running().ask_soon(call)
 
     def check_enqueue(self, call: Enqueue) -> None:
@@ -725,6 +734,8 @@ class Node(Hub):
 
         Inside the context, the waiting job does not count against the node's `workers` limit.
         """
+        if self._driver is None and (parent := parent_node()) is not None:
+            return parent.waiting()
         driver = self._running()
         is_on_node_loop = asyncio.get_running_loop() is driver.loop
         return driver.waiting() if is_on_node_loop else contextlib.nullcontext()
@@ -734,6 +745,8 @@ class Node(Hub):
 
         Inside the context, the waiting job does not count against the node's `workers` limit.
         """
+        if self._driver is None and (parent := parent_node()) is not None:
+            return parent.waiting_sync()
         return self._running().waiting_sync()
 
 

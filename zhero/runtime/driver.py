@@ -336,6 +336,7 @@ class Driver:
             A future that resolves to a `LeaveResult` once the node has left the cluster.
         """
         self.before_leaving()
+        self._executor.stop_children_within(drain_s)
         if self._journal is not None:
             self._executor.finish_within(drain_s)
         return self._callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))

@@ -92,6 +92,9 @@ class TaskOptions(TypedDict, total=False):
     limits: Collection[Limit]
     delivery: Delivery
     executor: Executor
+    grace: float | timedelta
+    jobs_per_child: int | None
+    child_memory: int | str | None
     result_ttl: float | timedelta
     reenqueue_on_error: bool
     sensitive: Collection[str]

@@ -256,6 +256,7 @@ class TaskInternals:
             split_zone(definition.spec.cron)[1],
             retries_timeouts=retries_timeouts(definition),
             is_exclusive=bool(task.spec.limits or task.spec.unique),
+            child=definition.child,
         )
 
     def is_same(self, other: TaskInternals) -> bool:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import field as dataclass_field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, TypeGuard, cast
 
@@ -36,7 +37,8 @@ from ..diagnostics.spelling import closest_match
 from ..errors import TaskInvalid
 from ..runtime import cron
 from ..runtime.execution.backoff import Backoff
-from . import limits, middleware, rates, unique
+from ..runtime.execution.handlers import ChildOptions
+from . import child_options, limits, middleware, rates, unique
 from .middleware import MiddlewareLike
 
 Executor = Literal["auto", "async", "thread", "process"]
@@ -60,7 +62,7 @@ _SPECIAL_SPELLINGS = {"to_announce": "announce"}
 _PREFERRED_SUGGESTIONS = {"retry": "retries"}
 """A map from a common misspelling of an option to the option name that the error message suggests instead."""
 # Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
-_NEVER_SUGGESTED = frozenset(("retry_on", "discard_on", "rate", "limits", "in_order"))
+_NEVER_SUGGESTED = frozenset(("retry_on", "discard_on", "rate", "limits", "in_order", *child_options.NAMES))
 """Task options that the check for misspelled attribute names on task classes ignores."""
 
 
@@ -78,6 +80,7 @@ class TaskDefinition:
         retry_on: The exceptions that cause a retry, or None for all exceptions.
         discard_on: The exceptions that discard the job.
         middleware: The task's own middleware.
+        child: The options for child processes.
     """
 
     spec: TaskSpec
@@ -89,6 +92,7 @@ class TaskDefinition:
     retry_on: tuple[type[Exception], ...] | None = None
     discard_on: tuple[type[Exception], ...] = ()
     middleware: tuple[MiddlewareLike, ...] = ()
+    child: ChildOptions = dataclass_field(default_factory=ChildOptions)
 
 
 # --- durations and timestamps -----------------------------------------------------------------------------------------
@@ -374,6 +378,9 @@ _PARSERS: dict[str, Callable[[object], Any]] = {
     "limits": limits.parse_shared_limits,
     "delivery": _one_of("at_least_once", "at_most_once"),
     "executor": _one_of("auto", "async", "thread", "process"),
+    "grace": duration_ms,
+    "jobs_per_child": child_options.parse_job_count,
+    "child_memory": child_options.parse_memory,
     "result_ttl": duration_ms,
     "reenqueue_on_error": flag,
     "sensitive": _names,
@@ -485,6 +492,7 @@ def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition
         values.get("retry_on"),
         values.get("discard_on", ()),
         values.get("middleware", ()),
+        child=child_options.from_values(values, label),
     )
 
 

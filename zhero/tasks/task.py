@@ -20,9 +20,10 @@ from datetime import datetime, timedelta, tzinfo
 from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
 from ..core.schema.values import Scope
+from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.backoff import Backoff
-from . import options
+from . import child_options, options
 from .internals import TaskInternals, internals
 from .job import Channel, Job, encode_params, enqueue_all, enqueue_encoded, require_no_event_loop
 from .limits import Limit
@@ -100,6 +101,10 @@ class Task(TaskInternals):
             that may have started never runs again, so it can be lost.
         executor: Where the function runs: "async" (on the event loop), "thread" or "process". "auto" means "async" for
             coroutine functions and "thread" for other functions.
+        grace: The time that a job in a child process gets to stop after `Interrupted`, before the process is killed.
+        jobs_per_child: The number of this task's jobs after which a child process is replaced. None means no limit.
+        child_memory: The resident memory above which a child process is replaced after a job of this task, in bytes or
+            as a size such as "1GiB". None means no limit.
         result_ttl: How long the result of a finished job stays available.
         reenqueue_on_error: Whether a periodic task stays scheduled after a failed run.
         sensitive: Names of parameters whose values are redacted from job lists, dead letters, logs, events and errors.
@@ -137,6 +142,9 @@ class Task(TaskInternals):
     limits: Collection[Limit] = ()
     delivery: Delivery = "at_least_once"
     executor: Executor = "auto"
+    grace: float | timedelta = 5
+    jobs_per_child: int | None = None
+    child_memory: int | str | None = None
     result_ttl: float | timedelta = 60
     reenqueue_on_error: bool = True
     sensitive: Collection[str] = ()
@@ -151,7 +159,9 @@ class Task(TaskInternals):
             return
         label = f"class {cls.__qualname__}"
         for field, value in vars(cls).items():
-            if field in options.NAMES:
+            if child_options.is_own_attribute(cls, field):
+                LOG.warning("! %s: %s is not used as an option, because the executor is not 'process'", label, field)
+            elif field in options.NAMES:
                 options.parse_option(field, value, label)
             elif not field.startswith("_") and not callable(value):
                 suggestion = options.suggest_option(field)
@@ -171,7 +181,11 @@ class Task(TaskInternals):
         label = f"class {cls.__qualname__}"
         if cls.run is Task.run:
             raise TaskInvalid(f"{label}: the method `run` is missing: write `async def run(self, ...)`")
-        attributes = {field: getattr(cls, field, None) for field in options.NAMES}
+        attributes = {
+            field: getattr(cls, field, None)
+            for field in options.NAMES
+            if not child_options.is_own_attribute(cls, field)
+        }
         fields = {field: value for field, value in attributes.items() if value is not getattr(Task, field, None)}
         state = object.__new__(Task)
         state._set_up(options.build_definition(fields, label), task.run, cls, label)

@@ -3,8 +3,8 @@
 A *run* is one attempt to execute a job. In this module, a *worker* is a coroutine that holds one concurrency slot (see
 `slots.py`) and executes queued runs one at a time. Each job runs in a new copy of the executor's `contextvars` context.
 
-To stop a run early, the executor cancels the worker's asyncio task. Depending on where the job runs, this cancels the
-job's coroutine or kills its child process. `RunningJob.stop` records the reason. A thread cannot be stopped;
+To stop a run early, the executor cancels the worker's asyncio task and with it the job's coroutine, or asks the
+`ProcessPool` to interrupt the job. `RunningJob.stop` records the reason. A thread cannot be stopped;
 `overdue.py` decides what happens when it exceeds its timeout.
 
 The executor reports jobs to the driver through the lists `started` and `finished`. Every submitted run is reported as
@@ -41,11 +41,11 @@ from ...views.log import printable
 from ..cron import format_timestamp
 from . import stacks
 from .caller_thread import CallerThread
+from .children.pool import ProcessPool
 from .context import ON_PROGRESS, ON_SAVE, PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save
 from .coroutines import CoroutineRunner, Suspended
 from .handlers import Handler
 from .overdue import OverdueThreads
-from .processes import ProcessPool
 from .redaction import redact_progress
 from .results import CallResult, Raised, ResultOrAwaitable, call_task, result_from_exception
 from .slots import SlotHolder, Slots
@@ -193,7 +193,7 @@ class Executor:
         self._overdue = OverdueThreads(self._slots, self._log)
         self._coroutines = CoroutineRunner(self._context, self._result_max_bytes)
         self._threads: JobThreadPool | CallerThread = JobThreadPool(self._loop)
-        self._processes = ProcessPool(self._loop, self._result_max_bytes)
+        self._processes = ProcessPool(self._loop, self._handlers, self._node, self._context, self._result_max_bytes)
 
     def run_threads_in(self, caller: CallerThread) -> None:
         """Run thread-mode jobs in a test's own thread, whenever that thread waits for a job."""
@@ -257,6 +257,10 @@ class Executor:
     def finish_within(self, drain_s: float) -> None:
         """From now on, start only those jobs that are likely to finish within the next `drain_s` seconds."""
         self._deadline, self._drain_s = time.monotonic() + drain_s, drain_s
+
+    def stop_children_within(self, drain_s: float) -> None:
+        """Interrupt the jobs in child processes so that their grace periods end within `drain_s` seconds."""
+        self._processes.stop_within(drain_s)
 
     def _postpone_long_runs(self, runs: list[Run]) -> list[Run]:
         """During a shutdown, return those jobs that will probably finish before the deadline.
@@ -620,7 +624,7 @@ class Executor:
                 return Raised(
                     Failure("TaskInvalid", f"task {handler.name} has no module that a child process can import"), "dead"
                 )
-            return await self._processes.run(handler.source, active, self._on_progress, self._save_checkpoint)
+            return await self._processes.run(handler.source, handler.child, active)
         finally:
             self._off_loop_count -= 1
 
@@ -734,11 +738,12 @@ class Executor:
         return active.deadline
 
     def _cancel_worker(self, active: _ActiveRun) -> float:
-        """Cancel the worker coroutine that executes a job.
+        """Cancel the worker coroutine that executes a job, or interrupt the job in its child process.
 
         Return the `time.monotonic` time at which to repeat the cancellation if the job is still running.
         """
-        active.worker.cancel()
+        if not self._processes.interrupt(active):
+            active.worker.cancel()
         active.deadline = time.monotonic() + CANCEL_RETRY_S
         return active.deadline
 
