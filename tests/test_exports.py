@@ -44,6 +44,7 @@ PUBLIC = [
     "Queue",
     "QueueLength",
     "StatsView",
+    "QueueView",
     # events
     "Event",
     "Events",
@@ -72,6 +73,7 @@ PUBLIC = [
     "JobCancelled",
     "JobCrashed",
     "JobDiscarded",
+    "JobExpired",
     "JobFailed",
     "JobLost",
     "ExportInvalid",

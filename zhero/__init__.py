@@ -33,6 +33,7 @@ from .errors import (
     JobCancelled,
     JobCrashed,
     JobDiscarded,
+    JobExpired,
     JobFailed,
     JobLost,
     JobNotFound,
@@ -76,6 +77,7 @@ from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, N
 from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView
 from .views.outcomes import MemberOutcome, Outcomes
+from .views.queues import QueueView
 
 # isort: split
 # Imported last, because a module of this package is also called `task`.
@@ -115,6 +117,7 @@ __all__ = [
     "Queue",
     "QueueLength",
     "StatsView",
+    "QueueView",
     "Task",
     "TaskEvent",
     "Unique",
@@ -141,6 +144,7 @@ __all__ = [
     "JobCancelled",
     "JobCrashed",
     "JobDiscarded",
+    "JobExpired",
     "JobFailed",
     "JobLost",
     "ExportInvalid",

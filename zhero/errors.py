@@ -158,6 +158,10 @@ class JobCancelled(JobFailed):
     """The job was cancelled."""
 
 
+class JobExpired(JobFailed):
+    """The job, or its retry, did not start within the time that `expires` allows."""
+
+
 class JobDiscarded(JobFailed):
     """The task raised `Discard`."""
 

@@ -18,6 +18,7 @@ from .codec.values import encode
 from .core.limits import NUMBER_MAX
 from .core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
 from .core.schema.members import Incarnation
+from .core.schema.queues import QUEUE_PAUSE_PREFIX, is_queue_name
 from .core.schema.requests import (
     ActionResult,
     Answer,
@@ -41,12 +42,14 @@ from .core.schema.requests import (
 )
 from .core.schema.search import Stage
 from .core.schema.values import JobInfo, Queue, SortKey
+from .diagnostics.spelling import closest_match
 from .errors import Bug, JobNotFound, NotReached, ParamsInvalid, TaskInvalid
 from .queries.failures import FailureGroups, apply_to_all, group_failures, has_error
 from .queries.filters import check_text, has_stage, parse_stage
 from .tasks.internals import internals
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_event_loop
 from .tasks.options import time_left_ms
+from .tasks.routing_options import parse_queue
 from .tasks.schedule_api import ScheduleApi
 from .tasks.task import Task
 from .views.exports import ExportSummary, ImportSummary
@@ -98,6 +101,10 @@ class Hub(ScheduleApi):
         priority: int | None = None,
         id: str | None = None,
         announce: bool | None = None,
+        queue: str | None = None,
+        expires: float | timedelta | datetime | None = None,
+        headers: Mapping[str, str] | None = None,
+        extra: bool | None = None,
     ) -> Job[Any]:
         """Enqueue a job and wait until the cluster has accepted it.
 
@@ -116,6 +123,10 @@ class Hub(ScheduleApi):
             priority: An integer from -100 to 100. Jobs with a higher priority run first.
             id: An idempotency key that becomes the job's id. Enqueueing twice with the same id creates one job.
             announce: Whether to log the start and the end of the job.
+            queue: The name of the job's queue, in place of the task's queue.
+            expires: How long after it has become due the job may still start, or the time by which it must start.
+            headers: Strings that are stored with the job.
+            extra: Whether to enqueue an ordinary job of a periodic task, without affecting the schedule.
 
         Returns:
             A handle to the job.
@@ -133,6 +144,8 @@ class Hub(ScheduleApi):
         options = self._default_options(task).updated(
             run_in=run_in, run_at=run_at, priority=priority, id=id, announce=announce
         )
+        if not (queue is None and expires is None and headers is None and extra is None):
+            options = options.routed(queue=queue, expires=expires, headers=headers, extra=extra)
         (job,) = await self._enqueue(task, [{} if params is None else params], options)
         return job
 
@@ -324,17 +337,21 @@ class Hub(ScheduleApi):
         """Return the number of jobs in a queue, across the cluster.
 
         Args:
-            queue: "global", "local", "delayed" or "processing".
+            queue: A named queue, to count its jobs that are due and have not started. Or one of the built-in names,
+                which count the jobs of all queues by state: "global", "local", "delayed" or "processing".
 
         Returns:
             The count. Its attribute `silent` names the members that did not reply.
 
         Raises:
-            ValueError: `queue` is not the name of a queue.
+            ValueError: `queue` is not a valid name, or is an unknown name that resembles a built-in one.
         """
-        parsed = _parse_queue(queue)
+        name = queue.value if isinstance(queue, Queue) else queue
         counted = await self._request(CountJobs(), JobCounts)
-        return QueueLength(counted.queues[parsed.value], counted.unreachable)
+        counts = counted.named_queues | counted.queues
+        if not isinstance(name, str) or name not in counts:  # pyright: ignore[reportUnnecessaryIsInstance]
+            _check_unused_queue(name)
+        return QueueLength(counts.get(name, 0), counted.unreachable)
 
     async def cancel(self, job_id: str) -> bool:
         """Cancel a job.
@@ -416,12 +433,13 @@ class Hub(ScheduleApi):
 
     async def pause(
         self,
-        name: str | Task,
+        name: str | Task | None = None,
         where: Mapping[str, Any] | None = None,
         *,
+        queue: str | None = None,
         until: float | datetime | timedelta | None = None,
     ) -> list[str]:
-        """Stop starting the jobs of a task in the whole cluster. New jobs are still accepted, and wait.
+        """Stop starting the jobs of a task or a queue in the whole cluster. New jobs are still accepted, and wait.
 
         Jobs that are running or already assigned to a worker continue. Runs of a periodic task that become due while
         the task is paused are skipped. Nodes that join later also respect the pause. Calling `pause` again for the same
@@ -430,6 +448,7 @@ class Hub(ScheduleApi):
         Args:
             name: A task or its name.
             where: Pause only the jobs that have these argument values. By default, all jobs of the task are paused.
+            queue: The name of the queue to pause, in place of a task. Scheduled runs in this queue wait too.
             until: When the pause ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
                 now. By default, it lasts until `resume` is called.
 
@@ -444,9 +463,11 @@ class Hub(ScheduleApi):
             for_ms = 0 if until is None else time_left_ms(until, self.wall_ms())
         except ValueError as error:
             raise ParamsInvalid(f"until={until!r}: {error}") from None
-        return await self.pause_typed(name, where or {}, for_ms=for_ms) or []
+        return await self.pause_typed(_pause_target(name, where, queue), where or {}, for_ms=for_ms) or []
 
-    async def resume(self, name: str | Task, where: Mapping[str, Any] | None = None) -> bool:
+    async def resume(
+        self, name: str | Task | None = None, where: Mapping[str, Any] | None = None, *, queue: str | None = None
+    ) -> bool:
         """Undo a call of `pause`, so that the waiting jobs of the task can start.
 
         If there was no such call, lift the pauses that `TooMany` has set on the task's limits.
@@ -454,6 +475,7 @@ class Hub(ScheduleApi):
         Args:
             name: A task or its name.
             where: The same argument values that were passed to `pause`.
+            queue: The name of the queue to resume, in place of a task.
 
         Returns:
             True if the jobs were resumed, or False if the task was not paused with these argument values.
@@ -462,7 +484,7 @@ class Hub(ScheduleApi):
             TaskNotFound: No node has the task.
             ParamsInvalid: An argument in `where` is unknown or cannot be encoded.
         """
-        return await self.pause_typed(name, where or {}, lifted=True) is not None
+        return await self.pause_typed(_pause_target(name, where, queue), where or {}, lifted=True) is not None
 
     async def pause_typed(
         self,
@@ -694,6 +716,26 @@ class Hub(ScheduleApi):
         if not isinstance(answer, kind):
             raise Bug(f"the request {type(call).__name__} got an unexpected reply of type {type(answer).__name__}")
         return answer
+
+
+def _pause_target(name: str | Task | None, where: object, queue: str | None) -> str | Task:
+    """Return the task to pause or resume, or the name under which the engine pauses `queue`."""
+    if name is not None and queue is None:
+        return name
+    if name is not None or where or queue is None:
+        raise ParamsInvalid("pass either a task, with or without `where`, or `queue`")
+    try:
+        return QUEUE_PAUSE_PREFIX + parse_queue(queue)
+    except ValueError as error:
+        raise ParamsInvalid(f"queue={queue!r}: {error}") from None
+
+
+def _check_unused_queue(name: object) -> None:
+    """Raise `ValueError` if `name`, which no task, node or waiting job uses as a queue, seems to be a mistake."""
+    # Any other name is valid, because each enqueue call can choose a new queue.
+    built_in = [queue.value for queue in Queue]
+    if not (isinstance(name, str) and is_queue_name(name)) or closest_match(name.lower(), built_in, 0.75):
+        raise ValueError(f"there is no queue {name!r}; expected a named queue or one of {', '.join(built_in)}")
 
 
 def _parse_queue(name: Queue | str) -> Queue:

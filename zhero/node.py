@@ -50,6 +50,7 @@ from .runtime.lifecycle import Lifecycle
 from .runtime.network.network import NetworkConfig
 from .settings import resolve as settings
 from .settings.process_kind import wait_for_reloader
+from .settings.queues import OTHER_QUEUES, slot_pools
 from .tasks.decorator import task
 from .tasks.draft import Draft
 from .tasks.from_clients import validate_client_call
@@ -57,6 +58,7 @@ from .tasks.internals import internals
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
+from .tasks.routing_options import parse_queue
 from .tasks.running_nodes import add_created_node, running_nodes
 from .tasks.schedule_jobs import run_schedule_job
 from .tasks.starts import bind_limits, permit_tasks_for
@@ -113,6 +115,8 @@ class Node(Hub):
         cluster: The name of the cluster. Only nodes with the same name work together. Derived from the project by
             default.
         workers: The number of jobs that this node runs at once. With 0, it runs none. Defaults to 8.
+        queues: The named queues that this node serves, with the number of slots for each, in place of `workers`. The
+            name "*" stands for all other queues. By default, all queues share the `workers` slots.
         backups: How many other nodes (0 to 2) must store a replica of a job before the job is accepted. A cluster with
             fewer other nodes uses those that it has. Defaults to 1.
         accept_timeout: How long an enqueue call waits for replication before it raises `NotAccepted`. Defaults to 10.
@@ -175,6 +179,7 @@ class Node(Hub):
         profile: str | None = None,
         cluster: str | None = None,
         workers: int | None = None,
+        queues: Mapping[str, int] | str | None = None,
         backups: int | None = None,
         accept_timeout: float | None = None,
         drain_timeout: float | None = None,
@@ -214,6 +219,7 @@ class Node(Hub):
             profile=profile,
             cluster=cluster,
             workers=workers,
+            queues=queues,
             backups=backups,
             accept_timeout=accept_timeout,
             drain_timeout=drain_timeout,
@@ -237,6 +243,8 @@ class Node(Hub):
             key_file=key_file,
             allow=allow if allow is None or isinstance(allow, str) else list(allow),
         )
+        for queue in self.settings.queues.keys() - {OTHER_QUEUES}:
+            parse_queue(queue)  # This warns about a built-in name.
         self.name = self.settings.name
         self.payload_max_bytes = self.settings.max_payload
         self._log = LOG
@@ -268,7 +276,7 @@ class Node(Hub):
             TaskDuplicate: Two tasks have the same name. The node keeps its previous tasks.
         """
         # Load the user's tasks by themselves first, so that an error gives positions in the user's own list.
-        loaded_tasks = load([run_action, run_flow, run_plan, *load([*tasks])])
+        loaded_tasks = load([run_action, run_flow, run_plan, *_with_failure_tasks(load([*tasks]))])
         by_name = {loaded.name: loaded for loaded in loaded_tasks}
         by_name.update(permit_tasks_for([*by_name.values()]))
         handlers = {name: internals(loaded).handler(self, self._middleware) for name, loaded in by_name.items()}
@@ -411,7 +419,7 @@ class Node(Hub):
             network_config=NetworkConfig(
                 config.name, cluster, config.bind, config.advertise, __version__, config.port_count
             ),
-            workers=config.workers,
+            pools=slot_pools(config.queues, config.workers),
             limits=config.limits,
             profile=PROFILES[config.profile],
             stuck_after_ms=round(config.stuck_after * 1000),
@@ -748,6 +756,16 @@ class Node(Hub):
         if self._driver is None and (parent := parent_node()) is not None:
             return parent.waiting_sync()
         return self._running().waiting_sync()
+
+
+def _with_failure_tasks(tasks: Iterable[Task]) -> list[Task]:
+    """Return `tasks` and their `on_failure` tasks, so that a handler runs even if the application does not list it."""
+    found = list(tasks)
+    for owner in found:  # The loop also visits the tasks that it appends.
+        handler: Task | None = internals(owner).definition.on_failure
+        if handler is not None and all(other.name != handler.name for other in found):
+            found.append(handler)
+    return found
 
 
 def _parse_drain_timeout(timeout: object) -> float:

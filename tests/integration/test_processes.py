@@ -175,7 +175,7 @@ class Harness:
         self._retries = retries
         self._run_count = 0
         self.executor = Executor(
-            workers,
+            {"": workers},
             self._handlers,
             lambda: asyncio.get_running_loop().call_soon(self._take) and None,
             node="the node",
@@ -541,7 +541,7 @@ from zhero.runtime.execution.handlers import Handler, TaskSource
 async def main(module, function, *files):
     source = TaskSource(None, module, function, "task")
     handlers = {"task": Handler("task", "process", print, None, 0, Backoff(), source)}
-    executor = Executor(2, handlers, lambda: None, node=None, rng=random.Random(), logger=logging.getLogger())
+    executor = Executor({"": 2}, handlers, lambda: None, node=None, rng=random.Random(), logger=logging.getLogger())
     executor.open()
     runs = [encode({"file": file}, "params") for file in files]
     executor.submit([Run(JobId(n), Header("task"), params, 1, 1, 0, 0) for n, params in enumerate(runs)])

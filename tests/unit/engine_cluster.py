@@ -43,6 +43,7 @@ from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, MemberInfo, ProbeResult
 from zhero.core.schema.messages import Frame, Message
 from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.queues import ANY_QUEUE
 from zhero.core.schema.requests import Answer, AwaitResult, Call, Enqueue, JobResult
 from zhero.core.schema.values import (
     SUCCEEDED,
@@ -88,6 +89,7 @@ class Peer:
         host: str | None = None,
         zone: str = "",
         durable_disk: bool = False,
+        pools: Sequence[str] = (ANY_QUEUE,),
     ) -> None:
         number = len(cluster.peers) + 1
         self.name = name
@@ -120,6 +122,7 @@ class Peer:
             values=VALUES,
             schedules=SCHEDULES,
             decode_part=decode_part,
+            pools=pools,
         )
         self.events: list[EngineEvent] = []
         self.replies: dict[int, Answer] = {}
@@ -178,7 +181,7 @@ class Peer:
     def outcomes(self, jobs: Iterable[JobId], within_ms: int = 10_000) -> Counter[str]:
         """Wait for the jobs to finish, and count their outcomes by status."""
         answers = [self.ask_and_wait(AwaitResult(job), within_ms) for job in jobs]
-        return Counter(item.outcome.status.value if isinstance(item, JobResult) else repr(item) for item in answers)
+        return Counter(item.outcome.status_name if isinstance(item, JobResult) else repr(item) for item in answers)
 
     def report_connection_lost(self, incarnation: Incarnation) -> None:
         """Report to the engine that its connection to a member was lost."""
@@ -328,6 +331,7 @@ class Cluster:
         host: str | None = None,
         zone: str = "",
         durable_disk: bool = True,
+        queues: dict[str, int] | None = None,
     ) -> Peer:
         """Start a peer.
 
@@ -339,7 +343,9 @@ class Cluster:
             is_recovery_node: See `Engine.become_recovery_node`.
             host: The host, if the peer shares it with other peers.
             durable_disk: Whether the peer's disk, if it has one, outlives the peer.
+            queues: The slots of each pool, in place of `slots`.
         """
+        pools = queues or {ANY_QUEUE: slots}
         endpoints = [self.peers[seed].endpoint if seed in self.peers else f"tcp://{seed}:1" for seed in seeds]
         boot = self.now_ms + len(self.peers)
         if has_disk:
@@ -358,6 +364,7 @@ class Cluster:
             host=host,
             zone=zone,
             durable_disk=durable_disk and disk is not None,
+            pools=[*pools],
         )
         self.peers[name] = peer
         if is_recovery_node:
@@ -365,7 +372,8 @@ class Cluster:
         if disk is not None:
             peer.do(partial(peer.engine.restore, disk.recover()))
         self._step(peer)
-        peer.do(partial(peer.engine.set_capacity, slots))
+        for pool, count in pools.items():
+            peer.do(partial(peer.engine.set_capacity, count, pool=pool))
         return peer
 
     def runs_of(self, jobs: Iterable[JobId]) -> list[StartedRun]:

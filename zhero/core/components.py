@@ -7,12 +7,14 @@ here.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from random import Random
 
 from .api.admission import Admission
 from .api.calls import Calls
 from .api.exports import Exports
 from .api.inspection import Inspection
+from .api.queues import NamedQueues
 from .api.tasks import TaskTables
 from .api.transfers import Transfers
 from .dispatch.assignments import Assignments
@@ -20,6 +22,7 @@ from .dispatch.calendar import NextCronTime
 from .dispatch.dispatcher import Dispatcher
 from .dispatch.dispositions import Dispositions
 from .dispatch.eviction import Eviction
+from .dispatch.expiry import Expiry
 from .dispatch.fanout import FanOut
 from .dispatch.flows import WorkflowRunner
 from .dispatch.limit_pauses import LimitPauses
@@ -70,10 +73,11 @@ class Components:
         values: ValueCodec,
         schedules: ScheduleCodec,
         decode_part: DecodePart,
+        pools: Sequence[str],
     ) -> None:
         self._limits = limits
         outbox = self.outbox = Outbox()
-        member_list = self.member_list = MemberList(me, matches)
+        member_list = self.member_list = MemberList(me, matches, pools)
         self.membership = Membership(
             member_list,
             profile,
@@ -129,6 +133,7 @@ class Components:
         )
         self.inspection.is_disk_full = lambda: self.replicas.disk_is_full
         self.inspection.waits = self.dispatcher.wait_times.by_task
+        self.named_queues = NamedQueues(member_list, shards, self.assignments, outbox)
         limit_pauses = LimitPauses(shards, member_list.pauses, outbox, read_param)
         self.dispositions = Dispositions(member_list, waiters, limit_pauses, outbox)
         placement = self.placement = Placement(
@@ -155,6 +160,7 @@ class Components:
             self.admission,
             waiters,
             self.inspection,
+            self.named_queues,
             limit_pauses,
             profile,
             limits,
@@ -173,6 +179,7 @@ class Components:
             self._has_complete_workflows,
             self.calls.jobs.cancel_now,
         )
+        self.expiry = Expiry(shards)
         self.eviction = Eviction(shards, limits, outbox)
         self.reports = ReportRouter(
             member_list,

@@ -404,9 +404,9 @@ class Draining:
         """Return whether this node can start a ready job before the deadline. Jobs that are due later do not count."""
         local = self._member_list.local
         return local.has_workers and any(
-            task in local.specs and task not in self._member_list.pauses.tasks
+            work[0] in local.specs and local.serves(work[2]) and not self._member_list.pauses.is_paused(work)
             for log in self._shards
-            for task, _ in log.shard.work_that_may_start(self._until_ms)
+            for work in log.shard.work_that_may_start(self._until_ms)
         )
 
 

@@ -57,6 +57,7 @@ from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult
 from .schema.messages import Frame
+from .schema.queues import ANY_QUEUE
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
 from .schema.schedule_records import NO_SCHEDULE_CODEC, ScheduleCodec
 from .schema.timestamps import earliest
@@ -89,6 +90,7 @@ class Engine:
         values: ValueCodec = NO_VALUE_CODEC,
         schedules: ScheduleCodec = NO_SCHEDULE_CODEC,
         decode_part: DecodePart = decodes_no_part,
+        pools: Sequence[str] = (ANY_QUEUE,),
     ) -> None:
         """Create the engine.
 
@@ -104,6 +106,7 @@ class Engine:
             values: Passes the results of workflow steps to later steps.
             schedules: Reads and writes the records of runtime schedules.
             decode_part: Decodes the parts of an export that is being imported.
+            pools: The names of this node's slot pools (see `schema/queues.py`).
         """
         self.limits = limits
         components = self._components = Components(
@@ -120,6 +123,7 @@ class Engine:
             values=values,
             schedules=schedules,
             decode_part=decode_part,
+            pools=pools,
         )
         self._router = MessageRouter(components, limits)
         self._pending_work = components.outbox.pending_work
@@ -148,6 +152,7 @@ class Engine:
         self._transfers = components.transfers
         self._flows = components.flows
         self._eviction = components.eviction
+        self._expiry = components.expiry
         self._unique = components.unique
         self._reports = components.reports
         self._journal = components.journal
@@ -379,24 +384,26 @@ class Engine:
         return self._process_all(now_ms)
 
     def set_capacity(
-        self, count: int, now_ms: int, ahead: int = 0, waiting: int = 0, *, more: bool = False
+        self, count: int, now_ms: int, ahead: int = 0, waiting: int = 0, pool: str = ANY_QUEUE, *, more: bool = False
     ) -> list[Effect]:
-        """Set how many unfinished jobs the executor accepts at once.
+        """Set how many unfinished jobs a slot pool of the executor accepts at once.
 
         Args:
             ahead: How many of the `count` jobs are prefetched. The executor accepts more jobs than it can run at once
                 if the jobs are short.
-            waiting: How many running jobs are waiting for another job's result.
+            waiting: How many running jobs, in all pools, are waiting for another job's result.
         """
         self._detect_pause(now_ms)
         self._draining.has_waiting_jobs = waiting > 0
         local = self._member_list.local
-        if (count > 0) != local.has_workers:
+        had_workers, slot_pool = local.has_workers, local.pools[pool]
+        local.slots += count - ahead - slot_pool.slots
+        slot_pool.slots = count - ahead
+        # No prefetching in majority mode: a prefetched job could start after the quorum lease has expired.
+        slot_pool.capacity = slot_pool.slots if self._majority.is_enabled else count
+        if local.has_workers != had_workers:
             self._member_list.clear_matches()
             self._pending_work.cluster = True
-        local.slots = count - ahead
-        # No prefetching in majority mode: a prefetched job could start after the quorum lease has expired.
-        local.capacity = local.slots if self._majority.is_enabled else count
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
@@ -489,6 +496,7 @@ class Engine:
             self._transfers.deadline_ms(),
             self._task_tables.deadline_ms(),
             self._dispatcher.deadline_ms(),
+            None if self._dispatcher.is_unconfirmed else self._expiry.deadline_ms(),
             self._replication.deadline_ms(),
             self._flows.resume_at_ms,
         )
@@ -592,6 +600,8 @@ class Engine:
                     self._eviction.process_pending(now_ms)
                 if shard.unique.is_dirty:
                     self._unique.process_pending(log, now_ms)
+                if shard.has_deadlines and not dispatcher.is_unconfirmed:
+                    self._expiry.process_pending(log, now_ms)
                 if shard.steps.changed or shard.steps.deferred:
                     self._flows.process_pending(log, now_ms)
                 if shard.has_queued or (shard.uncommitted.queues and not is_single):
@@ -616,7 +626,7 @@ class Engine:
                 if log.shard.uncommitted.queues:
                     has_progressed |= log.release_committed()
         if pending_work.assignments:
-            self._assignments.process_pending(self._assignments.has_waiting_primaries and dispatcher.has_local_work)
+            self._assignments.process_pending(dispatcher.has_local_work)
         if self._scheduler.skipped:
             self._notify_skipped()
 
@@ -628,6 +638,7 @@ class Engine:
         self._replication.report_degraded(now_ms)
         if self._task_tables.may_have_missing_tasks:
             self._task_tables.report_missing()
+            self._components.named_queues.report_unserved()
         self._draining.process_pending(now_ms)
         self._calls.process_pending(now_ms)
         self._pending_work.journal = True

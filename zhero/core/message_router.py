@@ -89,9 +89,9 @@ class MessageRouter:
             ReplicaAck: components.replication.handle_ack,
             AssignJobs: assignments.handle_assign_jobs,
             ReportsAcked: assignments.handle_reports_acked,
-            NoWork: lambda sender, message, now_ms: assignments.flow_control.handle_no_work(sender, message),
-            WorkAvailable: lambda sender, message, now_ms: assignments.flow_control.handle_work_available(
-                sender, message
+            NoWork: lambda sender, message, now_ms: assignments.flow_of(message.pool).handle_no_work(sender),
+            WorkAvailable: lambda sender, message, now_ms: assignments.flow_of(message.pool).handle_work_available(
+                sender
             ),
             WindowUpdate: lambda sender, message, now_ms: components.dispatcher.handle_window_update(sender, message),
             RunsStarted: components.reports.handle_started,

@@ -32,6 +32,7 @@ from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken
 from ..core.schema.ids import NodeId
 from ..core.schema.members import MemberState
+from ..core.schema.queues import ANY_QUEUE
 from ..core.schema.requests import MemberStatus
 from ..diagnostics.logger import LOG
 from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
@@ -296,7 +297,7 @@ class JournalAdopter:
         setup = replace(
             self._setup,
             network_config=replace(config, name=name, is_temporary=True),
-            workers=0,
+            pools={ANY_QUEUE: 0},
             limits=replace(self._setup.limits, journal_wait_ms=0),  # a handoff counts only once it is in the journal
             is_journal_optional=False,
             on_failure=lambda: None,

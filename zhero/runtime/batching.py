@@ -23,7 +23,18 @@ PARAMS_MAX_BYTES = 64 * 1024
 
 Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 
-SHARED_FIELDS = ("task", "priority", "announce", "function", "definition", "carried", "is_id_exposed")
+SHARED_FIELDS = (
+    "task",
+    "priority",
+    "announce",
+    "function",
+    "definition",
+    "carried",
+    "is_id_exposed",
+    "queue",
+    "expires_ms",
+    "is_extra",
+)
 """Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
 UNBATCHABLE_FIELDS = (
     "delay_ms",

@@ -104,6 +104,7 @@ class DriverSetup:
     """The configuration and callbacks of a `Driver`.
 
     Attributes:
+        pools: The number of slots in each of the node's slot pools, by name.
         validate_client_call: Returns the validated form of a client's call, or raises `ParamsInvalid`.
         on_event: Called on the event loop with each engine event.
         on_failure: Called from another thread if the heartbeat thread stops unexpectedly. The node must then stop too.
@@ -117,7 +118,7 @@ class DriverSetup:
     """
 
     network_config: NetworkConfig
-    workers: int
+    pools: Mapping[str, int]
     limits: Limits
     profile: Profile
     stuck_after_ms: int
@@ -167,7 +168,7 @@ class Driver:
         self._wall_timer: asyncio.TimerHandle | None = None
         self._wall_offset_ms = 0  # wall clock minus node clock, as last passed to the engine
         self._running = False
-        self._capacity = -1
+        self._capacities: list[tuple[str, int, int]] = []
         self._snapshot_at_ms = 0
         self._published_state: object = None  # the part of the last snapshot whose changes are published at once
         self._rng = random.Random()
@@ -176,7 +177,7 @@ class Driver:
         self.before_leaving: Callable[[], None] = lambda: None
         """A hook that is called when this node is asked to leave."""
         self._executor = Executor(
-            setup.workers,
+            setup.pools,
             handlers,
             self.wake,
             step_driver=self._step,
@@ -234,6 +235,7 @@ class Driver:
             values=VALUES,
             schedules=SCHEDULES,
             decode_part=decode_part,
+            pools=[*setup.pools],
         )
         self._engine.set_duration_source(self._executor.run_times)
         self._engine.set_stack_source(self._executor.stack)
@@ -254,7 +256,7 @@ class Driver:
         stack.callback(self._network.leave)
         self._log.info(
             "· node %s at=%s cluster=%s workers=%d seeds=%d journal=%s",
-            *(config.name, member.endpoint, self._network.cluster.name, setup.workers, len(seeds)),
+            *(config.name, member.endpoint, self._network.cluster.name, sum(setup.pools.values()), len(seeds)),
             "none" if self._journal is None else self._journal.folder,
         )
 
@@ -501,12 +503,11 @@ class Driver:
             effects += engine.handle_progress(executor.take_progress(), now_ms, more=True)
         if executor.finished:
             effects += engine.handle_finished(executor.take_finished(), now_ms, more=True)
-        capacity = executor.capacity()
-        if capacity != self._capacity:
-            self._capacity = capacity
-            effects += engine.set_capacity(
-                capacity, now_ms, executor.prefetch_count(), executor.waiting_count, more=True
-            )
+        capacities = executor.capacities()
+        if capacities != self._capacities:
+            self._capacities = capacities
+            for pool, capacity, ahead in capacities:
+                effects += engine.set_capacity(capacity, now_ms, ahead, executor.waiting_count, pool, more=True)
         self._is_idle = True
         starts_job = engine.has_more and self._apply_effects(effects + engine.process_pending(now_ms))
         if check_deadline:

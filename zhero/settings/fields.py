@@ -20,6 +20,8 @@ from ..cluster.directory import ANY_HOST, PORT_MAX, parse_endpoint
 from ..cluster.identity import PUBLIC_PREFIX
 from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, unmet_requirement
 from ..core.limits import BOUNDS, CLUSTER_PATTERN, NAME_MAX_LENGTH, PROFILES
+from ..core.schema.queues import QUEUES_MAX_COUNT
+from .queues import parse_queues
 
 AUTO, NO_DATA = "auto", "none"
 """The special values of the `data_dir` setting.
@@ -70,6 +72,15 @@ def _seconds(name: str, raw: object, base: Path) -> float:
     if isinstance(seconds, int | float) and not isinstance(seconds, bool) and minimum <= seconds <= maximum:
         return float(seconds)
     raise InvalidSetting(f"a number of seconds from {minimum} to {maximum}")
+
+
+def _queues(name: str, raw: object, base: Path) -> dict[str, int]:
+    queues = parse_queues(raw)
+    if queues is None:
+        raise InvalidSetting(
+            f'1 to {QUEUES_MAX_COUNT} different queue names with at least one slot each, such as "default:8,video:1"'
+        )
+    return queues
 
 
 def _flag(name: str, raw: object, base: Path) -> bool:
@@ -218,6 +229,7 @@ VALIDATORS: dict[str, Callable[[str, object, Path], object]] = {
     "port_count": _integer,
     "cluster": _cluster,
     "workers": _integer,
+    "queues": _queues,
     "backups": _integer,
     "accept_timeout": _seconds,
     "join": _endpoints,

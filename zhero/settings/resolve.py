@@ -77,6 +77,7 @@ class Settings:
             `bind` take two ports each from this range.
         cluster: The name of the cluster. Nodes with the same cluster name work together.
         workers: The number of jobs that this node runs concurrently. With 0, it leaves all jobs to other nodes.
+        queues: The named queues that this node serves, with the slots of each. If set, `workers` is their sum.
         backups: The number of other members that must have a replica of a job before it is accepted, if the cluster has
             that many.
         accept_timeout: The time in seconds that an enqueue call waits for replication.
@@ -133,6 +134,7 @@ class Settings:
     port_count: int
     cluster: str
     workers: int
+    queues: Mapping[str, int] = field(hash=False)
     backups: int
     accept_timeout: float
     join: tuple[str, ...]
@@ -282,6 +284,7 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
         except InvalidSetting as error:
             value_text = "" if name == "secret" else f" = {raw!r}"
             raise ConfigError(f"{name}{value_text} ({origins[name]}): must be {error}") from None
+    _choose_slots(values, origins, sources)
     if is_reloader():
         _isolate_reloader(values, origins)
     if values["join"] and origins["solo_after"] == "default":
@@ -323,6 +326,22 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
     return settings
 
 
+def _choose_slots(values: dict[str, Any], origins: dict[str, str], sources: list[_SettingsSource]) -> None:
+    """Let the first source that has `workers` or `queues` decide which of the two applies, and update `values`."""
+    source = next((source for source in sources if source.values.keys() & {"workers", "queues"}), None)
+    if source is None or not values["queues"]:
+        return
+    if "queues" not in source.values:
+        values["queues"], origins["queues"] = {}, f"not used: workers is set ({origins['workers']})"
+    elif "workers" in source.values:
+        raise ConfigError(
+            f"workers ({origins['workers']}) and queues ({origins['queues']}) are both set: remove `workers`, and give "
+            'the name "*" its own slots if the node must also serve all other queues'
+        )
+    else:
+        values["workers"], origins["workers"] = sum(values["queues"].values()), "the sum of queues"
+
+
 def _has_journal(values: Mapping[str, Any]) -> bool:
     return values["data_dir"] is not None and values["durability"] != "memory"
 
@@ -350,7 +369,7 @@ def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
     # configured port and journal, and run jobs.
     name = f"{values['cluster'][:TITLE_MAX_LENGTH]}-reloader-{os.getpid()}"
     values.update(cluster=name, join=(), bind="tcp://127.0.0.1:0", advertise=None, data_dir=None, durability="memory")
-    values.update(workers=0, durable_disk=False)
+    values.update(workers=0, queues={}, durable_disk=False)
     origins.update(
         dict.fromkeys(
             (*DEPLOYMENT_SETTINGS, "workers"),
@@ -394,6 +413,7 @@ def _defaults(config: _ProjectConfig) -> dict[str, Any]:
         "port_count": PORT_COUNT,
         "cluster": f"{name}-test-{id_of_test_run()}" if is_test() else name,
         "workers": 8,
+        "queues": {},
         "backups": limits.backups,
         "accept_timeout": limits.accept_timeout_ms / 1000,
         "join": (),

@@ -54,6 +54,8 @@ def _schema_for(name: str, hint: Any) -> dict[str, Any]:
     result = dict(_TYPES.get(value_type, _STRING_OR_LIST))
     if name in _CHOICES:
         result["enum"] = list(_CHOICES[name])
+    if name == "queues":
+        return {"anyOf": [_STRING, {"type": "object", "additionalProperties": {"type": "integer", "minimum": 1}}]}
     if name == "cluster":
         result["pattern"] = f"^{CLUSTER_PATTERN}$"
     if value_type in (int, float):

@@ -100,6 +100,9 @@ class TaskOptions(TypedDict, total=False):
     sensitive: Collection[str]
     middleware: Iterable[MiddlewareLike]
     version: int
+    queue: str
+    expires: float | timedelta | None
+    on_failure: Task | None
     unique: bool | str | Collection[str] | Unique | None
 
 
@@ -281,7 +284,11 @@ def _read_attributes(definition: object) -> dict[str, Any]:
     for attribute in dir(definition):
         if attribute.startswith("_"):
             continue
-        if attribute == "run" or options.canonical_name(attribute) in options.NAMES:
+        if attribute in options.NEWER_THAN_TASK_CLASSES and options.is_own_attribute(
+            attribute, getattr(definition, attribute)
+        ):
+            options.warn_about_own_attribute(attribute, getattr(definition, attribute), repr(definition))
+        elif attribute == "run" or options.canonical_name(attribute) in options.NAMES:
             fields[attribute] = getattr(definition, attribute)
         elif (suggestion := options.suggest_option(attribute)) is not None and not callable(
             getattr(definition, attribute)

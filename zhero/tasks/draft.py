@@ -17,7 +17,8 @@ from .internals import internals
 from .job import Channel, Job, encode_params, enqueue_encoded
 from .task import Task
 
-_DRAFT_FIELDS = ("name", "params", "run_at", "run_in", "announce", "priority", "id")
+_ROUTING_FIELDS = ("queue", "expires", "headers", "extra")
+_DRAFT_FIELDS = ("name", "params", "run_at", "run_in", "announce", "priority", "id", *_ROUTING_FIELDS)
 _MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much faster
 
 
@@ -47,8 +48,8 @@ class Draft:
     Args:
         hub: The node or client that enqueues the job.
         find: A function that returns the task with a given name, or None.
-        fields: The task's `name` and, optionally, `params`, `run_at`, `run_in`, `announce`, `priority` and `id`. The
-            aliases `runAt`, `runIn` and `toAnnounce` are also accepted.
+        fields: The task's `name` and, optionally, `params`, `run_at`, `run_in`, `announce`, `priority`, `id`,
+            `queue`, `expires`, `headers` and `extra`. The aliases `runAt`, `runIn` and `toAnnounce` are also accepted.
 
     Raises:
         TaskNotFound: No task has the name that is given in `fields`.
@@ -77,7 +78,10 @@ class Draft:
         values = internals(task).plain_params(cast("Mapping[str, Any]", params or {}))
         self._hub = hub
         self._task = task
-        self._options = internals(task).job_options.task_defaults.updated(**job_fields)
+        self._options = internals(task).job_options.task_defaults
+        if job_fields:
+            routing = {field: job_fields.pop(field) for field in _ROUTING_FIELDS if field in job_fields}
+            self._options = self._options.updated(**job_fields).routed(**routing)
         if self._options.run_at_ms is not None:
             self._options.delay_ms(hub.wall_ms())
         try:

@@ -25,6 +25,7 @@ from .function_task import FunctionTask
 from .internals import internals
 from .job import NO_OPTIONS, Channel, Job, encode_params, send_enqueue
 from .middleware import run_enqueue_hooks
+from .routing import Routing
 from .running_nodes import default_node
 from .task import Async, HasRun, Task
 
@@ -488,6 +489,8 @@ def _check_options(task: Task) -> None:
     """Raise `ParamsInvalid` if the task has a job option that a workflow step does not support."""
     job_options = internals(task).job_options
     unsupported = {"id": job_options.key, "run_at": job_options.run_at_ms, "unique": job_options.unique}
+    if (routing := job_options.routing) is not None:
+        unsupported |= {"extra": routing.is_extra or None, "expires with a datetime": routing.expires_at_ms}
     wrong = next((name for name, value in unsupported.items() if value is not None), None)
     if wrong is not None:
         raise ParamsInvalid(f"task {task.name}: a step of a flow does not support the option {wrong}: remove it")
@@ -511,6 +514,8 @@ def _encode_step(node: Channel, draft: _StepDraft, number: int, number_of: Mappi
         needs_failure=draft.run_on == "failed",
     )
     data = encode_params(node, draft.task, draft.params)
+    routing = job_options.routing or Routing()
     return NewStep(
-        draft.task, data, step, job_options.priority, job_options.announce, job_options.function, job_options.definition
+        *(draft.task, data, step, job_options.priority, job_options.announce),
+        *(job_options.function, job_options.definition, routing.queue, routing.expires_ms, routing.headers),
     )

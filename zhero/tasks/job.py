@@ -48,6 +48,7 @@ from ..views.outcomes import Outcomes, error_from_outcome
 from ..views.refusals import error_from_refusal
 from . import options
 from .middleware import Middleware, run_enqueue_hooks
+from .routing import Routing
 from .shell_values import guess_value
 
 R = TypeVar("R")
@@ -156,6 +157,7 @@ class JobOptions:
         unique: Overrides the task's deduplication rule.
         around: The task's middleware that wraps the enqueue call.
         definition: A text that identifies the task's code and parameters in the calling process.
+        routing: The options `queue`, `expires`, `headers` and `extra`, if any of them is set.
     """
 
     run_in_ms: int | None = None
@@ -169,6 +171,7 @@ class JobOptions:
     unique: UniqueRule | None = None
     around: tuple[Middleware, ...] = ()
     definition: str = ""
+    routing: Routing | None = None
 
     @property
     def task_defaults(self) -> JobOptions:
@@ -182,6 +185,7 @@ class JobOptions:
             self.typed,
             self.job,
             self.unique,
+            self.routing,
         )
         if per_job.count(None) == len(per_job):
             return self
@@ -211,11 +215,20 @@ class JobOptions:
             self.priority if priority is None else _parse_option("priority", options.priority, priority),
             self.key if id is None else _parse_option("id", _parse_id, id),
             self.announce if announce is None else _parse_option("announce", options.flag, announce),
-            *(self.function, self.typed, self.job, self.unique, self.around, self.definition),
+            *(self.function, self.typed, self.job, self.unique, self.around, self.definition, self.routing),
         )
         if result.run_in_ms is not None and result.run_at_ms is not None:
             raise ParamsInvalid("`run_in` and `run_at` cannot be combined: pass only one of them")
         return result
+
+    def routed(self, **given: object) -> JobOptions:
+        """Return a copy with the values of `queue`, `expires`, `headers` and `extra` that are not None.
+
+        Raises:
+            ParamsInvalid: An option is invalid. The message names it.
+        """
+        given = {name: value for name, value in given.items() if value is not None}
+        return replace(self, routing=(self.routing or Routing()).updated(given)) if given else self
 
     def delay_ms(self, wall_ms: float) -> int:
         """Return how many milliseconds the job must wait before it starts, or 0 if it can start immediately.
@@ -325,7 +338,7 @@ def _build_single_enqueue(channel: Channel, task: str, data: bytes, job_options:
     key = job_options.key
     job = job_options.job or (next(channel.ids) if key is None else keyed_id(task, key))
     is_immediate = job_options.run_at_ms is None and not job_options.run_in_ms
-    return Enqueue(
+    call = Enqueue(
         task,
         [(job, data)],
         job_options.priority,
@@ -338,6 +351,9 @@ def _build_single_enqueue(channel: Channel, task: str, data: bytes, job_options:
         unique=job_options.unique,
         definition=job_options.definition,
     )
+    if job_options.routing is not None:
+        job_options.routing.apply_to(call, channel.wall_ms())
+    return call
 
 
 async def enqueue_all(

@@ -16,7 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Protocol, cast
+from typing import Any, Literal, Protocol, cast
 
 from ..core.limits import LIMITS_MAX_COUNT, NAME_MAX_LENGTH, RUNNING_MAX_COUNT
 from ..core.schema.constraints import ALL_TASKS, TAKE_TASK_PREFIX
@@ -39,7 +39,7 @@ class PermitSource(Protocol):
 
 
 class Limit:
-    """A concurrency limit or rate limit that applies across the whole cluster.
+    """A concurrency limit or rate limit that applies across the whole cluster, or to each host or node.
 
     To share a limit between tasks, give it a name and pass it to each task in `limits=[...]`. To limit jobs separately
     for each value of a parameter, such as each customer, put the limit in that parameter's annotation.
@@ -60,12 +60,14 @@ class Limit:
         burst: How many jobs may start together after a quiet period. Requires `rate`.
         in_order: Whether jobs run one at a time, in strict FIFO order. A job that is waiting for a retry blocks later
             ones.
+        per: Where `running` is counted: in the whole "cluster", on each "host" (all nodes of one machine together), or
+            on each "node". The last two cannot be combined with `rate`, `in_order` or a parameter annotation.
 
     Raises:
         TaskInvalid: An argument is invalid, or none of `running`, `rate` and `in_order` is given.
     """
 
-    __slots__ = ("burst", "in_order", "name", "rate", "running", "starts")
+    __slots__ = ("burst", "in_order", "name", "per", "rate", "running", "starts")
 
     def __init__(
         self,
@@ -75,12 +77,14 @@ class Limit:
         rate: str | None = None,
         burst: int = 1,
         in_order: bool = False,
+        per: Literal["cluster", "host", "node"] = "cluster",
     ) -> None:
         self.name = name
         self.running = running
         self.rate = rate
         self.burst = burst
         self.in_order = in_order
+        self.per = per
         self.starts: PermitSource | None = None  # set by a node that has a task with this limit
         try:
             if name and not (_NAME.fullmatch(name) and name.isprintable() and len(name) <= _NAME_MAX):
@@ -88,12 +92,18 @@ class Limit:
                     f"the name of a limit must have at most {_NAME_MAX} printable characters, without parentheses"
                 )
             parse_limit(name, running=running, rate=rate, burst=burst, in_order=in_order)
+            if per not in ("cluster", "host", "node"):
+                raise ValueError('per: expected "cluster", "host" or "node"')
+            if per != "cluster" and (rate is not None or in_order):
+                raise ValueError(
+                    f"a limit per {per} supports only `running`: move `rate` and `in_order` to a second limit"
+                )
         except ValueError as error:
             raise TaskInvalid(f"{self}: {error}") from None
 
     def __repr__(self) -> str:
         parts = [repr(self.name)] if self.name else []
-        defaults = {"running": None, "rate": None, "burst": 1, "in_order": False}
+        defaults = {"running": None, "rate": None, "burst": 1, "in_order": False, "per": "cluster"}
         parts += [
             f"{option_name}={getattr(self, option_name)!r}"
             for option_name, default in defaults.items()
@@ -134,6 +144,8 @@ class Limit:
     def _permit_source(self, cost: object) -> PermitSource:
         if not isinstance(cost, int) or isinstance(cost, bool) or cost < 1:
             raise ParamsInvalid(f"cost={cost!r}: expected an integer of at least 1")
+        if self.per != "cluster":
+            raise ParamsInvalid(f"{self}: a limit per {self.per} counts only running jobs, so it has no `take`")
         if self.starts is None:
             raise NotBound(
                 f"{self}: no node in this process has a task with this limit; add the limit to a task (`limits=[...]`)"
@@ -151,9 +163,9 @@ class Limit:
         parsed = parse_limit(
             self.name or name, running=self.running, rate=self.rate, burst=self.burst, in_order=self.in_order
         )
-        return CoreLimit(
-            parsed.name, parsed.running, by, default, parsed.in_order, parsed.starts, parsed.per_ms, parsed.burst
-        )
+        if by and self.per != "cluster":
+            raise TaskInvalid(f"{self}: a limit per {self.per} cannot annotate a parameter: pass it in `limits=[...]`")
+        return replace(parsed, by=by, default=default, per="" if self.per == "cluster" else self.per)
 
 
 def parse_limit(

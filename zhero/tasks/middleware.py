@@ -250,6 +250,7 @@ def run_enqueue_hooks(call: Enqueue, middleware: Sequence[Middleware]) -> Genera
     """
     ids = (call.key,) if call.key else tuple([format_job_id(job) for job, _ in call.jobs])
     context = EnqueueContext(call.task, ids, call.delay_ms > 0)
+    context.headers.update(call.carried)
     with ExitStack() as stack:
         for item in middleware:
             stack.enter_context(item.enqueue(context))

@@ -31,6 +31,7 @@ from ..core.limits import (
     SENSITIVE_MAX_COUNT,
     VERSION_MAX,
 )
+from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.values import TaskSpec
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import closest_match
@@ -38,7 +39,7 @@ from ..errors import TaskInvalid
 from ..runtime import cron
 from ..runtime.execution.backoff import Backoff
 from ..runtime.execution.handlers import ChildOptions
-from . import child_options, limits, middleware, rates, unique
+from . import child_options, limits, middleware, rates, routing_options, unique
 from .middleware import MiddlewareLike
 
 Executor = Literal["auto", "async", "thread", "process"]
@@ -61,8 +62,12 @@ _SPECIAL_SPELLINGS = {"to_announce": "announce"}
 # These entries override the search for the most similar name, which would suggest the wrong option.
 _PREFERRED_SUGGESTIONS = {"retry": "retries"}
 """A map from a common misspelling of an option to the option name that the error message suggests instead."""
+NEWER_THAN_TASK_CLASSES = ("queue", "expires", "on_failure")
+"""The options whose names a task class of zhero 0.2.0 could use for its own attributes and methods."""
 # Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
-_NEVER_SUGGESTED = frozenset(("retry_on", "discard_on", "rate", "limits", "in_order", *child_options.NAMES))
+_NEVER_SUGGESTED = frozenset(
+    ("retry_on", "discard_on", "rate", "limits", "in_order", *child_options.NAMES, *NEWER_THAN_TASK_CLASSES)
+)
 """Task options that the check for misspelled attribute names on task classes ignores."""
 
 
@@ -81,6 +86,7 @@ class TaskDefinition:
         discard_on: The exceptions that discard the job.
         middleware: The task's own middleware.
         child: The options for child processes.
+        on_failure: The task that handles this task's failures, or None.
     """
 
     spec: TaskSpec
@@ -93,6 +99,7 @@ class TaskDefinition:
     discard_on: tuple[type[Exception], ...] = ()
     middleware: tuple[MiddlewareLike, ...] = ()
     child: ChildOptions = dataclass_field(default_factory=ChildOptions)
+    on_failure: Any = None
 
 
 # --- durations and timestamps -----------------------------------------------------------------------------------------
@@ -287,6 +294,16 @@ def _timeout_ms(value: object) -> int | None:
     return timeout_ms
 
 
+def expires_ms(value: object) -> int:
+    """Convert the option `expires`, a duration or None, to milliseconds. 0 means that jobs do not expire."""
+    if value is None:
+        return 0
+    result_ms = duration_ms(value)
+    if not result_ms:
+        raise ValueError("the duration must be more than 0; use None for jobs that never expire")
+    return result_ms
+
+
 def _retries(value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or value < 0:
         raise ValueError("expected an integer of at least 0 (how many times a failed job runs again)")
@@ -386,6 +403,9 @@ _PARSERS: dict[str, Callable[[object], Any]] = {
     "sensitive": _names,
     "middleware": middleware.parse_middleware,
     "version": _version,
+    "queue": routing_options.parse_queue,
+    "expires": expires_ms,
+    "on_failure": routing_options.parse_failure_task,
     "unique": lambda value: unique.parse_unique(value, duration_ms),
 }
 
@@ -395,6 +415,8 @@ NAMES = tuple(_PARSERS)
 _SPEC_FIELDS = {
     **{option: option for option in ("name", "scope", "fixed_rate", "run_on_start", "announce", "priority", "backups")},
     "version": "version",
+    "queue": "queue",
+    "expires": "expires_ms",
     "unique": "unique",
     "reenqueue_on_error": "reenqueue_on_error",
     "sensitive": "sensitive",
@@ -456,6 +478,25 @@ def parse_option(field: str, value: object, label: str) -> Any:
         raise TaskInvalid(f"{label}: {field}={_short_repr(value)}: {error}") from None
 
 
+def is_own_attribute(field: str, value: object) -> bool:
+    """Return whether an attribute of a task class has the name of a newer option, but cannot be meant as one."""
+    if field not in NEWER_THAN_TASK_CLASSES:
+        return False
+    try:
+        _PARSERS[field](value)
+    except ValueError:
+        return True
+    return False
+
+
+def warn_about_own_attribute(field: str, value: object, label: str) -> None:
+    """Log why an attribute for which `is_own_attribute` is true has no effect."""
+    try:
+        parse_option(field, value, label)
+    except TaskInvalid as error:
+        _log.warning("! %s. zhero ignores this attribute; rename it if it is not meant as an option", error)
+
+
 def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition:
     """Parse all options of a task, using the default for each one that is missing.
 
@@ -475,12 +516,13 @@ def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition
         _log.warning(
             "! %s: frequency=%s runs the task every %s ms; %s", label, period_ms, period_ms, _seconds_hint(period_ms)
         )
-    once = values.get("delivery") == "at_most_once"
+    once, failure_task = values.get("delivery") == "at_most_once", values.get("on_failure")
     spec = TaskSpec(
         **{spec_field: values[field] for field, spec_field in _SPEC_FIELDS.items() if field in values},
         once=once,
         cron=_cron_with_zone(values, label),
         limits=limits.limits_from_options(values, label),
+        on_failure=None if failure_task is None else routing_options.failure_handler_of(failure_task),
     )
     return TaskDefinition(
         spec,
@@ -493,6 +535,7 @@ def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition
         values.get("discard_on", ()),
         values.get("middleware", ()),
         child=child_options.from_values(values, label),
+        on_failure=failure_task,
     )
 
 
@@ -529,6 +572,7 @@ def _check_conflicts(values: Mapping[str, Any], label: str) -> None:
         if needs_cron is not None:
             raise TaskInvalid(f"{label}: {needs_cron} requires cron")
     limit = next((option for option in ("max_running", "rate", "in_order", "limits") if values.get(option)), None)
+    limit = "queue" if values.get("queue", DEFAULT_QUEUE) != DEFAULT_QUEUE else limit
     if values.get("scope") == "all" and limit is not None:
         raise TaskInvalid(
             f"{label}: {limit} cannot be combined with scope='all' (a broadcast task, which runs on every node): "

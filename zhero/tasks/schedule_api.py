@@ -294,6 +294,11 @@ class ScheduleApi(Channel):
 
 def _check_task(name: str, task: Task) -> tuple[tuple[str, int], ...]:
     """Return the task's job options that apply to a schedule, and warn about whatever a schedule cannot honour."""
+    if internals(task).job_options.routing is not None:
+        raise ParamsInvalid(
+            f"dynamic schedule {name!r}: `queue`, `expires`, `headers` and `extra` cannot be set with `options` here: "
+            "set `queue` and `expires` in the task's decorator"
+        )
     # These are warnings and not errors, because zhero 0.2.0 accepted such calls.
     if internals(task).spec.is_periodic:
         LOG.warning(

@@ -68,9 +68,10 @@ class NodePermitSource:
 def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
     """Return the internal tasks whose jobs are the permit requests, by task name.
 
-    There is one internal task for each named limit that any of `tasks` uses.
+    There is one internal task for each named cluster-wide limit that any of `tasks` uses.
     """
-    return {f"{TAKE_TASK_PREFIX}{limit.name}": _start_of(limit) for owner in tasks for limit in owner.limits}
+    limits = [limit for owner in tasks for limit in owner.limits if limit.per == "cluster"]
+    return {f"{TAKE_TASK_PREFIX}{limit.name}": _start_of(limit) for limit in limits}
 
 
 def _start_of(limit: Limit) -> Task:

@@ -19,6 +19,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta, tzinfo
 from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
 
+from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.values import Scope
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
@@ -115,6 +116,11 @@ class Task(TaskInternals):
             task's middleware. See `zhero.Middleware`.
         version: The version number of this task definition. If nodes define the task with different versions, as during
             a rolling deploy, the cluster uses the definition with the highest version.
+        queue: The name of the queue of the task's jobs. A node's `queues` setting gives each queue its own slots.
+        expires: How long after a job has become due it may still start. After that, it finishes as `JobExpired`. None
+            means no limit.
+        on_failure: A task that is enqueued whenever a job of this task has failed for good. It can have the parameters
+            `job_id`, `task`, `arguments`, `error` and `traceback`.
         function_name: The module and qualified name of the function or class. zhero sets this attribute.
     """
 
@@ -150,6 +156,9 @@ class Task(TaskInternals):
     sensitive: Collection[str] = ()
     middleware: Iterable[MiddlewareLike] = ()
     version: int = 0
+    queue: str = DEFAULT_QUEUE
+    expires: float | timedelta | None = None
+    on_failure: Task | None = None
     unique: bool | str | Collection[str] | Unique | None = None
     function_name: str
 
@@ -161,6 +170,8 @@ class Task(TaskInternals):
         for field, value in vars(cls).items():
             if child_options.is_own_attribute(cls, field):
                 LOG.warning("! %s: %s is not used as an option, because the executor is not 'process'", label, field)
+            elif options.is_own_attribute(field, value):
+                options.warn_about_own_attribute(field, value, label)
             elif field in options.NAMES:
                 options.parse_option(field, value, label)
             elif not field.startswith("_") and not callable(value):
@@ -187,6 +198,7 @@ class Task(TaskInternals):
             if not child_options.is_own_attribute(cls, field)
         }
         fields = {field: value for field, value in attributes.items() if value is not getattr(Task, field, None)}
+        fields = {field: value for field, value in fields.items() if not options.is_own_attribute(field, value)}
         state = object.__new__(Task)
         state._set_up(options.build_definition(fields, label), task.run, cls, label)
         state._attach(task)
@@ -366,6 +378,10 @@ class Task(TaskInternals):
         id: str | None = None,
         announce: bool | None = None,
         unique: bool | str | Collection[str] | Unique | None = None,
+        queue: str | None = None,
+        expires: float | timedelta | datetime | None = None,
+        headers: Mapping[str, str] | None = None,
+        extra: bool | None = None,
     ) -> Self:
         """Return a copy of the task that enqueues its jobs with the given options.
 
@@ -382,6 +398,12 @@ class Task(TaskInternals):
             id: An idempotency key that becomes the job's id. Enqueueing twice with the same id creates one job.
             announce: Whether to log the start and the end of the job.
             unique: A deduplication rule that overrides the task's `unique` option. Cannot be combined with `id`.
+            queue: The name of the job's queue, in place of the task's queue.
+            expires: How long after it has become due the job may still start, or the time by which it must start as an
+                aware `datetime`.
+            headers: Strings that are stored with the job. The job reads them from `zhero.current().headers`.
+            extra: Whether to enqueue an ordinary job of a periodic task. Such a job can have arguments, and does not
+                affect the schedule.
 
         Raises:
             ParamsInvalid: An option is invalid. The message names it.
@@ -390,7 +412,11 @@ class Task(TaskInternals):
         clone = task._clone()
         clone._job_options = task._job_options.updated(
             run_in=run_in, run_at=run_at, priority=priority, id=id, announce=announce
-        )
+        ).routed(queue=queue, expires=expires, headers=headers, extra=extra)
+        if queue is not None and task._definition.spec.scope == "all":
+            raise ParamsInvalid(
+                f"task {task.name} runs on every node, whichever queues the node serves: remove `queue`"
+            )
         if unique is not None:
             clone._job_options = replace(clone._job_options, unique=task._unique_rule(unique))
         if clone._job_options.unique is not None and clone._job_options.key is not None:

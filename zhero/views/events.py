@@ -10,13 +10,13 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from typing import Literal, Self
+from typing import Literal, Self, cast
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema import events as engine_events
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.members import MemberInfo
-from ..core.schema.values import Failure
+from ..core.schema.values import Failure, Outcome
 from ..runtime.cron import format_timestamp
 from .pauses import format_where
 
@@ -49,6 +49,7 @@ JobEventKind = Literal[
     "cancelled",
     "lost",
     "skipped",
+    "expired",
 ]
 TaskEventKind = Literal["scheduled", "unscheduled", "left_out", "paused", "resumed", "missing", "mixed", "renamed"]
 NodeEventKind = Literal[
@@ -300,7 +301,15 @@ def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
         case engine_events.JobRetried(job, task, _, attempt, _, snoozed, failure, key):
             return _job_event("snoozed" if snoozed else "retried", job, key, task, attempt, failure=failure)
         case engine_events.JobFinished(job, task, _, attempt, status, ran_ms, failure, key):
-            return _job_event(status.value, job, key, task, attempt, ran_ms, failure)
+            return _job_event(
+                cast("JobEventKind", Outcome(status, failure=failure).status_name),
+                job,
+                key,
+                task,
+                attempt,
+                ran_ms,
+                failure,
+            )
         case engine_events.TaskPaused(task, where, _, _, lifted):
             return TaskEvent("resumed" if lifted else "paused", task, format_where(where))
         case engine_events.OccurrenceSkipped(task, due_at_ms, reason):
@@ -311,6 +320,8 @@ def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
             return TaskEvent("unscheduled", task, reason)
         case engine_events.TaskMissing(task, waiting):
             return TaskEvent("missing", task, f"{waiting} jobs wait")
+        case engine_events.QueueUnserved(queue, task, waiting):
+            return TaskEvent("missing", task, f"{waiting} jobs wait in the queue {queue}, which no node serves")
         case engine_events.TaskMixed(task, others, _):
             return TaskEvent("mixed", task, f"{others} members define the task differently")
         case engine_events.FunctionMissing(task, function, replacement):

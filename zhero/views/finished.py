@@ -10,7 +10,7 @@ from .models import JobView
 
 def finished_view(job_id: str, task: str, outcome: Outcome, previous: JobView | None) -> JobView:
     """Return the final view of a job. `previous` is its last view before it finished, if the caller has one."""
-    status, failure = outcome.status.value, outcome.failure
+    status, failure = outcome.status_name, outcome.failure
     return replace(
         previous or _blank_view(job_id, task),
         state=status,

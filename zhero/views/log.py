@@ -45,6 +45,7 @@ from ..core.schema.events import (
     PeerUnreachable,
     PeerUnresponsive,
     ProcessPaused,
+    QueueUnserved,
     Recovered,
     Rejoined,
     ReportIgnored,
@@ -61,7 +62,7 @@ from ..core.schema.events import (
 )
 from ..core.schema.ids import display_id, format_job_id
 from ..core.schema.members import MemberInfo
-from ..core.schema.values import Failure, Status
+from ..core.schema.values import Failure, Outcome, Status
 from ..diagnostics.logger import indented, printable
 from ..runtime.cron import format_timestamp, split_zone
 from .losses import LossView
@@ -150,7 +151,8 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
         case JobStarted(job, task, announce, attempt, key):
             return _info_if(announce, f"· job started task={task} id={display_id(job, key)} attempt={attempt}")
         case JobFinished(job, task, announce, attempt, status, ran_ms, failure, key):
-            text = f"job {status.value} task={task} id={display_id(job, key)} attempt={attempt} ran={ran_ms}ms"
+            name = Outcome(status, failure=failure).status_name
+            text = f"job {name} task={task} id={display_id(job, key)} attempt={attempt} ran={ran_ms}ms"
             if status in _NON_ERROR_STATUSES:
                 return _info_if(announce, f"· {text}")
             return logging.ERROR, f"! {text}{_error_field(failure)}"
@@ -185,6 +187,12 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
             return (
                 logging.WARNING,
                 f"! task missing task={task} waiting={waiting}: no member defines this task, so its jobs cannot start",
+            )
+        case QueueUnserved(queue, task, waiting):
+            return (
+                logging.WARNING,
+                f"! queue not served queue={queue} task={task} waiting={waiting}: no node with this task serves the "
+                "queue, so its jobs cannot start. Add the queue to a node's `queues`",
             )
         case TaskMixed(task, others, functions):
             text = (

@@ -16,6 +16,7 @@ from ..codec.values import decode
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NO_JOB, display_id, format_job_id
 from ..core.schema.members import Incarnation, MemberState
+from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
 from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Scope
@@ -25,6 +26,7 @@ from ..runtime.cron import in_zone, split_zone
 from .limits import LimitView
 from .losses import LossView
 from .pauses import PauseView
+from .queues import QueueView, queue_views
 from .reasons import WaitReason, reason_of
 from .redaction import Redactor, redact_params, safe_repr
 
@@ -49,7 +51,7 @@ class JobView:
             process cannot decode them.
         state: The job's state, such as "ready", "running" or "dead". A job that waits for other steps of a workflow is
             "waiting".
-        queue: The queue that holds the job, or None if there is none, for example after a permanent failure.
+        queue: The built-in queue that matches the job's state, or None if there is none, as after a permanent failure.
         priority: The priority, from -100 to 100. Higher values run first.
         attempt: The number of the latest run, or 0 if the job has never started.
         tries: The number of finished runs that count against `retries`.
@@ -66,6 +68,8 @@ class JobView:
         progress: The progress that the current run reported with `zhero.current().progress(...)`, or None.
         waits_for: The task names of the workflow steps that this job waits for. If the job is a step, up to three of
             its dependencies are listed. If the job represents a whole workflow, its running or ready steps are listed.
+        queue_name: The name of the job's named queue.
+        expires_at: The time by which a waiting job must start, or None if it does not expire.
         reason: Why the job has not started, or None if it is running or has finished.
     """
 
@@ -91,6 +95,8 @@ class JobView:
     progress: Progress | None = None
     waits_for: tuple[str, ...] = ()
     reason: WaitReason | None = None
+    queue_name: str = DEFAULT_QUEUE
+    expires_at: datetime | None = None
 
     @classmethod
     def of(cls, info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
@@ -130,13 +136,15 @@ class JobView:
             node=_member_name(info.node, names or {}) if info.node is not None else None,
             parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
             number=info.number,
-            status=info.outcome.status.value if info.outcome is not None else None,
+            status=info.outcome.status_name if info.outcome is not None else None,
             error=f"{failure.kind}: {failure.message}" if failure is not None else None,
             traceback=(failure.traceback or None) if failure is not None else None,
             ended_at=_to_datetime(info.ended_at_ms),
             progress=progress,
             waits_for=info.waits_for,
             reason=reason_of(info),
+            queue_name=info.queue,
+            expires_at=_to_datetime(info.expires_at_ms),
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -204,6 +212,7 @@ class MemberView:
         fenced: Whether the member neither starts nor accepts jobs, because it uses `partition="majority"` and cannot
             reach a majority of the members.
         answered: Whether the member replied to the query. If not, other members supplied this snapshot's data.
+        queues: The slots of each queue that the member serves. "*" stands for all queues that are not listed.
     """
 
     id: str
@@ -223,6 +232,7 @@ class MemberView:
     degraded: int = 0
     fenced: bool = False
     answered: bool = True
+    queues: Mapping[str, int] = field(default_factory=dict[str, int], hash=False)
 
     @classmethod
     def of(cls, status: MemberStatus, me: Incarnation | None = None, silent: Collection[str] = ()) -> MemberView:
@@ -252,6 +262,7 @@ class MemberView:
             degraded=status.degraded,
             fenced=status.fenced,
             answered=member.name not in silent,
+            queues={name or "*": slots for name, slots in (status.pools or {"": status.slots}).items() if slots},
         )
 
     def to_dict(self) -> dict[str, Any]:
@@ -310,7 +321,7 @@ class ClusterView:
 
     Attributes:
         members: The members of the cluster.
-        queues: The number of jobs in each queue, by queue name.
+        queues: The number of jobs in each of the four built-in queues.
         dead: The number of dead letters, which are jobs that failed permanently.
         plans: The schedules of the periodic tasks.
         missing: The tasks that have waiting jobs but that no member defines.
@@ -327,6 +338,7 @@ class ClusterView:
         held: The number of jobs that may already have run, and wait until an operator retries or discards them.
         full_disks: The names of the members that refuse jobs because their journal disk is full.
         limits: The concurrency limits and rate limits, with their current use.
+        named_queues: The named queues, by name.
     """
 
     members: tuple[MemberView, ...]
@@ -346,6 +358,7 @@ class ClusterView:
     held: int = 0
     full_disks: tuple[str, ...] = ()
     limits: tuple[LimitView, ...] = ()
+    named_queues: Mapping[str, QueueView] = field(default_factory=dict[str, QueueView])
 
     @classmethod
     def of(cls, status: ClusterStatus) -> ClusterView:
@@ -366,6 +379,7 @@ class ClusterView:
             losses=tuple(LossView.of(loss) for loss in status.losses),
             unreachable_nodes={info.name: info.endpoint for info in status.unreachable_nodes},
             held=status.held,
+            named_queues=queue_views(status),
             full_disks=tuple(status.full_disks),
             limits=tuple(LimitView.of(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
         )
@@ -384,7 +398,7 @@ class ClusterView:
 class StatsView:
     """The job counters of the cluster. Each member counts from the time at which it started.
 
-    The counters are "enqueued", "started", "succeeded", "retried", "dead" and "cancelled".
+    The counters are "enqueued", "started", "succeeded", "retried", "dead", "cancelled" and "expired".
 
     Attributes:
         totals: The value of each counter, summed over all tasks.
@@ -420,7 +434,17 @@ class StatsView:
 
 
 View = (
-    JobView | Progress | MemberView | PlanView | PauseView | LossView | LimitView | WaitReason | ClusterView | StatsView
+    JobView
+    | Progress
+    | MemberView
+    | PlanView
+    | PauseView
+    | LossView
+    | LimitView
+    | QueueView
+    | WaitReason
+    | ClusterView
+    | StatsView
 )
 
 

@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar, cast
 from ..codec.values import decode
 from ..core.schema.requests import ChildResult
 from ..core.schema.values import Outcome, Status
-from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobTimedOut
+from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobExpired, JobFailed, JobLost, JobTimedOut
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -38,11 +38,12 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
 
 def error_from_outcome(outcome: Outcome, job_id: str, task: str) -> JobFailed:
     """Return the exception for a job that finished without a result."""
-    error_class, description = _FAILURES[outcome.status]
+    error_class, description = (JobExpired, "expired") if outcome.is_expired else _FAILURES[outcome.status]
     failure = outcome.failure
     if failure is None:
         return error_class(f"{task} {description} (job {job_id})", job_id=job_id, kind=outcome.status.value)
     text = f"{failure.kind}: {failure.message}" if failure.message else failure.kind
+    text = failure.message if outcome.is_expired else text
     error = error_class(
         f"{task} {description}: {text}", job_id=job_id, kind=failure.kind, remote_traceback=failure.traceback
     )
@@ -112,8 +113,9 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
                 value = decode(outcome.result)
                 members[name] = MemberOutcome(name, outcome.status.value, value if load is None else load(value))
             else:
-                error = None if outcome.status is Status.SKIPPED else _error_on_member(name, outcome, job_id, task)
-                members[name] = MemberOutcome(name, outcome.status.value, None, error)
+                status = outcome.status_name
+                error = None if status == "skipped" else _error_on_member(name, outcome, job_id, task)
+                members[name] = MemberOutcome(name, status, None, error)
         return Outcomes(members)
 
     def __getitem__(self, member: str) -> MemberOutcome[R_co]:

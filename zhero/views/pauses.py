@@ -8,6 +8,7 @@ from typing import Any, Self, cast
 from ..codec.values import decode
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.payloads import NO_PARAMS
+from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.values import Pause
 from ..errors import ParamsInvalid
 from ..runtime.cron import in_zone
@@ -19,13 +20,14 @@ class PauseView:
     """A pause rule, which `pause()` or `TooMany` creates. Jobs that match the rule are accepted but do not start.
 
     Attributes:
-        name: The name of the task.
+        name: The name of the task. For a paused queue, the name of the queue with the prefix "(queue) ".
         where: The arguments that a job must have to be paused. If empty, all jobs of the task are paused. If
             `TooMany` has paused one key of a limit, a `sensitive` key is shown as "(hidden)".
         since: The time at which the pause began.
         until: The time at which the pause ends, or None if it lasts until the task is resumed.
         limit: The name of the limit that a job of the task has paused with `TooMany`, or None if `pause()` created the
             rule. The pause also stops the other tasks that share this limit.
+        queue: The name of the queue if the rule pauses a queue, and otherwise None.
     """
 
     name: str
@@ -33,12 +35,16 @@ class PauseView:
     since: datetime
     until: datetime | None
     limit: str | None = None
+    queue: str | None = None
 
     @classmethod
     def of(cls, pause: Pause) -> Self:
         """Create a `PauseView` from the engine's internal record of a pause rule."""
         until = in_zone(pause.until_ms, "UTC") if pause.until_ms else None
-        return cls(pause.task, decode_where(pause.where), in_zone(pause.at_ms, "UTC"), until, pause.limit or None)
+        queue = pause.task.removeprefix(QUEUE_PAUSE_PREFIX) if pause.task.startswith(QUEUE_PAUSE_PREFIX) else None
+        return cls(
+            pause.task, decode_where(pause.where), in_zone(pause.at_ms, "UTC"), until, pause.limit or None, queue
+        )
 
     def __str__(self) -> str:
         jobs = f"{self.name} ({_format_params(self.where)})" if self.where else self.name

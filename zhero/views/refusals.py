@@ -29,7 +29,11 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
         JobNotFound,
         "job {} is not known: it never existed, or it finished and its result has expired (result_ttl)",
     ),
-    Refusal.ALREADY_QUEUED: (AlreadyQueued, "task {} is periodic, and its next run is already queued"),
+    Refusal.ALREADY_QUEUED: (
+        AlreadyQueued,
+        "task {} is periodic, and its next run is already queued. For a job outside the schedule, use "
+        "`options(extra=True)`",
+    ),
     Refusal.QUEUE_FULL: (QueueFull, "queue is full: {}; nothing was enqueued"),
     Refusal.DISK_FULL: (QueueFull, "{}: free some disk space; nothing was enqueued"),
     Refusal.TOO_LARGE: (ParamsInvalid, "too large: {}"),

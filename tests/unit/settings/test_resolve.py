@@ -211,7 +211,8 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         "BIND": "tcp://0.0.0.0:7040",
         "PORT_COUNT": "8",
         "CLUSTER": "shop",
-        "WORKERS": "0",
+        "WORKERS": "",
+        "QUEUES": "default:8, video:1",
         "BACKUPS": "2",
         "ACCEPT_TIMEOUT": "1.5",
         "JOIN": "tcp://10.0.0.7:7040, tcp://web-2:7040",
@@ -248,7 +249,8 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         ("bind", "tcp://0.0.0.0:7040"),
         ("port_count", 8),
         ("cluster", "shop"),
-        ("workers", 0),
+        ("workers", 9),
+        ("queues", {"default": 8, "video": 1}),
         ("backups", 2),
         ("accept_timeout", 1.5),
         ("join", ("tcp://10.0.0.7:7040", "tcp://web-2:7040")),
@@ -288,7 +290,7 @@ def test_paths_in_a_settings_file_are_relative_to_that_file(project: Path, monke
         tasks = ["jobs", "/srv/more"]
         bind = "tcp://127.0.0.1:7040"
         cluster = "shop"
-        workers = 0
+        queues = { default = 8, video = 1 }
         backups = 0
         accept_timeout = 3
         join = ["tcp://10.0.0.7:7040"]
@@ -331,7 +333,7 @@ def test_paths_in_a_settings_file_are_relative_to_that_file(project: Path, monke
     origins = {
         origin for name, _, origin in settings.explain() if name not in ("secret", "insecure", "key_file", "allow")
     }
-    assert origins == {str(project / "zhero.toml")}
+    assert origins == {str(project / "zhero.toml"), "the sum of queues"}
 
 
 def test_single_value_is_accepted_for_a_list_setting(project: Path) -> None:

@@ -258,6 +258,9 @@ def test_periodic_task_can_use_at_most_once_delivery() -> None:
         ("reenqueue_on_error", [None, 1]),
         ("sensitive", [None, "token", 5, ("",), (None,), {"token": 1}]),
         ("middleware", [None, "text", 5, [7], [zhero.Middleware]]),
+        ("queue", ["", " video", "*", 7, None, "a\nb"]),
+        ("expires", [0, -1, "soon", True]),
+        ("on_failure", ["notify", print, 7]),
         ("version", [-1, 1.0, True, "2", None, 2**31]),
         (
             "unique",

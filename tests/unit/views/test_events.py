@@ -75,6 +75,7 @@ VALUES: dict[str, Any] = {
     "seeds": ("tcp://10.0.0.7:7040",),
     "remaining_ms": 25_000,
     "count": 3,
+    "queue": "video",
     "size_bytes": 5_000,
 }
 EVENT_TYPES: tuple[type[Any], ...] = get_args(engine_events.EngineEvent)

@@ -161,7 +161,18 @@ def test_cluster_view_shows_the_members_the_leader_and_the_schedules() -> None:
     )
     view = ClusterView.of(status)
     assert view.members == (
-        MemberView(INCARNATION.node.hex(), "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0", True, 8, 2, ("sayHello",)),
+        MemberView(
+            INCARNATION.node.hex(),
+            "web-1",
+            "tcp://127.0.0.1:7040",
+            42,
+            "0.1.0",
+            True,
+            8,
+            2,
+            ("sayHello",),
+            queues={"*": 8},
+        ),
     )
     assert view.owner == view.members[0]
     assert ClusterView.of(replace(status, members=[MemberStatus(MEMBER, False, 8, 2, [])])).owner is None

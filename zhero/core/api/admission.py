@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from operator import itemgetter
 
 from ..dispatch.unique import KeyFunctions, UniqueUpkeep, append_successors
@@ -37,6 +38,7 @@ from ..schema.validation import is_valid_unique
 from ..schema.values import Header, TaskSpec
 from ..schema.workflows import WORKFLOW_TASK
 from .flows import flow_entries, total_params_bytes, validate_flow
+from .job_options import check_job_options, with_job_options
 from .unique import deduplicate
 
 HANDED_OFF_MAX_COUNT = 4
@@ -139,6 +141,8 @@ class Admission:
             return Refused(
                 Refusal.PARAMS_INVALID, "the `unique` option is too large, or its durations are out of range"
             )
+        if (call.queue or call.expires_ms) and (problem := check_job_options(call, self._specs.get(call.task))):
+            return Refused(Refusal.PARAMS_INVALID, problem)
         for job, params in call.jobs:
             if job == NO_JOB:
                 return Refused(Refusal.PARAMS_INVALID, "0 is not a valid job id")
@@ -189,7 +193,7 @@ class Admission:
         refused = self.check_capacity(count, size + (count * carried_size(call.carried) if call.carried else 0), log)
         if refused is not None:
             return refused, 0
-        header = self._header(call)
+        header = self._header(call, now_ms)
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
         # A returning primary may bring an at-most-once job or a resent job back much later, so remember its id.
         keyed = call.keyed or header.once or call.is_resent
@@ -207,7 +211,7 @@ class Admission:
         if refused is not None:
             return refused, 0
         # The batch is atomic so that no replica can have only a part of the workflow.
-        entries = list(flow_entries(call, self._specs, self._header, now_ms))
+        entries = list(flow_entries(call, self._specs, partial(self._header, now_ms=now_ms), now_ms))
         # An earlier workflow with this id may have been removed before its steps. Their ids would collide.
         remaining = [job for entry in entries for job, _ in entry.jobs if job in log.shard]
         if any(log.shard.is_live(job) for job in remaining):
@@ -225,7 +229,7 @@ class Admission:
     def _put_unique(
         self, log: ShardLog, call: Enqueue, rule: UniqueRule, new: dict[JobId, bytes], now_ms: int
     ) -> tuple[Accepted | Refused, int]:
-        header = self._header(call)
+        header = self._header(call, now_ms)
         self._unique.process_pending(log, now_ms)
         merged = deduplicate(log.shard, header, rule, call, new, self._unique.keys, now_ms)
         if isinstance(merged, Refused):
@@ -294,7 +298,7 @@ class Admission:
         ]
         return [job for shard in shards for job in shard.known_jobs(jobs)]
 
-    def _header(self, call: Enqueue) -> Header:
+    def _header(self, call: Enqueue, now_ms: int) -> Header:
         definition = self._definition_in_deploy(call) if call.task in self._signatures else call.definition
         cache_key = (call.task, call.priority, call.announce, call.function, definition)
         header = self._headers.get(cache_key)
@@ -311,7 +315,11 @@ class Admission:
                 function=call.function,
                 definition=required.text if definition else "",
             )
-        return replace(header, key=call.key, carried=call.carried) if call.key or call.carried else header
+        if call.key or call.carried:
+            header = replace(header, key=call.key, carried=call.carried)
+        if call.queue or call.expires_ms or header.expires_ms:
+            header = with_job_options(header, call, self._member_list.pauses.wall_clock_ms(now_ms))
+        return header
 
     def _definition_in_deploy(self, call: Enqueue) -> str:
         """Return the task signature to store with the call's jobs, reduced to the parameters that the jobs really pass.

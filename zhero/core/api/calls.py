@@ -51,6 +51,7 @@ from .gather import CLUSTER_QUERIES, EXPORT_QUERIES, Gather
 from .inspection import Inspection
 from .job_calls import JobCalls
 from .listing import PagedAnswers
+from .queues import NamedQueues
 from .replies import Replies
 from .restores import Restores
 from .routing import Routing
@@ -84,6 +85,7 @@ class Calls:
         admission: Admission,
         waiters: Waiters,
         inspection: Inspection,
+        queues: NamedQueues,
         limit_pauses: LimitPauses,
         profile: Profile,
         limits: Limits,
@@ -129,6 +131,7 @@ class Calls:
             replication,
             scheduler,
             inspection,
+            queues,
             exports,
             shards,
             limit_pauses,

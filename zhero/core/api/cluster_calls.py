@@ -18,10 +18,12 @@ from ..schema.effects import Caller, Outbox
 from ..schema.exports import BeginExport, CheckExport, ReadExport
 from ..schema.members import Incarnation
 from ..schema.payloads import NO_PARAMS
+from ..schema.queues import QUEUE_PAUSE_PREFIX, is_queue_name
 from ..schema.requests import (
     ActionResult,
     Answer,
     Call,
+    ClusterStatus,
     CountJobs,
     FindJob,
     GetStats,
@@ -41,7 +43,9 @@ from ..schema.values import Pause
 from .exports import Exports, refuse_old_members
 from .gather import Gather
 from .inspection import Inspection
+from .job_options import refuse_in_mixed_cluster
 from .listing import PagedAnswers, Pages, paginate
+from .queues import NamedQueues
 from .replies import Replies
 from .routing import Routing
 
@@ -61,6 +65,7 @@ class ClusterCalls:
         replication: Replicator,
         scheduler: Scheduler,
         inspection: Inspection,
+        queues: NamedQueues,
         exports: Exports,
         shards: LocalShards,
         limit_pauses: LimitPauses,
@@ -76,6 +81,8 @@ class ClusterCalls:
         self._membership = membership
         self._scheduler = scheduler
         self._inspection = inspection
+        self._queues = queues
+        self._replication = replication
         self._ownership = ownership
         self._shards = shards
         self._limit_pauses = limit_pauses
@@ -96,16 +103,26 @@ class ClusterCalls:
             BeginExport: exports.begin,
             CheckExport: exports.check,
             ReadExport: exports.read,
-            CountJobs: lambda call, now_ms: inspection.count(self._upcoming_count()),
+            CountJobs: self._count,
             GetStats: lambda call, now_ms: inspection.stats(call, now_ms),
-            GetStatus: lambda call, now_ms: inspection.status(
-                membership.statuses(ownership.owner, replication.degraded_count(), now_ms),
-                scheduler.schedule_infos(now_ms),
-                limit_pauses.as_rules(now_ms),
-                self._upcoming_count(),
-                now_ms,
-            ),
+            GetStatus: self._status,
         }
+
+    def _count(self, call: CountJobs, now_ms: int) -> JobCounts:
+        counts = self._inspection.count(self._upcoming_count())
+        counts.named_queues = {name: queue.waiting for name, queue in self._queues.statuses(now_ms).items()}
+        return counts
+
+    def _status(self, call: GetStatus, now_ms: int) -> ClusterStatus:
+        status = self._inspection.status(
+            self._membership.statuses(self._ownership.owner, self._replication.degraded_count(), now_ms),
+            self._scheduler.schedule_infos(now_ms),
+            self._limit_pauses.as_rules(now_ms),
+            self._upcoming_count(),
+            now_ms,
+        )
+        status.named_queues = self._queues.statuses(now_ms)
+        return status
 
     def query(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Send a query, such as a job count, to all members, and reply to the caller with their merged answers."""
@@ -158,7 +175,12 @@ class ClusterCalls:
             if rule.task == call.task and redact_filter(rule, self._shards.policies) != rule
         ]
         is_valid_name = len(call.task) <= NAME_MAX_LENGTH
-        if not (is_known or (is_valid_name and self._member_list.awaits_task_tables)):
+        # Any job can name a new queue, so a queue can be paused before the cluster knows it.
+        is_queue = call.task.startswith(QUEUE_PAUSE_PREFIX) and is_queue_name(call.task[len(QUEUE_PAUSE_PREFIX) :])
+        members = [member.info for member in self._member_list if is_queue and not call.is_lifted]
+        if refused := refuse_in_mixed_cluster("pausing a queue", members):
+            self._replies.send(caller, refused)
+        elif not (is_known or is_queue or (is_valid_name and self._member_list.awaits_task_tables)):
             self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH]))
         elif not is_valid_pause(update) or not 0 <= call.for_ms <= DURATION_MAX_MS:
             self._replies.send(

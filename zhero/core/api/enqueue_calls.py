@@ -21,12 +21,14 @@ from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
 from .flows import check_releases, total_params_bytes
+from .job_options import refuse_in_mixed_cluster
 from .replies import Replies
 from .routing import Routing
 from .runtime_schedule_calls import RuntimeScheduleCalls
 
 RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
+_EXTRA = "For a job outside the schedule, use `options(extra=True)`"
 
 
 class EnqueueCalls:
@@ -65,6 +67,9 @@ class EnqueueCalls:
             refused = self._admission.check_client(call)
         if refused is None and call.steps and self._admission.is_new(call):
             refused = check_releases(call, [member.info for member in self._member_list])
+        if refused is None and (call.expires_ms or call.is_extra) and self._admission.is_new(call):
+            option = "extra" if call.is_extra else "expires"
+            refused = refuse_in_mixed_cluster(f"the option `{option}`", [member.info for member in self._member_list])
         spec = self._member_list.specs.get(call.task)
         if refused is not None and refused.reason is Refusal.UNKNOWN_TASK and self._may_not_know_all_tasks():
             self._routing.route(caller, call, now_ms, to_owner=True)
@@ -78,7 +83,8 @@ class EnqueueCalls:
             or call.unique is not None
             or call.steps
             or call.task == WORKFLOW_TASK
-            or (spec is not None and (spec.is_periodic or call.task in self._shards.own.shard.coordinated_tasks))
+            or (spec is not None and spec.is_periodic and not call.is_extra)
+            or (spec is not None and call.task in self._shards.own.shard.coordinated_tasks)
         ):
             size = _relayed_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
@@ -140,7 +146,7 @@ class EnqueueCalls:
         spec = self._member_list.specs.get(call.task)
         if refused is not None:
             self._replies.send(caller, refused)
-        elif spec is not None and spec.is_periodic:
+        elif spec is not None and spec.is_periodic and not call.is_extra:
             answer = self._enqueue_periodic(call, now_ms)
             if isinstance(answer, Accepted):
                 self._replies.accept(log, caller, answer, self._limits.backups, now_ms)
@@ -172,9 +178,16 @@ class EnqueueCalls:
         The job id in the call is ignored. The answer contains the job id of the task's next scheduled run.
         """
         if len(call.jobs) > 1:
-            return Refused(Refusal.PARAMS_INVALID, f"task {call.task} is periodic: it can be enqueued only once")
+            return Refused(
+                Refusal.PARAMS_INVALID, f"task {call.task} is periodic: it can be enqueued only once. {_EXTRA}"
+            )
         if call.jobs[0][1] != NO_PARAMS:
-            return Refused(Refusal.PARAMS_INVALID, f"task {call.task} is periodic: its runs take no arguments")
+            return Refused(
+                Refusal.PARAMS_INVALID, f"task {call.task} is periodic: its runs take no arguments. {_EXTRA}"
+            )
+        if call.queue or call.expires_ms:
+            text = f"task {call.task} is periodic: its runs take their queue and expiry from the task. {_EXTRA}"
+            return Refused(Refusal.PARAMS_INVALID, text)
         refused = self._admission.check_capacity(0, 0)
         if refused is not None:
             return refused

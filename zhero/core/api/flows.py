@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from ..limits import DURATION_MAX_MS, PRIORITY_MAX, STEPS_MAX_COUNT
+from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, STEPS_MAX_COUNT
 from ..schema.definitions import parse_definition
 from ..schema.entries import Put
 from ..schema.ids import step_id
 from ..schema.members import MemberInfo
+from ..schema.payloads import carried_size
 from ..schema.requests import Enqueue, NewStep, Refusal, Refused
 from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_step
 from ..schema.values import Header, TaskSpec
-from ..schema.workflows import NEVER_MS, WORKFLOW_TASK, StepInput, StepSpec
-
-_RELEASES_WITHOUT_NEW_OPTIONS = ("0.1.", "0.2.")
+from ..schema.workflows import NEVER_MS, PROVISIONAL, WORKFLOW_TASK, StepInput, StepSpec
+from .job_options import check_job_options, refuse_in_mixed_cluster
 
 
 def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:
@@ -57,6 +57,10 @@ def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_byte
         if not (step.is_cleanup or skippable.isdisjoint(step.needs)):
             text = f'{new_step.task} depends on a step with run_on="failed", so it needs run_on="failed" or "ended" too'
             return Refused(Refusal.PARAMS_INVALID, text)
+        if problem := check_job_options(new_step, spec):
+            return Refused(Refusal.PARAMS_INVALID, f"step {number} ({new_step.task}): {problem}")
+        if carried_size((*call.carried, *new_step.carried, PROVISIONAL)) > CARRIED_MAX_BYTES and new_step.carried:
+            return Refused(Refusal.TOO_LARGE, f"the headers of {new_step.task} exceed {CARRIED_MAX_BYTES} bytes")
         if (option := _ambiguous_option(new_step, spec)) is not None:
             text = (
                 f"{option} is both an option of the step and a parameter of the task {new_step.task}: use "
@@ -90,15 +94,12 @@ def check_releases(call: Enqueue, members: Iterable[MemberInfo]) -> Refused | No
     steps = [item.step for item in call.steps]
     options = {
         "result_ttl": call.result_ttl_ms is not None,
+        "expires": any(item.expires_ms for item in call.steps),
         'run_on="failed"': any(step.needs_failure for step in steps),
         **{f"flow.{item.kind}": True for step in steps for item in step.inputs if item.kind != "result"},
     }
     option = next((name for name, is_used in options.items() if is_used), None)
-    for member in members if option else ():
-        if member.version.startswith(_RELEASES_WITHOUT_NEW_OPTIONS):
-            text = f"a workflow with {option} needs zhero 0.3 on every node, but {member.name} runs an earlier release"
-            return Refused(Refusal.PARAMS_INVALID, f"{text}: upgrade that node first")
-    return None
+    return None if option is None else refuse_in_mixed_cluster(f"a workflow with {option}", members)
 
 
 def total_params_bytes(call: Enqueue) -> int:
@@ -133,8 +134,11 @@ def flow_entries(
         header = header_of(
             Enqueue(
                 *(new_step.task, [(job, new_step.params)], new_step.priority, new_step.announce),
+                delay_ms=step.delay_ms,
                 function=new_step.function,
-                carried=call.carried,
+                carried=tuple({**dict(call.carried), **dict(new_step.carried)}.items()),
+                queue=new_step.queue,
+                expires_ms=new_step.expires_ms,
                 definition=definition.text if new_step.definition else "",
             )
         )

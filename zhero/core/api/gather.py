@@ -19,6 +19,7 @@ from ..schema.effects import Caller, Outbox
 from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, ReadExport
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState
+from ..schema.queues import QueueStatus
 from ..schema.requests import (
     Answer,
     Call,
@@ -197,7 +198,9 @@ def _merge_answers(query: _Query) -> Answer:
         pages = [answer for answer in answers if isinstance(answer, ExportPage) and answer.chunk is not None]
         return pages[0] if pages else ExportPage(None, unreachable=unreachable)
     if isinstance(query.call, CountJobs):
-        return JobCounts(_sum([item.queues for item in answers if isinstance(item, JobCounts)]), unreachable)
+        counts = [item for item in answers if isinstance(item, JobCounts)]
+        named_queues = _sum([item.named_queues for item in counts])
+        return JobCounts(_sum([item.queues for item in counts]), unreachable, named_queues)
     if isinstance(query.call, GetStats):
         return _merge_stats([item for item in answers if isinstance(item, Stats)], unreachable)
     return _merge_status([item for item in answers if isinstance(item, ClusterStatus)], unreachable)
@@ -261,6 +264,7 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
             tasks=report.tasks,
             degraded=report.degraded,
             fenced=report.fenced,
+            pools=report.pools,
         )
         if (report := self_reports.get(item.member.incarnation)) is not None
         else item
@@ -268,7 +272,12 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
     ]
     known = {task for item in members for task in item.tasks}
     missing = {task for status in statuses for task in status.missing} - known
+    named_queues: dict[str, QueueStatus] = {}
+    for status in statuses:
+        for name, queue in status.named_queues.items():
+            named_queues.setdefault(name, QueueStatus()).add(queue)
     return ClusterStatus(
+        named_queues=named_queues,
         members=members,
         queues=_sum([item.queues for item in statuses]),
         dead=sum(item.dead for item in statuses),

@@ -206,8 +206,8 @@ class Inspection:
     def _backlog(self, now_ms: int) -> dict[str, list[int]]:
         backlog: dict[str, list[int]] = {}
         for log in self._shards:
-            for task, (ready, paused, limited, age_ms) in log.shard.backlog(self._member_list.pauses.tasks, now_ms):
-                totals = backlog.setdefault(task, [0, 0, 0, 0])
+            for work, (ready, paused, limited, age_ms) in log.shard.backlog(self._member_list.pauses.is_paused, now_ms):
+                totals = backlog.setdefault(work[0], [0, 0, 0, 0])
                 totals[:] = totals[0] + ready, totals[1] + paused, totals[2] + limited, max(totals[3], age_ms)
         return backlog
 
@@ -272,7 +272,7 @@ class Inspection:
         # The counts can include cancelled jobs.
         missing: dict[str, int] = {}
         for log in self._shards:
-            waiting = [(task, count) for (task, _), count in log.shard.waiting_work().items()]
+            waiting = [(task, count) for (task, _, _), count in log.shard.waiting_work().items()]
             for task, count in (*waiting, *[(task, 1) for task in log.shard.runtime_schedules.blocked.values()]):
                 if count and task not in self._member_list.specs:
                     missing[task] = missing.get(task, 0) + count

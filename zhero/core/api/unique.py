@@ -10,7 +10,7 @@ A resent enqueue call is not treated as a duplicate. It is recognized by its job
 from __future__ import annotations
 
 from collections.abc import Container
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import NamedTuple
 
 from ..dispatch.unique import KeyFunctions, rule_hash
@@ -94,7 +94,11 @@ def deduplicate(
                 result.puts[target] = Header(**header_fields), params
             else:
                 due_at_ms = _due_at_ms(shard, rule, existing, now_ms, call.delay_ms)
-                result.replaced[existing] = Replaced(existing, params, due_at_ms, header=Header(**header_fields))
+                replacing = Header(**header_fields)
+                if replacing.expires_ms:  # The job keeps the time at which it was enqueued.
+                    due_after_ms = (due_at_ms or now_ms) - shard.record_of(existing).enqueued_at_ms
+                    replacing = replace(replacing, due_after_ms=due_after_ms)
+                result.replaced[existing] = Replaced(existing, params, due_at_ms, header=replacing)
         if rule.replaces and key not in by_key:
             result.successors.extend((older, target) for older in shard.unique.jobs_with(key) if older != target)
         if target != job and call.is_id_exposed:

@@ -10,7 +10,8 @@ from ..jobs.steps import SCANNED_STEPS_MAX_COUNT
 from ..membership.member_list import MemberList
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import NO_JOB, JobId, step_id
-from ..schema.values import Header, JobState
+from ..schema.policies import work_of
+from ..schema.values import Header, JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait
 
 _NO_SLOT = Wait("no_slot")
@@ -30,7 +31,7 @@ def explain_wait(member_list: MemberList, shard: Shard, job: JobId) -> Wait | No
     # The causes that only an operator can remove come first.
     return (
         _pause(member_list, header, params)
-        or _missing_worker(member_list, header)
+        or _missing_worker(member_list, header, work_of(header, shard.policies))
         or _earlier_duplicate(shard, job)
         or (None if shard.limiter is None else shard.limiter.wait_of(job))
         or _hold(shard, job)
@@ -54,12 +55,11 @@ def _pause(member_list: MemberList, header: Header, params: bytes) -> Wait | Non
     return Wait("paused", until_ms=max(ends_ms) - pauses.wall_clock_offset_ms if all(ends_ms) else 0)
 
 
-def _missing_worker(member_list: MemberList, header: Header) -> Wait | None:
+def _missing_worker(member_list: MemberList, header: Header, work: WorkKey) -> Wait | None:
     if header.task.startswith(TAKE_TASK_PREFIX):
         return None  # A permit request needs no worker.
     if header.task not in member_list.specs:
         return Wait("no_task")
-    work = header.work_key
     member_list.match_workers({work})
     if any(work in member.eligible_work and member.has_workers for member in member_list):
         return None

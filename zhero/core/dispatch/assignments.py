@@ -10,13 +10,15 @@ The number of assignments is bounded by the capacity of the executor.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
+from ..membership.slot_pools import SlotPool
 from ..replication.log import LocalShards
 from ..schema.effects import Outbox
 from ..schema.ids import JobId
@@ -87,7 +89,6 @@ class Assignments:
 
     Attributes:
         moves: A record of the shards that have moved to a new primary.
-        flow_control: The component that decides how many jobs each primary may assign to this node.
     """
 
     def __init__(
@@ -95,7 +96,7 @@ class Assignments:
     ) -> None:
         self.start_gate = start_gate
         self.moves = ShardMoves()
-        self.flow_control = FlowControl(member_list, outbox)
+        self._flows = {name: FlowControl(pool, outbox) for name, pool in member_list.local.pools.items()}
         self._member_list = member_list
         self._majority = majority
         self._active_log = shards.get_active
@@ -107,7 +108,7 @@ class Assignments:
         self._rejected: dict[JobId, None] = {}  # jobs returned unstarted on their first attempt, oldest first
         self.last_occurrences: dict[str, int] = {}  # task -> highest occurrence number ever assigned to this node
         self._newly_local: set[ShardId] = set()  # shards that just became local and may have unacknowledged reports
-        self._reports: dict[ShardId, list[RunReport]] = {}
+        self._reports: dict[tuple[ShardId, str], list[RunReport]] = {}  # by shard and slot pool
         self._started: dict[ShardId, list[JobId]] = {}
         self._progress: dict[ShardId, dict[JobId, Progress]] = {}
         # Shard -> the node that is taking it over; its assignments are rejected.
@@ -120,46 +121,67 @@ class Assignments:
     def in_flight_count(self) -> int:
         return len(self._in_flight) + len(self._queued)
 
-    @property
-    def free_capacity(self) -> int:
-        """The number of additional jobs that this node can accept now.
+    def runs(self) -> list[Run]:
+        """Return the runs that the executor has."""
+        return [assignment.run for assignment in self._in_flight.values()]
+
+    def flow_of(self, pool: str) -> FlowControl:
+        """Return the flow control of the slot pool that a primary has named. zhero 0.2.0 names none."""
+        return self._flows.get(pool) or self._flows[self._member_list.local.pool_for(pool).name]
+
+    def free_capacity(self, pool: SlotPool) -> int:
+        """Return the number of additional jobs that a slot pool of this node can accept now.
 
         Slots that this node has already offered to a primary do not count as free.
         """
         if not self.accepts_jobs or not self._majority.has_lease:
             return 0
-        offers = self.flow_control.offered
+        offers = self._flows[pool.name].offered
         offered = sum(offers.values()) if offers else 0
-        return self._member_list.local.capacity - len(self._in_flight) - len(self._queued) - offered
+        if len(self._flows) == 1:
+            return pool.capacity - len(self._in_flight) - len(self._queued) - offered
+        pools = [assignment.run.pool for table in (self._in_flight, self._queued) for assignment in table.values()]
+        return pool.capacity - pools.count(pool.name) - offered
 
-    @property
-    def has_waiting_primaries(self) -> bool:
-        """Whether any primary is waiting for a free slot on this node."""
-        return bool(self.flow_control.waiting)
-
-    def process_pending(self, has_local_work: bool) -> None:
+    def process_pending(self, has_local_work: Callable[[SlotPool], bool]) -> None:
         """Send job results to the primaries, start queued jobs, and offer free worker slots to waiting primaries.
 
         Args:
-            has_local_work: Whether jobs in this node's own shards are also waiting for a slot.
+            has_local_work: Returns whether jobs in this node's own shards are also waiting for a slot of a pool.
         """
         self._send_reports()  # reports go first, or the window in a report would overwrite the offer
         if self._queued:
             for job in [job for job in self._queued if job not in self._in_flight]:
                 self._start_queued(job)
-        flow_control = self.flow_control
-        if flow_control.waiting or flow_control.throttled:
-            flow_control.offer_slots(self.free_capacity, has_local_work)
-        self._pending_work.assignments = bool(flow_control.waiting or flow_control.throttled or self._queued)
+        is_pending = bool(self._queued)
+        for flow in self._flows.values():
+            if flow.waiting or flow.throttled:
+                flow.offer_slots(self.free_capacity(flow.pool), bool(flow.waiting) and has_local_work(flow.pool))
+                is_pending = is_pending or bool(flow.waiting or flow.throttled)
+        self._pending_work.assignments = is_pending
 
     def _send_reports(self) -> None:
         if self._started or self._progress:
             self._send_started()
         reports, self._reports = self._reports, {}
-        for shard_id, finished in reports.items():
+        for (shard_id, pool), finished in reports.items():
             size = 100 + 30 * len(finished) + sum([len(report.outcome.result) for report in finished])
-            window = self.flow_control.next_window(shard_id.primary, accepts_jobs=self.accepts_jobs)
-            self._outbox.send_reliable(shard_id.primary, RunsFinished(shard_id, finished, window), size)
+            window = self._flows[pool].next_window(shard_id.primary, accepts_jobs=self.accepts_jobs)
+            self._outbox.send_reliable(shard_id.primary, RunsFinished(shard_id, finished, window, pool), size)
+
+    def _report_again(self, assignment: Assignment) -> None:
+        """Queue the unacknowledged result of a job for sending to its primary."""
+        if assignment.shard_id is not None and assignment.report is not None:
+            self._reports.setdefault((assignment.shard_id, assignment.run.pool), []).append(assignment.report)
+
+    def _drop_reports(self, shard_id: ShardId) -> None:
+        for pool in self._flows:
+            self._reports.pop((shard_id, pool), None)
+
+    def _return_jobs(self, primary: Incarnation, shard_id: ShardId, jobs: list[JobId], pool: str = "") -> None:
+        flow = self.flow_of(pool)
+        window = flow.next_window(primary, accepts_jobs=self.accepts_jobs)
+        self._outbox.send_reliable(primary, ReturnJobs(shard_id, jobs, window, flow.pool.name))
 
     def _send_started(self) -> None:
         for shard_id, jobs in self._started.items():
@@ -174,9 +196,9 @@ class Assignments:
     # --- accepting jobs -----------------------------------------------------------------------------------------------
 
     def accept_local(self, shard_id: ShardId, runs: list[Run]) -> None:
-        """Accept and start jobs that this node has assigned to itself from one of its own shards."""
+        """Accept and start jobs that this node has assigned to itself from one of its own shards, in one pool."""
         in_flight = self._in_flight
-        self.flow_control.add_count(shard_id.primary, len(runs))
+        self._flows[runs[0].pool].add_count(shard_id.primary, len(runs))
         to_start: list[Run] = []
         if self._rejected:
             self.take_rejected([run.job for run in runs])
@@ -192,7 +214,7 @@ class Assignments:
         """Store a newly assigned job, and append it to `to_start`, the list of jobs that the executor will start.
 
         If an earlier attempt of the job is still running here, the new attempt waits in a queue instead. This method
-        does not update the job counts in `flow_control`; the caller must do that first.
+        does not update the job counts of flow control; the caller must do that first.
         """
         run = assignment.run
         if run.number:
@@ -211,14 +233,15 @@ class Assignments:
         Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
         """
         shard_id = message.shard_id
-        flow_control = self.flow_control
+        flow_control = self.flow_of(message.pool)
+        pool = flow_control.pool
         flow_control.offered.pop(sender, None)
         returned: list[JobId] = []
         to_start: list[Run] = []
         specs, in_flight, queued, unacked = self._member_list.local.specs, self._in_flight, self._queued, self._unacked
         is_fenced = shard_id in self._fenced
-        initial_capacity = capacity = self.free_capacity
-        runs = message.runs
+        initial_capacity = capacity = self.free_capacity(pool)
+        runs = message.runs if message.pool == pool.name else replace(message, pool=pool.name).runs
         if self._rejected:
             self.take_rejected([run.job for run in runs])
         for run in runs:
@@ -243,7 +266,7 @@ class Assignments:
         if returned:
             self._remember_rejected(runs, returned)
             self._pending_work.assignments = True
-            self._outbox.send_reliable(sender, ReturnJobs(shard_id, returned, flow_control.throttle(sender)))
+            self._outbox.send_reliable(sender, ReturnJobs(shard_id, returned, flow_control.throttle(sender), pool.name))
         wants_slots = returned or (message.more and (flow_control.waiting or sender in flow_control.throttled))
         if wants_slots and self.accepts_jobs:
             flow_control.waiting[sender] = None
@@ -253,9 +276,10 @@ class Assignments:
         runs = message.runs
         self.take_rejected([run.job for run in runs])
         self._remember_rejected(runs, [run.job for run in runs])
-        self.flow_control.offered.pop(sender, None)
+        flow_control = self.flow_of(message.pool)
+        flow_control.offered.pop(sender, None)
         if self.accepts_jobs:
-            self.flow_control.waiting[sender] = None
+            flow_control.waiting[sender] = None
         self._pending_work.assignments = True
 
     def _remember_rejected(self, runs: Sequence[Run], returned: Collection[JobId]) -> None:
@@ -293,7 +317,8 @@ class Assignments:
         ):
             return False
         self._decrease_count(assignment)
-        self.flow_control.add_count(shard_id.primary, 1)
+        run.pool = assignment.run.pool  # The attempt keeps its slot.
+        self._flows[run.pool].add_count(shard_id.primary, 1)
         assignment.started_as_attempt = assignment.started_as_attempt or assignment.run.attempt
         assignment.shard_id, assignment.run = shard_id, run
         if assignment.has_started:
@@ -351,9 +376,9 @@ class Assignments:
         unknown: list[RunReport] = []
         in_flight = self._in_flight
         current_shard: ShardId | None = None
-        is_local = True
+        is_local, pool = True, ""
         current_reports: list[RunReport] = []  # the reports for `current_shard`
-        groups: list[tuple[ShardId, list[RunReport], bool]] = []
+        groups: list[tuple[ShardId, str, list[RunReport], bool]] = []
         for report in reports:
             assignment = in_flight.get(report.job)
             if assignment is None or (assignment.started_as_attempt or assignment.run.attempt) != report.attempt:
@@ -367,22 +392,22 @@ class Assignments:
             if assignment.shard_id is None:
                 unknown.append(report)
                 continue
-            if assignment.shard_id is not current_shard:
-                current_shard, current_reports = assignment.shard_id, []
+            if assignment.shard_id is not current_shard or assignment.run.pool != pool:
+                current_shard, pool, current_reports = assignment.shard_id, assignment.run.pool, []
                 is_local = self._active_log(current_shard) is not None
-                groups.append((current_shard, current_reports, is_local))
+                groups.append((current_shard, pool, current_reports, is_local))
             current_reports.append(report)
             if not is_local:
                 assignment.report = report
                 self._unacked[report.job] = assignment
-        for shard_id, shard_reports, is_local in groups:
-            self.flow_control.add_count(shard_id.primary, -len(shard_reports))
+        for shard_id, pool, shard_reports, is_local in groups:
+            self._flows[pool].add_count(shard_id.primary, -len(shard_reports))
             if is_local:
                 local.setdefault(shard_id, []).extend(shard_reports)
             elif (
                 shard_id.primary.node != self._member_list.local.incarnation.node
             ):  # otherwise the shard's primary is not known yet
-                self._reports.setdefault(shard_id, []).extend(shard_reports)
+                self._reports.setdefault((shard_id, pool), []).extend(shard_reports)
                 self._pending_work.assignments = True
         if len(self._unacked) > UNACKED_MAX_COUNT:
             expired = [
@@ -403,7 +428,7 @@ class Assignments:
 
     def _decrease_count(self, assignment: Assignment) -> None:
         if assignment.shard_id is not None:
-            self.flow_control.add_count(assignment.shard_id.primary, -1)
+            self._flows[assignment.run.pool].add_count(assignment.shard_id.primary, -1)
 
     def handle_reports_acked(self, sender: Incarnation, message: ReportsAcked, now_ms: int) -> None:
         """Drop the stored job results that the primary has confirmed as committed."""
@@ -427,8 +452,7 @@ class Assignments:
                 del self._queued[job]
                 self._decrease_count(queued)
                 self._remember_rejected([queued.run], [job])
-                window = self.flow_control.next_window(sender, accepts_jobs=self.accepts_jobs)
-                self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, [job], window))
+                self._return_jobs(sender, message.shard_id, [job], queued.run.pool)
                 continue
             assignment = self._in_flight.get(job)
             if assignment is not None and assignment.shard_id == message.shard_id:
@@ -474,13 +498,12 @@ class Assignments:
         for job in message.jobs:
             unacked = self._unacked.get(job)
             if unacked is not None and unacked.shard_id == message.shard_id and unacked.report is not None:
-                self._reports.setdefault(message.shard_id, []).append(unacked.report)  # the first report was lost
+                self._report_again(unacked)  # the first report was lost
             elif not self.holds(job, message.shard_id):
                 missing.append(job)
         returned = self.take_rejected(missing)
         if returned:
-            window = self.flow_control.next_window(sender, accepts_jobs=self.accepts_jobs)
-            self._outbox.send_reliable(sender, ReturnJobs(message.shard_id, returned, window))
+            self._return_jobs(sender, message.shard_id, returned)
             missing = [job for job in missing if job not in returned]
         if missing:
             self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, missing))
@@ -545,13 +568,10 @@ class Assignments:
         if fenced_by is not None and fenced_by.node == requester.node:
             del self._fenced[shard_id]
         if requester == shard_id.primary:  # the primary ignored reports while it was unsure of its role
-            finished = [
-                assignment.report
-                for assignment in self._unacked.values()
-                if assignment.shard_id == shard_id and assignment.report is not None
-            ]
-            if finished:
-                self._reports[shard_id] = finished
+            self._drop_reports(shard_id)
+            for assignment in self._unacked.values():
+                if assignment.shard_id == shard_id:
+                    self._report_again(assignment)
 
     def handle_shard_moved(self, message: ShardMoved) -> None:
         """Handle a message that a shard has moved to a new primary.
@@ -566,11 +586,11 @@ class Assignments:
                 if assignment.shard_id == source:
                     self._decrease_count(assignment)
                     assignment.shard_id = destination
-                    self.flow_control.add_count(destination.primary, 1)
+                    self._flows[assignment.run.pool].add_count(destination.primary, 1)
                     assignment.is_orphaned = False
         self._started.pop(source, None)
         self._progress.pop(source, None)
-        self._reports.pop(source, None)
+        self._drop_reports(source)
         is_local = destination.primary == self._member_list.local.incarnation
         if is_local:
             self._newly_local.add(destination)
@@ -578,8 +598,8 @@ class Assignments:
             if assignment.shard_id == source:
                 assignment.shard_id = destination
                 assignment.is_orphaned = destination.primary not in self._member_list
-                if assignment.report is not None and not is_local:
-                    self._reports.setdefault(destination, []).append(assignment.report)
+                if not is_local:
+                    self._report_again(assignment)
 
     def take_local_reports(self) -> dict[ShardId, list[RunReport]]:
         """Remove and return this worker's unacknowledged job results for shards whose primary is now this node."""
@@ -608,7 +628,8 @@ class Assignments:
                 assignment.is_orphaned = assignment.is_orphaned or (
                     assignment.shard_id is not None and assignment.shard_id.primary == primary
                 )
-        self.flow_control.forget(primary)
+        for flow in self._flows.values():
+            flow.forget(primary)
         # The member's unfinished takeovers are cancelled, so accept jobs from the primaries of those shards again.
         for shard_id, requester in list(self._fenced.items()):
             if requester == primary and shard_id.primary in self._member_list:
@@ -645,19 +666,17 @@ class Assignments:
         for shard_id, jobs in returned.items():
             self._outbox.send_reliable(shard_id.primary, AssignmentsMissing(shard_id, jobs), 60 + 20 * len(jobs))
         for assignment in self._unacked.values():
-            if (
-                assignment.shard_id is not None
-                and assignment.report is not None
-                and assignment.shard_id.primary.node != old.node
-            ):
-                self._reports.setdefault(assignment.shard_id, []).append(assignment.report)
+            if assignment.shard_id is not None and assignment.shard_id.primary.node != old.node:
+                self._report_again(assignment)
         self._rejected.clear()
-        self.flow_control.reset_after_rejoin()
+        for flow in self._flows.values():
+            flow.reset_after_rejoin()
 
     def refuse_jobs(self) -> None:
         """Stop accepting jobs and stop offering worker slots to primaries. Call this when the node shuts down."""
         self.accepts_jobs = False
-        self.flow_control.cancel_offers()
+        for flow in self._flows.values():
+            flow.cancel_offers()
 
     def interrupt_all(self) -> None:
         """Interrupt all running jobs so that they can continue on another node, and start no further jobs."""
@@ -688,22 +707,18 @@ class Assignments:
         Raises:
             Bug: Assigned jobs are miscounted, or there is pending work that the engine would never process.
         """
-        flow_control = self.flow_control
         pending = (
             self._started,
             self._progress,
             self._reports,
             self._queued,
             self._newly_local,
-            flow_control.waiting,
-            flow_control.throttled,
+            *[table for flow in self._flows.values() for table in (flow.waiting, flow.throttled)],
         )
         if any(pending) and not (self._pending_work.assignments or self._pending_work.cluster):
             raise Bug(f"the worker has pending work, but `pending_work.assignments` is not set: {pending}")
-        counts: dict[Incarnation, int] = {}
-        for table in (self._in_flight, self._queued):
-            for assignment in table.values():
-                if assignment.shard_id is not None:
-                    counts[assignment.shard_id.primary] = counts.get(assignment.shard_id.primary, 0) + 1
-        if counts != flow_control.counts:
-            raise Bug(f"the worker's job counts per primary are {flow_control.counts}, but should be {counts}")
+        assignments = [*self._in_flight.values(), *self._queued.values()]
+        for pool, flow in self._flows.items():
+            counts = Counter(item.shard_id.primary for item in assignments if item.shard_id and item.run.pool == pool)
+            if counts != flow.counts:
+                raise Bug(f"the worker's job counts per primary are {flow.counts}, but should be {dict(counts)}")

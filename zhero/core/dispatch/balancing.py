@@ -7,6 +7,8 @@ without free capacity is passed over, but does not lose its place in the order.
 A node completes local jobs faster than remote ones, so it would run almost all of a burst of short jobs itself. To
 prevent this, no worker may get more than `LEAD_MAX_COUNT` jobs per slot ahead of another worker that responds quickly.
 The dispatcher does not wait for a worker that stays busy for longer than `RESPONSIVE_MS`.
+
+Each slot pool of a member counts as a worker, and waits only for the pools of the same queue.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from ..lazy_dataclass import dataclass
-from ..schema.members import Incarnation
+from ..membership.slot_pools import WorkerKey
 
 STRIDE = 1_000_000
 """The cost of one job in load balancing, which uses the stride scheduling algorithm.
@@ -51,17 +53,17 @@ class WorkerState:
     reverses_shards: bool = False
 
 
-class WorkerStates(dict[Incarnation, WorkerState]):
+class WorkerStates(dict[WorkerKey, WorkerState]):
     """The load balancing state of each worker.
 
     Looking up an unknown worker adds it, with the same `virtual_time` as the least loaded worker.
     """
 
-    def __missing__(self, worker: Incarnation) -> WorkerState:
+    def __missing__(self, worker: WorkerKey) -> WorkerState:
         state = self[worker] = WorkerState(min((other.virtual_time for other in self.values()), default=0))
         return state
 
-    def next_worker(self, candidates: Iterable[Incarnation]) -> Incarnation:
+    def next_worker(self, candidates: Iterable[WorkerKey]) -> WorkerKey:
         """Return the candidate that has received the fewest jobs per slot. `candidates` must not be empty."""
         first, *others = candidates
         for worker in others:
@@ -69,18 +71,17 @@ class WorkerStates(dict[Incarnation, WorkerState]):
                 first = worker
         return first
 
-    def lagging_workers(
-        self, worker: Incarnation, with_capacity: Container[Incarnation], now_ms: int
-    ) -> list[Incarnation]:
+    def lagging_workers(self, worker: WorkerKey, with_capacity: Container[WorkerKey], now_ms: int) -> list[WorkerKey]:
         """Return the busy workers that have received far fewer jobs per slot than `worker`.
 
         Only workers that were active within the last `RESPONSIVE_MS` are returned, because they will probably be free
         soon.
         """
         threshold = self[worker].virtual_time - LEAD_MAX_COUNT * STRIDE
-        behind: list[Incarnation] = []
+        behind: list[WorkerKey] = []
         for other, state in self.items():
-            if state.virtual_time < threshold and state.responsive_until_ms > now_ms and other not in with_capacity:
+            is_behind = state.virtual_time < threshold and other[1] == worker[1]
+            if is_behind and state.responsive_until_ms > now_ms and other not in with_capacity:
                 behind.append(other)
         return behind
 

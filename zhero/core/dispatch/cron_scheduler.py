@@ -165,13 +165,14 @@ class CronScheduler:
                 self._skipped.append(occurrence_id(spec.name, first))
             next_time_ms = calendar.next_time(spec, latest) if spec.scope == "all" else None
             due_at_ms = 0 if next_time_ms is None else calendar.due_at_ms(spec, next_time_ms)
-            self._append(ScheduleAdvanced(self._header(spec, latest), job, latest, now_ms, due_at_ms))
+            self._append(ScheduleAdvanced(self._header(spec, latest, late_ms), job, latest, now_ms, due_at_ms))
 
-    def _header(self, spec: TaskSpec, time_ms: int) -> Header:
-        """Return the header of the job for the run at `time_ms`."""
+    def _header(self, spec: TaskSpec, time_ms: int, late_ms: int) -> Header:
+        """Return the header of the job for the run at `time_ms`, which has been due for `late_ms`."""
         start_by_ms = spec.max_late_ms and self._calendar.due_wall_ms(spec, time_ms) + spec.max_late_ms
         times = ScheduledRun(time_ms, start_by_ms, spec.cron.rpartition(" ")[2])
-        return replace(spec.header(), carried=((SCHEDULED_RUN_HEADER, times.text),))
+        due_after_ms = -late_ms if spec.expires_ms else 0
+        return replace(spec.header(), carried=((SCHEDULED_RUN_HEADER, times.text),), due_after_ms=due_after_ms)
 
     def next_due_at_ms(self, spec: TaskSpec, schedule: ScheduleState) -> int | None:
         """Return when the run after the current one is due on the engine clock, or None if there is no such run."""

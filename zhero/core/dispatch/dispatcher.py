@@ -8,6 +8,8 @@ Each remote worker reports its *window*: the number of jobs that it accepts from
 (`flow_control.py`). The worker's free capacity is its window minus the jobs that are assigned to it. A job stays on its
 primary until a worker has free capacity, so workers never need to take jobs from each other.
 
+Each slot pool of a member (`schema/queues.py`) counts as a separate worker, with its own window.
+
 A job can start when the log entry that enqueued it is committed. The following jobs also wait until the log entry that
 assigns them to a worker is committed:
 
@@ -33,6 +35,7 @@ from ..jobs.permits import ReadParam
 from ..membership.lifecycle import SERVING_STAGES
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
+from ..membership.slot_pools import SlotPool, WorkerKey
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Outbox
@@ -41,11 +44,14 @@ from ..schema.events import FunctionMissing
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
+from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES, InFlightBatch, JobRecord
 from ..schema.timestamps import earliest
 from ..schema.values import SUCCEEDED, Outcome, Run, Status, WorkKey
 from .assignments import Assignments
 from .balancing import RESPONSIVE_MS, STRIDE, WorkerStates
+from .host_limits import HostLimits
+from .pool_usage import PoolUsage
 from .reruns import Reruns
 from .run_batches import batch_runs, split_into_messages
 from .wait_times import WaitTimes
@@ -94,20 +100,22 @@ class Dispatcher:
         self._pending_work = outbox.pending_work
         self._workers = WorkerStates()
         self.wait_times = WaitTimes()
-        self.reruns = Reruns(member_list, shards, outbox.pending_work, self._free_capacity)
+        self.host_limits = HostLimits(member_list, shards)
+        self._pool_usage = PoolUsage(shards)
+        self.reruns = Reruns(member_list, shards, outbox.pending_work, self._free_pool)
         self._has_placed_reruns = False  # if so, some jobs did not go to the worker for which they were taken
-        self._outgoing: dict[tuple[Incarnation, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
+        self._outgoing: dict[tuple[WorkerKey, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
         # `AssignJobs.after_index` for assignments sent with their entries
-        self._after_indexes: dict[tuple[Incarnation, str], int] = {}
+        self._after_indexes: dict[tuple[WorkerKey, str], int] = {}
         self._fairness_wait_until_ms: int | None = None
         self._lifecycle = member_list.lifecycle
         self.is_unconfirmed = False  # peers may have declared this node dead, so no run may start
         # Starts that wait until membership is confirmed.
-        self._postponed: list[tuple[ShardLog, JobId, Incarnation, int]] = []
+        self._postponed: list[tuple[ShardLog, JobId, WorkerKey, int]] = []
         self._unsent: dict[JobId, int] = {}  # assigned job whose worker is not notified yet -> index of the entry
         # Worker -> assignments that wait to be committed; no zero counts.
-        self._uncommitted_counts: dict[Incarnation, int] = {}
-        self._reported_renames: set[WorkKey] = set()  # at most one for each work key
+        self._uncommitted_counts: dict[WorkerKey, int] = {}
+        self._reported_renames: set[tuple[str, str]] = set()  # task names and functions
         self.now_ms = 0  # the current engine time, for commit callbacks
         self._check_at_ms = 0
         self._check_ms = CHECK_MS
@@ -117,24 +125,38 @@ class Dispatcher:
     # --- updates about workers ----------------------------------------------------------------------------------------
 
     def handle_window_update(self, sender: Incarnation, message: WindowUpdate) -> None:
-        worker_state = self._workers[sender]
+        worker_state = self._workers[self._key_of(sender, message.pool)]
         worker_state.window, worker_state.is_notified = message.window, False
         worker_state.has_offered = message.window is not None
         self._pending_work.dispatch = True
 
-    def update_window(self, sender: Incarnation, window: int | None, now_ms: int) -> None:
+    def update_window(self, sender: Incarnation, pool: str, window: int | None, now_ms: int) -> None:
         """Record how many jobs a worker accepts from this primary at once.
 
         Workers send this number with their results.
         """
-        worker_state = self._workers[sender]
+        worker_state = self._workers[self._key_of(sender, pool) if pool else (sender, pool)]
         # A window is an absolute number, so a repeated update does no harm.
         worker_state.window = window
         worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
 
+    def _key_of(self, sender: Incarnation, pool: str) -> WorkerKey:
+        """Return the key of the pool that a worker has named. An unknown name does not add a worker."""
+        return self._member_list.members[sender].pool_for(pool).key
+
+    def handle_pool_full(self, sender: Incarnation, pool: str) -> None:
+        """Assign no further jobs to a pool that has returned jobs, until the worker sends a new window."""
+        # After a deploy has changed a task's queue, the worker may count a job in another pool than this node does.
+        member = self._member_list.members[sender]
+        worker_state = self._workers[self._key_of(sender, pool)]
+        if len(member.pools) > 1 and worker_state.window is not None:
+            worker_state.window = min(worker_state.window, self._assigned_count(member, member.pool_for(pool).name))
+
     def forget_member(self, incarnation: Incarnation) -> None:
         """Drop the state of a worker that is no longer a member."""
-        self._workers.pop(incarnation, None)
+        for key in [key for key in self._workers if key[0] == incarnation]:
+            del self._workers[key]
+        self._pool_usage.forget_member(incarnation)
 
     @property
     def unsent_jobs(self) -> Container[JobId]:
@@ -158,49 +180,49 @@ class Dispatcher:
         if single is None or (delayed is not None and delayed.shard.has_ready):
             return False
         replica_count, group = single
-        work = group.header.work_key
+        work = work_of(group.header, log.shard.policies)
         if work not in member_list.matched_work:
             return False
         is_committed = log.commit_index(replica_count) >= group.index
         backup = None if is_committed or not log.backups else log.only_backup(replica_count)
-        member = self._next_worker(work, now_ms) if is_committed or backup is not None else None
-        if member is None or not (is_committed or member.incarnation == backup):
+        pool = self._next_worker(work, now_ms) if is_committed or backup is not None else None
+        if pool is None or not (is_committed or pool.incarnation == backup):
             return self._fairness_wait_until_ms is None
         del log.shard.uncommitted.queues[replica_count]
-        self._assign_single(log, member, group.jobs[0], now_ms, 0 if is_committed else group.index)
+        self._assign_single(log, pool, group.jobs[0], now_ms, 0 if is_committed else group.index)
         return True
 
-    def _next_worker(self, work: WorkKey, now_ms: int) -> Member | None:
-        """Return the worker that is next in turn for a job, or None if no worker can take the job now.
-
-        `work` is the job's task name and task definition.
-        """
+    def _next_worker(self, work: WorkKey, now_ms: int) -> SlotPool | None:
+        """Return the worker that is next in turn for a job, or None if no worker can take the job now."""
         if not self._member_list.others:
             local = self._member_list.local
-            return local if work in local.eligible_work and self._free_capacity(local) > 0 else None
+            for pool in local.pools.values():
+                if work in pool.eligible_work and self._free_capacity(local, pool) > 0:
+                    return pool
+            return None
         capacities = self._free_capacities({work})
         if not capacities:
             return None
-        incarnation = self._workers.next_worker(capacities)
-        return None if self._must_wait(incarnation, capacities, now_ms) else self._member_list.members[incarnation]
+        key = self._workers.next_worker(capacities)
+        return None if self._must_wait(key, capacities, now_ms) else self._member_list.members[key[0]].pools[key[1]]
 
-    def _assign_single(self, log: ShardLog, member: Member, job: JobId, now_ms: int, after_index: int) -> None:
-        shard, worker_state = log.shard, self._workers[member.incarnation]
-        log.append(Assigned([job], member.incarnation))
+    def _assign_single(self, log: ShardLog, pool: SlotPool, job: JobId, now_ms: int, after_index: int) -> None:
+        shard, worker, worker_state = log.shard, pool.incarnation, self._workers[pool.key]
+        log.append(Assigned([job], worker))
+        if len(self._member_list.members[worker].pools) > 1:
+            self._pool_usage.add(pool, [job])
         self.wait_times.observe(shard, (job,), now_ms)
         in_flight, params = shard.in_flight_batches[job], shard.in_flight_jobs[job][PREFIX_BYTES:]
-        worker_state.virtual_time += STRIDE // (member.slots or 1)
+        worker_state.virtual_time += STRIDE // (pool.slots or 1)
         worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
-        if member is self._member_list.local:
-            self._assignments.accept_local(
-                log.id, [Run(job, in_flight.header, params, 1, 1, shard.epoch, in_flight.enqueued_at_ms)]
-            )
+        if worker == self._member_list.local.incarnation:
+            run = Run(job, in_flight.header, params, 1, 1, shard.epoch, in_flight.enqueued_at_ms, pool=pool.name)
+            self._assignments.accept_local(log.id, [run])
             return
         self._flush_entries(log, now_ms)
         batch = AssignmentBatch([(job, params)], in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
-        self._outbox.send_reliable(
-            member.incarnation, AssignJobs(log.id, [batch], False, after_index), 325 + len(params)
-        )
+        message = AssignJobs(log.id, [batch], False, after_index, pool.name)
+        self._outbox.send_reliable(worker, message, 325 + len(params))
         worker_state.has_offered = False
 
     def process_pending(self, now_ms: int) -> None:
@@ -263,7 +285,7 @@ class Dispatcher:
                 self._outbox.emit(FunctionMissing(task, function, self._member_list.specs[task].function))
 
     def _waiting_work(self) -> set[WorkKey]:
-        """Return the tasks that have ready jobs waiting for a worker, as `(task name, task definition)` pairs."""
+        """Return the kinds of ready jobs that are waiting for a worker."""
         waiting: set[WorkKey] = set()
         for log in self._shards.logs:
             if log.shard.has_queued and log.role is Role.SERVING:
@@ -272,56 +294,63 @@ class Dispatcher:
             self._member_list.match_workers(waiting)
         return waiting
 
-    @property
-    def has_local_work(self) -> bool:
-        """Whether this node's shards have ready jobs that this node can run itself."""
-        return self._lifecycle.stage in SERVING_STAGES and not self._waiting_work().isdisjoint(
-            self._member_list.local.eligible_work
-        )
+    def has_local_work(self, pool: SlotPool) -> bool:
+        """Return whether this node's shards have ready jobs that can run in `pool`, which is one of its own pools."""
+        return self._lifecycle.stage in SERVING_STAGES and self._can_run_any(pool, self._waiting_work())
 
-    def _free_capacity(self, member: Member) -> int:
+    def _can_run_any(self, pool: SlotPool, waiting: set[WorkKey]) -> bool:
+        return not waiting.isdisjoint(self.host_limits.runnable_work(pool))
+
+    def _free_capacity(self, member: Member, pool: SlotPool) -> int:
         if member is self._member_list.local:
-            return self._assignments.free_capacity - (
-                self._uncommitted_counts.get(member.incarnation, 0) if self._uncommitted_counts else 0
+            return self._assignments.free_capacity(pool) - (
+                self._uncommitted_counts.get(pool.key, 0) if self._uncommitted_counts else 0
             )
         if member.is_lagging or member.is_silent or not member.slots:
             return 0
-        worker_state = self._workers.get(member.incarnation)
+        worker_state = self._workers.get(pool.key)
         window = None if worker_state is None else worker_state.window
-        return (member.slots if window is None else window) - self._assigned_count(member.incarnation)
+        return (pool.slots if window is None else window) - self._assigned_count(member, pool.name)
 
-    def _assigned_count(self, incarnation: Incarnation) -> int:
-        count = 0
+    def _free_pool(self, member: Member, work: WorkKey) -> SlotPool | None:
+        """Return a pool of `member` that can start a job of this kind now, or None."""
+        pools = [pool for pool in member.pools.values() if self._can_run_any(pool, {work})]
+        return next((pool for pool in pools if self._free_capacity(member, pool) > 0), None)
+
+    def _assigned_count(self, member: Member, pool: str) -> int:
+        count, incarnation = 0, member.incarnation
         for log in self._shards.logs:
             if incarnation in log.shard.assigned_counts:
                 count += log.shard.assigned_counts[incarnation]
-        return count
+        return self._pool_usage.counts(member)[pool] if count and len(member.pools) > 1 else count
 
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
         if not self._member_list.others:  # a single node needs no load balancing
             local = self._member_list.local
-            capacity = self._free_capacity(local)
-            while capacity > 0 and (
-                count := self._assign_from_shards(logs, local, min(capacity, ASSIGN_MAX_COUNT), now_ms)
-            ):
-                capacity -= count
-                if self._has_placed_reruns:
-                    self._has_placed_reruns, capacity = False, self._free_capacity(local)
-                if not any(log.shard.has_ready for log in logs):
-                    break
+            for pool in local.pools.values():
+                capacity = self._free_capacity(local, pool)
+                while capacity > 0 and (
+                    count := self._assign_from_shards(logs, pool, min(capacity, ASSIGN_MAX_COUNT), now_ms)
+                ):
+                    capacity -= count
+                    if self._has_placed_reruns:
+                        self._has_placed_reruns, capacity = False, self._free_capacity(local, pool)
+                    if not any(log.shard.has_ready for log in logs):
+                        return
             return
-        rows, capacities = self._member_list.members, self._free_capacities(waiting)
+        members, capacities = self._member_list.members, self._free_capacities(waiting)
         while capacities:
-            incarnation = self._workers.next_worker(capacities)
-            if self._must_wait(incarnation, capacities, now_ms):
-                del capacities[incarnation]
+            key = self._workers.next_worker(capacities)
+            if self._must_wait(key, capacities, now_ms):
+                del capacities[key]
                 continue
-            count = self._assign_from_shards(logs, rows[incarnation], self._batch_size(incarnation, capacities), now_ms)
+            pool = members[key[0]].pools[key[1]]
+            count = self._assign_from_shards(logs, pool, self._batch_size(key, capacities), now_ms)
             if not count:
-                del capacities[incarnation]
+                del capacities[key]
                 continue
-            self._charge(rows[incarnation], count, capacities)
+            self._charge(pool, count, capacities)
             if self._has_placed_reruns:
                 self._has_placed_reruns, capacities = False, self._free_capacities(waiting)
             if not any(log.shard.has_ready for log in logs):
@@ -342,76 +371,76 @@ class Dispatcher:
                     self._flush_entries(log, now_ms)
 
     def _assign_to_backup(self, log: ShardLog, replica_count: int, backup: Incarnation, now_ms: int) -> bool:
-        wanted = log.shard.uncommitted.work(replica_count)
+        wanted = log.shard.uncommitted.work(replica_count, log.shard.policies)
         self._member_list.match_workers(wanted)
-        rows, capacities = self._member_list.members, self._free_capacities(wanted)
+        members, capacities = self._member_list.members, self._free_capacities(wanted)
         has_assigned = False
         while (
-            backup in capacities
-            and self._workers.next_worker(capacities) == backup
-            and not self._must_wait(backup, capacities, now_ms)
+            capacities
+            and (key := self._workers.next_worker(capacities))[0] == backup
+            and not self._must_wait(key, capacities, now_ms)
         ):
-            member, count = rows[backup], self._batch_size(backup, capacities)
-            jobs = log.shard.take_uncommitted(count, replica_count, member.eligible_work)
+            pool, count = members[backup].pools[key[1]], self._batch_size(key, capacities)
+            jobs = log.shard.take_uncommitted(count, replica_count, pool.eligible_work)
             if not jobs:
                 break
             has_assigned = True
-            self._after_indexes[backup, log.name] = log.last_index
-            self._assign_jobs(log, backup, jobs, now_ms)
-            self._charge(member, len(jobs), capacities)
+            self._after_indexes[key, log.name] = log.last_index
+            self._assign_jobs(log, pool, jobs, now_ms)
+            self._charge(pool, len(jobs), capacities)
             if len(jobs) < count:
                 break  # no more jobs are available
         return has_assigned
 
-    def _free_capacities(self, wanted: set[WorkKey]) -> dict[Incarnation, int]:
+    def _free_capacities(self, wanted: set[WorkKey]) -> dict[WorkerKey, int]:
         """Return how many more jobs each worker can accept.
 
-        Only workers that have free capacity and can run at least one task in `wanted` are included.
+        Only workers that have free capacity and can run at least one kind of job in `wanted` are included.
         """
-        capacities: dict[Incarnation, int] = {}
-        for incarnation, member in self._member_list.members.items():
-            if not wanted.isdisjoint(member.eligible_work) and (capacity := self._free_capacity(member)) > 0:
-                capacities[incarnation] = capacity
+        capacities: dict[WorkerKey, int] = {}
+        for member in self._member_list.members.values():
+            for pool in member.pools.values():
+                if not wanted.isdisjoint(pool.eligible_work) and (capacity := self._free_capacity(member, pool)) > 0:
+                    capacities[pool.key] = capacity
         self._workers.limit_lag()
         return capacities
 
-    def _batch_size(self, incarnation: Incarnation, capacities: dict[Incarnation, int]) -> int:
+    def _batch_size(self, key: WorkerKey, capacities: dict[WorkerKey, int]) -> int:
         """Return how many jobs to assign to a worker in one turn."""
         # Only a worker that prefetches short jobs has enough capacity to get more than one job per turn.
         return min(
-            capacities[incarnation],
-            ASSIGN_MAX_COUNT if len(capacities) == 1 else max(1, capacities[incarnation] // BATCH_DIVISOR),
+            capacities[key], ASSIGN_MAX_COUNT if len(capacities) == 1 else max(1, capacities[key] // BATCH_DIVISOR)
         )
 
-    def _charge(self, member: Member, count: int, capacities: dict[Incarnation, int]) -> None:
-        """Record that `count` jobs were assigned to `member`.
+    def _charge(self, pool: SlotPool, count: int, capacities: dict[WorkerKey, int]) -> None:
+        """Record that `count` jobs were assigned to `pool`.
 
-        This increases the member's load for load balancing, and reduces its free capacity in `capacities`.
+        This increases the worker's load for load balancing, and reduces its free capacity in `capacities`.
         """
-        self._workers[member.incarnation].virtual_time += count * STRIDE // max(1, member.slots)
-        capacities[member.incarnation] -= count
-        if capacities[member.incarnation] <= 0:
-            del capacities[member.incarnation]
+        self._workers[pool.key].virtual_time += count * STRIDE // max(1, pool.slots)
+        capacities[pool.key] -= count
+        if capacities[pool.key] <= 0:
+            del capacities[pool.key]
 
-    def _must_wait(self, incarnation: Incarnation, capacities: dict[Incarnation, int], now_ms: int) -> bool:
+    def _must_wait(self, key: WorkerKey, capacities: dict[WorkerKey, int], now_ms: int) -> bool:
         """Return whether to delay new jobs for this worker, because another worker has received far fewer jobs.
 
         The other worker is busy now but will probably be free soon. The delay lets it get its fair share.
         """
         must_wait = False
-        for other in self._workers.lagging_workers(incarnation, capacities, now_ms):
-            member = self._member_list.get(other)
-            if member is not None and not member.is_lagging and self._assigned_count(other):
+        for other in self._workers.lagging_workers(key, capacities, now_ms):
+            member = self._member_list.get(other[0])
+            if member is not None and not member.is_lagging and self._assigned_count(member, other[1]):
                 must_wait = True
                 self._fairness_wait_until_ms = earliest(
                     self._fairness_wait_until_ms, self._workers[other].responsive_until_ms
                 )
         return must_wait
 
-    def _assign_from_shards(self, logs: list[ShardLog], member: Member, count: int, now_ms: int) -> int:
-        """Assign up to `count` jobs from the shards in `logs` to `member`, and return how many were assigned."""
+    def _assign_from_shards(self, logs: list[ShardLog], pool: SlotPool, count: int, now_ms: int) -> int:
+        """Assign up to `count` jobs from the shards in `logs` to `pool`, and return how many were assigned."""
         # the order is kept per worker, or each worker could always get the same shard
-        worker_state = self._workers[member.incarnation]
+        worker_state = self._workers[pool.key]
         if worker_state.reverses_shards:
             logs = logs[::-1]
         assigned_count = 0
@@ -420,35 +449,42 @@ class Dispatcher:
         for position, log in enumerate(logs):
             still_to_serve = len(logs) - position
             share = -(-(count - assigned_count) // still_to_serve)
-            assigned_count += self._assign_from_shard(log, member, share, now_ms)
+            assigned_count += self._assign_from_shard(log, pool, share, now_ms)
         worker_state.reverses_shards ^= assigned_count > 0 and len(logs) > 1
         return assigned_count
 
-    def _assign_from_shard(self, log: ShardLog, member: Member, count: int, now_ms: int) -> int:
-        jobs = log.shard.take(count, member.incarnation, member.eligible_work)
+    def _assign_from_shard(self, log: ShardLog, pool: SlotPool, count: int, now_ms: int) -> int:
+        shard, runnable = log.shard, pool.eligible_work
+        if shard.host_limits and (limited := {work for work in shard.waiting_work() if work[0] in shard.host_limits}):
+            runnable = self.host_limits.runnable_work(pool)
+            if not limited.isdisjoint(runnable):
+                count = min(count, 1)  # Each job can use up a limit.
+        jobs = shard.take(count, pool.incarnation, runnable)
         if not jobs:
             return 0
-        if crashed := log.shard.crashed_among(jobs):
-            self._assign_with_reruns(log, member, jobs, crashed, now_ms)
+        if crashed := shard.crashed_among(jobs):
+            self._assign_with_reruns(log, pool, jobs, crashed, now_ms)
         else:
-            self._assign_jobs(log, member.incarnation, jobs, now_ms)
+            self._assign_jobs(log, pool, jobs, now_ms)
         return len(jobs)
 
     def _assign_with_reruns(
-        self, log: ShardLog, member: Member, jobs: list[JobId], crashed: list[JobRecord], now_ms: int
+        self, log: ShardLog, pool: SlotPool, jobs: list[JobId], crashed: list[JobRecord], now_ms: int
     ) -> None:
-        """Assign `jobs` to `member`, except that `Reruns` decides about each job that has outlived a worker."""
+        """Assign `jobs` to `pool`, except that `Reruns` decides about each job that has outlived a worker."""
         self._has_placed_reruns = True
         records = {record.job: record for record in crashed}
         for job in jobs:
-            worker = self.reruns.place(log.shard, records[job], member, now_ms) if job in records else member
+            worker = self.reruns.place(log.shard, records[job], pool, now_ms) if job in records else pool
             if worker is not None:
-                self._assign_jobs(log, worker.incarnation, [job], now_ms)
+                self._assign_jobs(log, worker, [job], now_ms)
 
-    def _assign_jobs(self, log: ShardLog, incarnation: Incarnation, jobs: list[JobId], now_ms: int) -> None:
-        shard = log.shard
+    def _assign_jobs(self, log: ShardLog, pool: SlotPool, jobs: list[JobId], now_ms: int) -> None:
+        shard, key = log.shard, pool.key
         limiter_states = shard.limiter_states_of(jobs)
-        log.append(Assigned(jobs, incarnation, limiter_states, now_ms if limiter_states else 0))
+        log.append(Assigned(jobs, pool.incarnation, limiter_states, now_ms if limiter_states else 0))
+        if len(self._member_list.members[pool.incarnation].pools) > 1:
+            self._pool_usage.add(pool, jobs)
         self.wait_times.observe(shard, jobs, now_ms)
         in_flight_batches = shard.in_flight_batches
         immediate: list[JobId] = []
@@ -466,35 +502,33 @@ class Dispatcher:
             if attempt > 1 or header.once or limiter_states or self._majority.is_enabled:
                 replica_count = shard.replica_count_of(header)
                 if replica_count or shard.is_journaled:
-                    self._start(log, incarnation, immediate)
+                    self._start(log, key, immediate)
                     immediate = []
-                    self._uncommitted_counts[incarnation] = self._uncommitted_counts.get(incarnation, 0) + 1
+                    self._uncommitted_counts[key] = self._uncommitted_counts.get(key, 0) + 1
                     self._unsent[job] = log.last_index
-                    log.when_committed(
-                        replica_count, partial(self._start_after_commit, log, job, incarnation, log.last_index)
-                    )
+                    log.when_committed(replica_count, partial(self._start_after_commit, log, job, key, log.last_index))
                     continue
             previous = in_flight
             immediate.append(job)
-        self._start(log, incarnation, immediate)
-        self._workers[incarnation].responsive_until_ms = now_ms + RESPONSIVE_MS
+        self._start(log, key, immediate)
+        self._workers[key].responsive_until_ms = now_ms + RESPONSIVE_MS
 
-    def _start_after_commit(self, log: ShardLog, job: JobId, worker: Incarnation, index: int) -> None:
+    def _start_after_commit(self, log: ShardLog, job: JobId, worker: WorkerKey, index: int) -> None:
         self._pending_work.dispatch = True
         remaining = self._uncommitted_counts.pop(worker) - 1
         if remaining:
             self._uncommitted_counts[worker] = remaining
         self._start_if_assigned(log, job, worker, index)
 
-    def _start_if_assigned(self, log: ShardLog, job: JobId, worker: Incarnation, index: int) -> None:
+    def _start_if_assigned(self, log: ShardLog, job: JobId, key: WorkerKey, index: int) -> None:
         if self._unsent.get(job) != index:
             return  # the job was returned, and may have been assigned again
         if self.is_unconfirmed:
-            self._postponed.append((log, job, worker, index))
+            self._postponed.append((log, job, key, index))
             return
         del self._unsent[job]
         record = log.shard.records.get(job)
-        if record is None or record.worker is None or record.worker[:2] != worker[:2]:
+        if record is None or record.worker is None or record.worker[:2] != key[0][:2]:
             return
         worker = record.worker  # the worker may have rejoined with a new incarnation
         if log.role is not Role.SERVING:
@@ -504,7 +538,7 @@ class Dispatcher:
         elif worker == self._member_list.local.incarnation and not self._assignments.accepts_jobs:
             log.append(Unassigned([job]))
         else:
-            self._start(log, worker, [job])
+            self._start(log, (worker, key[1]), [job])
 
     def return_unsent(self, log: ShardLog, now_ms: int) -> None:
         """Take back the job assignments that were not sent to their workers yet. Call this before a shard handoff.
@@ -522,46 +556,48 @@ class Dispatcher:
                 log.append(Unassigned([job]))
         self._unsent = {job: index for job, index in self._unsent.items() if job not in log.shard}
 
-    def _start(self, log: ShardLog, worker: Incarnation, jobs: list[JobId]) -> None:
+    def _start(self, log: ShardLog, key: WorkerKey, jobs: list[JobId]) -> None:
         if not jobs:
             return
-        batches = batch_runs(log.shard, jobs)
-        if worker == self._member_list.local.incarnation:
-            self._assignments.accept_local(log.id, [run for batch in batches for run in batch.runs()])
+        batches = batch_runs(log.shard, jobs, self.now_ms)
+        if key[0] == self._member_list.local.incarnation:
+            self._assignments.accept_local(log.id, [run for batch in batches for run in batch.runs(key[1])])
         else:
-            self._outgoing.setdefault((worker, log.name), (log, []))[1].extend(batches)
+            self._outgoing.setdefault((key, log.name), (log, []))[1].extend(batches)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def _send_assignments(self, waiting: set[WorkKey]) -> None:
         outgoing, self._outgoing = self._outgoing, {}
-        served = {incarnation for incarnation, _ in outgoing}
-        for (incarnation, _), (log, batches) in outgoing.items():
-            member = self._member_list.get(incarnation)
-            has_more = member is not None and not waiting.isdisjoint(member.eligible_work)
-            after_index = self._after_indexes.pop((incarnation, log.name), 0)
+        served = {key for key, _ in outgoing}
+        for (key, _), (log, batches) in outgoing.items():
+            member = self._member_list.get(key[0])
+            has_more = bool(waiting) and member is not None and self._can_run_any(member.pool_for(key[1]), waiting)
+            after_index = self._after_indexes.pop((key, log.name), 0)
             for part, size in split_into_messages(batches):
-                self._outbox.send_reliable(incarnation, AssignJobs(log.id, part, has_more, after_index), size)
+                self._outbox.send_reliable(key[0], AssignJobs(log.id, part, has_more, after_index, key[1]), size)
         for member in self._member_list.others:
-            worker_state = self._workers.get(member.incarnation)
-            if worker_state is None:
-                continue
-            if worker_state.has_offered:
-                if member.incarnation in self._uncommitted_counts and member.incarnation not in served:
-                    continue  # keep the offered slot: the assignment that is being committed will use it
-                worker_state.has_offered = False
-                if member.incarnation not in served:
-                    self._outbox.send_reliable(member.incarnation, NoWork())
-            elif (
-                waiting
-                and not worker_state.is_notified
-                and worker_state.window is not None
-                and worker_state.window < member.slots
-                and member.incarnation not in served
-                and not waiting.isdisjoint(member.eligible_work)
-            ):
-                worker_state.is_notified = True
-                self._outbox.send_reliable(member.incarnation, WorkAvailable())
+            for pool in member.pools.values():
+                worker_state = self._workers.get(pool.key)
+                if worker_state is None:
+                    continue
+                if worker_state.has_offered:
+                    if pool.key in self._uncommitted_counts and pool.key not in served:
+                        continue  # keep the offered slot: the assignment that is being committed will use it
+                    worker_state.has_offered = False
+                    if pool.key not in served:
+                        self._outbox.send_reliable(member.incarnation, NoWork(pool.name))
+                elif (
+                    waiting
+                    and member.slots
+                    and not worker_state.is_notified
+                    and worker_state.window is not None
+                    and worker_state.window < pool.slots
+                    and pool.key not in served
+                    and self._can_run_any(pool, waiting)
+                ):
+                    worker_state.is_notified = True
+                    self._outbox.send_reliable(member.incarnation, WorkAvailable(pool.name))
 
     # --- lost assignments ---------------------------------------------------------------------------------------------
 

@@ -18,14 +18,15 @@ from ..limits import DURATION_MAX_MS
 from ..membership.member_list import MemberList
 from ..replication.log import ShardLog
 from ..schema.effects import Outbox
-from ..schema.entries import DeadLettered, Done, Entry, Orphaned, RetryAt, Unassigned
+from ..schema.entries import DeadLettered, Done, Orphaned, RetryAt, Unassigned
 from ..schema.events import JobRetried, JobStarted, ReportIgnored
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.messages import ReportsAcked
 from ..schema.records import JobRecord
 from ..schema.timestamps import deadline_after
-from ..schema.values import Disposition, JobState, Outcome, RunReport, Status
+from ..schema.values import Disposition, JobState, Outcome, RunReport, Status, expired_outcome
+from .failure_handlers import append_final
 from .limit_pauses import LimitPauses
 from .occurrences import drop_superseded, is_superseded
 from .step_results import entry_for_success
@@ -97,7 +98,11 @@ class Dispositions:
             elif report.disposition is Disposition.DONE and record.header.step is not None:
                 if record.state is JobState.ASSIGNED:
                     self._count_started([record])
-                log.append(entry_for_success(shard, record, report.outcome, now_ms))
+                entry = entry_for_success(shard, record, report.outcome, now_ms)
+                if isinstance(entry, DeadLettered):
+                    append_final(log, entry)
+                else:
+                    log.append(entry)
             elif report.disposition is Disposition.DONE:
                 done[job] = report.outcome
                 if record.state is JobState.ASSIGNED:
@@ -144,7 +149,7 @@ class Dispositions:
                 continue
             if record.cancel_requested or record.header.once or is_superseded(log.shard, job):
                 status = Status.CANCELLED if record.cancel_requested else Status.LOST
-                log.append(Done([job], [Outcome(status)], now_ms))
+                append_final(log, Done([job], [Outcome(status)], now_ms))
             else:
                 requeued.append(job)
         if requeued:
@@ -153,9 +158,10 @@ class Dispositions:
     def _apply_disposition(self, log: ShardLog, record: JobRecord, report: RunReport, now_ms: int) -> None:
         job, disposition, outcome = record.job, report.disposition, report.outcome
         runs_again = disposition in (Disposition.RETRY, Disposition.SNOOZE)
-        entry: Entry
-        if disposition is Disposition.CANCELLED or (runs_again and record.cancel_requested):
-            entry = Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms)
+        if outcome.is_expired and not record.cancel_requested:
+            log.append(Done([job], [expired_outcome(record.outcome)], now_ms))
+        elif disposition is Disposition.CANCELLED or (runs_again and record.cancel_requested):
+            append_final(log, Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms))
         elif runs_again:
             delay_ms = max(1, min(report.delay_ms, DURATION_MAX_MS))
             due_at_ms = deadline_after(now_ms, delay_ms)
@@ -175,6 +181,6 @@ class Dispositions:
                         record.header.key,
                     )
                 )
+            log.append(entry)
         else:
-            entry = DeadLettered(job, outcome, now_ms)
-        log.append(entry)
+            append_final(log, DeadLettered(job, outcome, now_ms))

@@ -18,8 +18,10 @@ from ..replication.roles import Role
 from ..schema.entries import BroadcastStarted, Done
 from ..schema.ids import JobId, child_job_id
 from ..schema.members import Incarnation
+from ..schema.policies import work_of
 from ..schema.records import FinishedJob, broadcast_outcome
 from ..schema.values import JobState, Outcome, Status
+from .failure_handlers import append_final
 
 
 class FanOut:
@@ -52,7 +54,7 @@ class FanOut:
         shard = log.shard
         info = shard.info(job)
         assert info is not None
-        work = shard.header_of(job).work_key
+        work = work_of(shard.header_of(job), shard.policies)
         targets: list[Incarnation] = []
         skipped: list[Incarnation] = []
         for member in self._member_list:
@@ -95,11 +97,11 @@ class FanOut:
         # No other member is allowed to run these jobs, so they would wait for ever.
         outcomes: dict[JobId, Outcome] = {}
         for record in shard.pinned_to(incarnation):
-            is_unrunnable = record.header.work_key in unrunnable
+            is_unrunnable = work_of(record.header, shard.policies) in unrunnable
             if record.parent and (is_unrunnable or (is_leaving and not record.attempt)):
                 outcomes[record.job] = Outcome(Status.LOST if record.attempt else Status.SKIPPED)
         if outcomes:
-            log.append(Done(list(outcomes), list(outcomes.values()), now_ms))
+            append_final(log, Done(list(outcomes), list(outcomes.values()), now_ms))
 
     def handle_job_finished(self, log: ShardLog, finished_job: FinishedJob) -> None:
         """Finish a broadcast if `finished_job` was the last of the broadcast's child jobs to finish."""

@@ -7,14 +7,16 @@ When a primary has ready jobs and finds no free slot, the primary joins a queue,
 is reduced to the jobs that are already assigned. Each slot that becomes free is then offered to one waiting primary, in
 round-robin order, so that a large backlog on one primary cannot block a single job from another primary. A primary with
 nothing left to assign replies `NoWork`. The windows open again when the queue is empty.
+
+Each slot pool has its own flow control.
 """
 
 from __future__ import annotations
 
-from ..membership.member_list import MemberList
+from ..membership.slot_pools import SlotPool
 from ..schema.effects import Outbox
 from ..schema.members import Incarnation
-from ..schema.messages import NoWork, WindowUpdate, WorkAvailable
+from ..schema.messages import WindowUpdate
 
 
 class FlowControl:
@@ -27,8 +29,8 @@ class FlowControl:
         throttled: The primaries that may assign further jobs only when they are offered a slot.
     """
 
-    def __init__(self, member_list: MemberList, outbox: Outbox) -> None:
-        self._member_list = member_list
+    def __init__(self, pool: SlotPool, outbox: Outbox) -> None:
+        self.pool = pool
         self._outbox = outbox
         self._is_local_turn = True
         self.counts: dict[Incarnation, int] = {}
@@ -51,8 +53,8 @@ class FlowControl:
         if primary in self.throttled or self.waiting:
             self.throttled[primary] = None
             return self.counts.get(primary, 0)
-        local = self._member_list.local
-        return local.capacity if local.capacity > local.slots and accepts_jobs else None
+        pool = self.pool
+        return pool.capacity if pool.capacity > pool.slots and accepts_jobs else None
 
     def throttle(self, primary: Incarnation) -> int:
         """Stop `primary` from assigning more jobs to this node. Return how many of its jobs this node currently has."""
@@ -66,10 +68,10 @@ class FlowControl:
 
         If `has_local_work` is true, every second slot is kept for the ready jobs of this node's own shards.
         """
-        local = self._member_list.local
+        pool = self.pool
         remaining, share = free_count, 1
         # Capacity exceeds slots while jobs are short. Offering one slot at a time would then cost a round trip per job.
-        if local.capacity > local.slots and self.waiting:
+        if pool.capacity > pool.slots and self.waiting:
             share = max(1, remaining // (len(self.waiting) + has_local_work))
         while remaining > 0 and self.waiting:
             if has_local_work and self._is_local_turn:
@@ -82,19 +84,19 @@ class FlowControl:
             count = min(share, remaining)
             self.offered[primary] = count
             self.throttled[primary] = None
-            self._outbox.send_reliable(primary, WindowUpdate(self.counts.get(primary, 0) + count))
+            self._outbox.send_reliable(primary, WindowUpdate(self.counts.get(primary, 0) + count, pool.name))
             remaining -= count
         if not self.waiting and not self.offered and self.throttled and free_count > 0:
             for primary in self.throttled:
-                self._outbox.send_reliable(primary, WindowUpdate(None))
+                self._outbox.send_reliable(primary, WindowUpdate(None, pool.name))
             self.throttled.clear()
 
-    def handle_no_work(self, sender: Incarnation, message: NoWork) -> None:
+    def handle_no_work(self, sender: Incarnation) -> None:
         """Withdraw the slots offered to a primary that has no jobs for them."""
         self.offered.pop(sender, None)
         self.waiting.pop(sender, None)
 
-    def handle_work_available(self, sender: Incarnation, message: WorkAvailable) -> None:
+    def handle_work_available(self, sender: Incarnation) -> None:
         """Record that a primary with ready jobs is waiting for a free slot, unless a slot was already offered to it."""
         if sender not in self.offered:
             self.waiting[sender] = None

@@ -46,6 +46,7 @@ from ..schema.ids import JobId, step_id
 from ..schema.timestamps import deadline_after
 from ..schema.values import SUCCEEDED, Failure, Header, JobState, Outcome, Status
 from ..schema.workflows import NEVER_MS, PROVISIONAL, StepSpec
+from .failure_handlers import append_final
 from .graph import MappedStep, WorkflowGraph, record_of, step_of
 from .step_inputs import InputTooLarge, StepInputs, ValueCodec, describe_failure
 from .step_results import CANNOT_START, could_not_start, is_not_kept, not_kept, unusable
@@ -310,7 +311,10 @@ class WorkflowRunner:
         if step.each:
             self._start_mapped_step(log, graph, step, params, now_ms)
         else:
-            header = _marked_header(log.shard.record_of(job).header, graph.would_be_provisional(step))
+            record = log.shard.record_of(job)
+            header = _marked_header(record.header, graph.would_be_provisional(step))
+            if record.header.expires_ms:  # The step is due only now.
+                header = replace(header or record.header, due_after_ms=now_ms + step.delay_ms - record.enqueued_at_ms)
             log.append(Replaced(job, params, _due_at_ms(step, now_ms), header=header))
             graph.update(job)
 
@@ -397,7 +401,7 @@ class WorkflowRunner:
         if outcome.status is Status.SUCCEEDED:
             log.append(StepCompleted(job, outcome, now_ms))
         else:
-            log.append(DeadLettered(job, outcome, now_ms))
+            append_final(log, DeadLettered(job, outcome, now_ms))
         graph.update(job)
 
     def _reject_step(self, log: ShardLog, graph: WorkflowGraph, number: int, reason: str, now_ms: int) -> None:

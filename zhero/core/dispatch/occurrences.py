@@ -13,6 +13,7 @@ from ..replication.log import ShardLog
 from ..schema.entries import Adopted, DeadLettered, Moved
 from ..schema.ids import JobId
 from ..schema.values import JobState, Status
+from .failure_handlers import append_final
 
 RETRY_PRECEDENCE_MS = 15 * 60 * 1000
 """How long after a scheduled run was enqueued its retries take precedence over the next run of the schedule."""
@@ -56,7 +57,7 @@ def give_up_retries(log: ShardLog, job: JobId, now_ms: int) -> None:
     assert record.outcome is not None
     # Only an assigned job can become a dead letter, so the primary first assigns the failed attempt to itself.
     log.append(Adopted([job], [record.attempt], log.primary))
-    log.append(DeadLettered(job, record.outcome, now_ms))
+    append_final(log, DeadLettered(job, record.outcome, now_ms))
 
 
 def drop_silently(log: ShardLog, jobs: list[JobId]) -> None:

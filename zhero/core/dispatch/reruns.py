@@ -16,13 +16,16 @@ from typing import NamedTuple
 from ..jobs.crashes import is_suspect, scaled_by_deaths
 from ..jobs.shard import Shard
 from ..membership.member_list import Member, MemberList
+from ..membership.slot_pools import SlotPool
 from ..replication.log import LocalShards
 from ..replication.roles import Role
 from ..replication.summaries import summarize
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState
 from ..schema.pending_work import PendingWork
+from ..schema.policies import work_of
 from ..schema.records import JobRecord
+from ..schema.values import WorkKey
 from .risks import Risk, assess_risks
 
 POLL_MS = 250
@@ -51,7 +54,7 @@ class Reruns:
     """Chooses the workers for the jobs whose previous worker has died, and holds the jobs that must not start yet.
 
     Args:
-        free_capacity: Returns how many more jobs a member accepts.
+        free_pool: Returns a slot pool of a member that can start a job of the given kind now, or None.
     """
 
     def __init__(
@@ -59,12 +62,12 @@ class Reruns:
         member_list: MemberList,
         shards: LocalShards,
         pending_work: PendingWork,
-        free_capacity: Callable[[Member], int],
+        free_pool: Callable[[Member, WorkKey], SlotPool | None],
     ) -> None:
         self._member_list = member_list
         self._shards = shards
         self._pending_work = pending_work
-        self._free_capacity = free_capacity
+        self._free_pool = free_pool
         self._delay_ms = shards.own.shard.limits.crash_delay_ms
         self._trials: dict[JobId, _Trial] = {}
         self._scan_at_ms = 0
@@ -77,7 +80,7 @@ class Reruns:
         """Start no further suspect until the worker that has just died is replaced, or has had time to restart."""
         self._crashed_at_ms = now_ms
 
-    def place(self, shard: Shard, record: JobRecord, default: Member, now_ms: int) -> Member | None:
+    def place(self, shard: Shard, record: JobRecord, default: SlotPool, now_ms: int) -> SlotPool | None:
         """Return the worker for a job that was just taken from the ready queues, or hold the job and return None.
 
         `default` is the worker that load balancing has chosen.
@@ -114,17 +117,18 @@ class Reruns:
         return not self._workers_for(record) or self._choose(record, None, now_ms) is not None
 
     def _workers_for(self, record: JobRecord) -> list[Member]:
-        work = record.header.work_key
+        work = work_of(record.header, self._shards.policies)
         self._member_list.match_workers({work})
         return [member for member in self._member_list if work in member.eligible_work and member.has_workers]
 
-    def _choose(self, record: JobRecord, default: Member | None, now_ms: int) -> Member | None:
+    def _choose(self, record: JobRecord, default: SlotPool | None, now_ms: int) -> SlotPool | None:
         workers, risks = self._workers_for(record), self._assess(now_ms)
         workers = [member for member in workers if not risks[member.incarnation].may_be_dead] or workers
         if is_suspect(record):
             workers = self._safest(record, self._apart_from_trials(workers, now_ms), now_ms)
-        free = [member for member in workers if self._free_capacity(member) > 0]
-        return min(free, key=lambda member: (risks[member.incarnation], member is not default), default=None)
+        work = work_of(record.header, self._shards.policies)
+        free = [pool for member in workers if (pool := self._free_pool(member, work)) is not None]
+        return min(free, key=lambda pool: (risks[pool.incarnation], pool is not default), default=None)
 
     def _safest(self, record: JobRecord, workers: list[Member], now_ms: int) -> list[Member]:
         """Return the workers that a suspect may use, whether or not they are free."""

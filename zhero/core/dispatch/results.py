@@ -19,7 +19,7 @@ from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Outbox
-from ..schema.events import DeadLetterDropped, JobFinished
+from ..schema.events import DeadLetterDropped, JobFinished, JobQueued
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
@@ -112,7 +112,7 @@ class ReportRouter:
         return (record is None or record.worker != worker) and _is_known(shard, job)
 
     def handle_reports(self, sender: Incarnation, message: RunsFinished, now_ms: int) -> None:
-        self._dispatcher.update_window(sender, message.window, now_ms)
+        self._dispatcher.update_window(sender, message.pool, message.window, now_ms)
         log = self._shards.get(message.shard_id)
         if log is None:
             return
@@ -164,7 +164,7 @@ class ReportRouter:
         return self._early_until_ms
 
     def handle_returned(self, sender: Incarnation, message: ReturnJobs, now_ms: int) -> None:
-        self._dispatcher.update_window(sender, message.window, now_ms)
+        self._dispatcher.update_window(sender, message.pool, message.window, now_ms)
         log = self._shards.get(message.shard_id)
         if log is None:
             return
@@ -173,6 +173,7 @@ class ReportRouter:
                 _buffer_report(log, sender, job, None)
         else:
             self._dispositions.handle_returned(log, sender, message.jobs, now_ms)
+            self._dispatcher.handle_pool_full(sender, message.pool)
 
     def handle_cannot_stop(self, sender: Incarnation, message: CannotStop, now_ms: int) -> None:
         log = self._shards.get_active(message.shard_id)
@@ -201,7 +202,9 @@ class ReportRouter:
         if not log.shard.finished:
             return False
         finished, log.shard.finished = log.shard.finished, []
-        has_progressed = False
+        has_progressed = bool(log.shard.failure_jobs)
+        if has_progressed:
+            self._count_failure_jobs(log.shard)
         for finished_job in finished:
             if isinstance(finished_job, FinishedBatch):
                 self._process_batch(log, finished_job)
@@ -224,7 +227,7 @@ class ReportRouter:
                 displaced = finished_job.evicted
                 self._outbox.emit(DeadLetterDropped(displaced.job, displaced.header.task))
             if finished_job.child_outcomes is None and not is_gathered:  # a broadcast is counted by its child jobs
-                self._waiters.count_finished(record.header.task, finished_job.outcome.status, 1)
+                self._waiters.count_finished(record.header.task, finished_job.outcome, 1)
             if self._waiters.is_awaited(record.job):
                 self._notify_waiters(log, record.job, record.worker, finished_job.outcome, finished_job.child_outcomes)
             self._fanout.handle_job_finished(log, finished_job)
@@ -232,12 +235,19 @@ class ReportRouter:
                 self._scheduler.handle_job_finished(finished_job, now_ms)
         return has_progressed
 
+    def _count_failure_jobs(self, shard: Shard) -> None:
+        jobs, shard.failure_jobs = shard.failure_jobs, []
+        for job, header in jobs:
+            self._waiters.by_task[header.task]["enqueued"] += 1
+            if self._outbox.listening:
+                self._outbox.emit(JobQueued(job, header.task, header.announce, 0))
+
     def _process_batch(self, log: ShardLog, batch: FinishedBatch) -> None:
         jobs, header, outcomes = batch.jobs, batch.header, batch.outcomes
         if header is None:
             return
         status = outcomes[0].status
-        self._waiters.count_finished(header.task, status, len(jobs))
+        self._waiters.count_finished(header.task, outcomes[0], len(jobs))
         if self._outbox.listening or status is not Status.SUCCEEDED:
             runs = [(record.attempt, record.started_at_ms) for record in batch.records] or [(1, 0)] * len(jobs)
             for job, outcome, (attempt, started_at_ms) in zip(jobs, outcomes, runs, strict=True):

@@ -14,7 +14,7 @@ MESSAGE_MAX_BYTES = 128 * 1024
 """Approximate maximum size of a message that assigns more than one job."""
 
 
-def batch_runs(shard: Shard, jobs: list[JobId]) -> list[AssignmentBatch]:
+def batch_runs(shard: Shard, jobs: list[JobId], now_ms: int) -> list[AssignmentBatch]:
     """Group `jobs` into batches for sending to a worker, without changing their order.
 
     Consecutive jobs share a batch if they have the same metadata, such as the task and the attempt number.
@@ -38,11 +38,12 @@ def batch_runs(shard: Shard, jobs: list[JobId]) -> list[AssignmentBatch]:
         key = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.checkpoint
         if key != batch_key:
             batch_key, batch_jobs = key, []
-            tries = record.tries + 1
+            tries, expires_at_ms = record.tries + 1, record.expires_at_ms
             batches.append(
                 AssignmentBatch(
                     *(batch_jobs, record.header, record.attempt, tries, shard.epoch, record.enqueued_at_ms, number),
                     record.checkpoint,
+                    expires_at_ms - now_ms if expires_at_ms else None,
                 )
             )
         batch_jobs.append((job, record.params))

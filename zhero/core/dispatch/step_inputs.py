@@ -20,7 +20,7 @@ FAILURES_MAX_COUNT = 1_000
 """The maximum number of failures that a cleanup step receives."""
 FAILURE_TEXT_MAX_LENGTH = 500
 """The maximum length of the error message in each of these failures."""
-_MISSING = "was cancelled or discarded, or it was an at-most-once job and its worker died"
+_MISSING = "was cancelled or discarded, or it expired, or it was an at-most-once job and its worker died"
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from ..schema.members import Incarnation, MemberInfo
 from ..schema.requests import ActionResult, ChildResult, JobResult, Refusal, Refused
 from ..schema.values import Outcome, Status
 
-COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled")
+COUNTERS = ("enqueued", "started", "succeeded", "retried", "dead", "cancelled", "expired")
 
 
 class Waiters:
@@ -178,15 +178,17 @@ class Waiters:
 
     # --- counters -----------------------------------------------------------------------------------------------------
 
-    def count_finished(self, task: str, status: Status, count: int) -> None:
-        """Add `count` jobs of `task` that finished with `status` to the counters."""
-        counters = self.by_task[task]
+    def count_finished(self, task: str, outcome: Outcome, count: int) -> None:
+        """Add `count` jobs of `task` that finished with the status of `outcome` to the counters."""
+        counters, status = self.by_task[task], outcome.status
         if status is Status.SUCCEEDED:
             counters["succeeded"] += count
         elif status is Status.CANCELLED:
             counters["cancelled"] += count
         elif status is not Status.SKIPPED:
             counters["dead"] += count
+        elif outcome.is_expired:
+            counters["expired"] += count
 
     def check(self) -> None:
         """Check that the job-to-callers map and the caller-to-job map list the same waiting callers.

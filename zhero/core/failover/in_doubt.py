@@ -15,6 +15,7 @@ The doubt ends in one of three ways:
 
 from __future__ import annotations
 
+from ..dispatch.failure_handlers import append_final
 from ..jobs.shard import Shard
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
@@ -44,7 +45,7 @@ def finish_in_doubt_as_lost(log: ShardLog, node: NodeId, now_ms: int) -> None:
     """
     lost = jobs_in_doubt(log.shard, node)
     if lost:
-        log.append(Done(lost, [_LOST] * len(lost), now_ms))
+        append_final(log, Done(lost, [_LOST] * len(lost), now_ms))
 
 
 def _former_primaries(shard: Shard) -> dict[JobId, NodeId]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
+from ..dispatch.failure_handlers import append_final
 from ..dispatch.occurrences import is_superseded
 from ..jobs.crashes import (
     POISON_DEATHS,
@@ -211,12 +212,12 @@ def requeue_jobs_of(
             for record in child_records
         ]
         if child_records:
-            log.append(Done([record.job for record in child_records], outcomes, now_ms))
+            append_final(log, Done([record.job for record in child_records], outcomes, now_ms))
     revived = [
         record.job for record in shard.records.values() if record.target == incarnation and record.state in _WAITING
     ]
     if revived:
-        log.append(Done(revived, [_LOST] * len(revived), now_ms))
+        append_final(log, Done(revived, [_LOST] * len(revived), now_ms))
     if incarnation not in shard.assigned_counts:
         return []
     requeued: list[JobId] = []
@@ -227,11 +228,11 @@ def requeue_jobs_of(
         # The job need not be RUNNING: a job that blocks the event loop kills its worker before the start is reported.
         may_have_killed = final_state is MemberState.DEAD and record.job not in unsent and can_kill(record.header)
         if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
-            log.append(Done([record.job], [_LOST], now_ms))
+            append_final(log, Done([record.job], [_LOST], now_ms))
         elif record.cancel_requested:
             log.append(Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
         elif may_have_killed and suspects == [record.job] and record.crash_count + 1 >= POISON_DEATHS:
-            log.append(DeadLettered(record.job, poison_outcome(record), now_ms))
+            append_final(log, DeadLettered(record.job, poison_outcome(record), now_ms))
         else:
             requeued.append(record.job)
             if may_have_killed:

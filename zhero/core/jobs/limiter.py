@@ -33,7 +33,7 @@ from typing import Protocol
 from ...errors import Bug
 from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, TAKE_TASK_PREFIX, LimitSpec, PoolKey, RateLimiterState
 from ..schema.ids import JobId
-from ..schema.policies import Policies, limits_of, priority_of
+from ..schema.policies import Policies, limits_of, priority_of, work_of
 from ..schema.values import Header, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .fifo import FifoOrder
@@ -432,7 +432,7 @@ class Limiter:
         header, params = found
         needs_slot = not (HOLDS_PERMIT in header.carried and header.task.startswith(TAKE_TASK_PREFIX))
         keys = tuple([pool_key(limit, params, self._read_param) for limit in limits])
-        key = WorkClass(header.work_key, priority_of(header, policies), needs_slot), keys
+        key = WorkClass(work_of(header, policies), priority_of(header, policies), needs_slot), keys
         lane = self._lanes.get(key)
         if lane is None:
             pools = [self._get_pool(item, limit, header) for item, limit in zip(keys, limits, strict=True)]
@@ -544,6 +544,10 @@ class Limiter:
             single = self._pools.get((name, b""))
             if single is not None and (wait := single.wait(now_ms)) is not None:
                 item.opens_at_ms = wait.until_ms
+
+    def holders(self, tasks: Container[str]) -> list[tuple[str, JobId]]:
+        """Return the task and the id of each job of `tasks` that holds permits."""
+        return [(task, job) for job, lane in self._assigned.items() if (task := lane.work_class.work[0]) in tasks]
 
     def blocked_counts(self) -> Counter[tuple[WorkKey, str]]:
         """Count the blocked jobs by work key and limit name. The counts can include cancelled jobs."""

@@ -175,7 +175,8 @@ class PermitPool:
 
     def has_permit(self, work_class: WorkClass, now_ms: int, ahead_count: int = 0) -> bool:
         """Return whether this limit allows a job to start now, assuming that `ahead_count` other jobs start first."""
-        if work_class.needs_slot and 0 < self.limit.running <= self.held_count + ahead_count:
+        # `dispatch/host_limits.py` enforces the limits per host and per node.
+        if work_class.needs_slot and 0 < self.limit.running <= self.held_count + ahead_count and not self.limit.per:
             return False
         if not (self.interval_us or self.next_start_us or self.paused_until_ms):
             return True

@@ -10,7 +10,7 @@
 - Jobs that need the owner, but are in a node's own shard, are *misplaced* and wait for their transfer.
 - All other ready jobs wait for a worker in `ReadyQueues`.
 
-The priority and the limits of a job come from the current policy of its task. When a deploy changes that policy, the
+The priority, queue and limits of a job come from the current policy of its task. When a deploy changes that policy, the
 ready jobs of the task are queued again. This needs no log entry, because the queues are not replicated.
 
 A caller that takes a job from a queue must immediately append a log entry for it, or the job is never dispatched. The
@@ -26,11 +26,11 @@ from dataclasses import replace
 from itertools import groupby
 
 from ..limits import Limits
-from ..schema.constraints import TAKE_TASK_PREFIX, RateLimiterState, UniqueKey
+from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec, RateLimiterState, UniqueKey
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
-from ..schema.policies import Policies, TaskPolicy, limits_of, priority_of
+from ..schema.policies import Policies, TaskPolicy, limits_of, priority_of, work_of
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, JobRecord
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState, WorkKey
@@ -62,7 +62,7 @@ IsPaused = Callable[[str, bytes], bool]
 def _queues(policy: TaskPolicy) -> object:
     """Return the parts of a policy that determine in which queue a job waits."""
     limits = [(limit.name, limit.by, limit.default, limit.in_order) for limit in policy.limits]
-    return policy.priority, limits, policy.needs_owner
+    return policy.priority, policy.queue, limits, policy.needs_owner
 
 
 class JobQueue(JobStore):
@@ -93,6 +93,9 @@ class JobQueue(JobStore):
         self._can_dispatch = can_dispatch
         self._last_import_index = -1  # index of the last entry that imported jobs from another shard
         self._due = DueQueue(self._is_delayed_until)
+        self.deadlines = DueQueue(self._expires_at)  # the ready jobs that expire, by deadline
+        self.has_deadlines = False  # whether any job was ever added to `deadlines`
+        self.host_limits: dict[str, list[LimitSpec]] = {}  # the limits per host or node of each task that has any
 
     # --- taking jobs --------------------------------------------------------------------------------------------------
 
@@ -171,6 +174,8 @@ class JobQueue(JobStore):
         outdated = self._outdated_tasks(policies)
         self.policies, self.unique.is_dirty = policies, True
         self.coordinated_tasks = {task for task, policy in policies.items() if policy.needs_owner}
+        host_limits = {task: [limit for limit in policy.limits if limit.per] for task, policy in policies.items()}
+        self.host_limits = {task: limits for task, limits in host_limits.items() if limits}
         if outdated:
             self._requeue(outdated)
             self._find_misplaced_retries()
@@ -190,6 +195,7 @@ class JobQueue(JobStore):
             for header in {id(header): header for header in headers if header.task in new}.values():
                 current = policies[header.task]._replace(priority=priority_of(header, policies))
                 stored = TaskPolicy(header.priority, header.limits, None if header.unique is None else current.unique)
+                stored = stored._replace(queue=current.queue if header.has_own_queue else header.queue)
                 if _queues(stored) != _queues(current):
                     outdated.add(header.task)
         return outdated
@@ -221,6 +227,12 @@ class JobQueue(JobStore):
         """
         return [] if self._limiter is None else self._limiter.limiter_states_of(jobs)
 
+    def permit_holders(self, tasks: Container[str]) -> list[tuple[str, Incarnation]]:
+        """Return the task and the worker of each assigned job of `tasks` that has limits."""
+        holders = [] if self._limiter is None else self._limiter.holders(tasks)
+        states = [(task, self.in_flight_batches.get(job) or self._records.get(job)) for task, job in holders]
+        return [(task, state.worker) for task, state in states if state is not None and state.worker is not None]
+
     def is_retrying(self, job: JobId) -> bool:
         """Return whether `job` has run before and is now delayed or ready for another attempt."""
         record = self._records.get(job)
@@ -235,7 +247,7 @@ class JobQueue(JobStore):
         return self._ready_queues.has_broadcasts
 
     def broadcast_work(self) -> set[WorkKey]:
-        """Return the (task name, task definition) pairs of the ready broadcast jobs."""
+        """Return the work keys of the ready broadcast jobs."""
         return self._ready_queues.broadcast_work()
 
     def take_broadcasts(self, runnable: Container[WorkKey]) -> list[JobId]:
@@ -286,32 +298,34 @@ class JobQueue(JobStore):
     def _blocked_counts(self) -> dict[tuple[WorkKey, str], int]:
         return {} if self._limiter is None else self._limiter.blocked_counts()
 
-    def backlog(self, paused_tasks: Container[str], now_ms: int) -> Iterator[tuple[str, tuple[int, int, int, int]]]:
-        """Yield statistics about the waiting jobs, as `(task name, values)` pairs.
+    def backlog(
+        self, is_paused: Callable[[WorkKey], bool], now_ms: int
+    ) -> Iterator[tuple[WorkKey, tuple[int, int, int, int]]]:
+        """Yield statistics about the waiting jobs, as `(work key, values)` pairs.
 
         `values` has four items: the number of ready jobs, the number of paused jobs, the number of jobs that a limit
         blocks, and the age of the oldest ready job in milliseconds. Above `EXACT_BACKLOG_MAX_COUNT`, the numbers can
         include some cancelled jobs.
 
-        A task can appear several times. The caller combines its values into `MemberStats.backlog`.
+        A key can appear several times. The caller combines the values by task or by queue.
         """
         self._prune_for_counting()
-        for (task, _), count in self._ready_queues.waiting().items():
-            yield task, (0, count, 0, 0) if task in paused_tasks else (count, 0, 0, 0)
-        for (task, _), count in self.blocked_work().items():
-            yield task, (0, count, 0, 0) if task in paused_tasks else (0, 0, count, 0)
+        for work, count in self._ready_queues.waiting().items():
+            yield work, (0, count, 0, 0) if is_paused(work) else (count, 0, 0, 0)
+        for work, count in self.blocked_work().items():
+            yield work, (0, count, 0, 0) if is_paused(work) else (0, 0, count, 0)
         for job in filter(self.is_ready, self.held):
-            yield self.header_of(job).task, (0, 0, 1, 0)
+            yield work_of(self.header_of(job), self.policies), (0, 0, 1, 0)
         for job in filter(self.is_ready, self._paused):
-            yield self.header_of(job).task, (0, 1, 0, 0)
-        for (task, _), job in self._ready_queues.heads():
-            if task in paused_tasks:
+            yield work_of(self.header_of(job), self.policies), (0, 1, 0, 0)
+        for work, job in self._ready_queues.heads():
+            if is_paused(work):
                 continue
             if job in self.ready:
                 _, enqueued_at_ms, due_at_ms = self._read_prefix(self.ready[job])
             else:
                 enqueued_at_ms, due_at_ms = self._records[job].enqueued_at_ms, self._records[job].due_at_ms
-            yield task, (0, 0, 0, max(0, now_ms - max(enqueued_at_ms, due_at_ms)))
+            yield work, (0, 0, 0, max(0, now_ms - max(enqueued_at_ms, due_at_ms)))
 
     def _prune_for_counting(self) -> None:
         queued_count = len(self._ready_queues) + (0 if self._limiter is None else self._limiter.size)
@@ -381,6 +395,12 @@ class JobQueue(JobStore):
         record = self._records.get(job)
         return record is not None and record.state is JobState.DELAYED and record.due_at_ms == due_at_ms
 
+    def _expires_at(self, at_ms: int, job: JobId) -> bool:
+        record = self._records.get(job)
+        if record is None or record.state is not JobState.READY or record.is_transferring:
+            return False
+        return record.expires_at_ms == at_ms
+
     # --- queueing ready jobs ------------------------------------------------------------------------------------------
 
     def replica_count_of(self, header: Header) -> int:
@@ -395,10 +415,20 @@ class JobQueue(JobStore):
         self.requested_replica_counts.add(replica_count)
         if not self._can_dispatch:
             return
+        if header.expires_ms:
+            self._add_deadlines(jobs)
         if self.waits_for_commit and (replica_count or self.is_journaled):
             self.uncommitted.add(replica_count, UncommittedGroup(self.last_index, header, jobs, target, front))
         else:
             self._push(header, jobs, target, front, is_old=self.last_index == self._last_import_index)
+
+    def _add_deadlines(self, jobs: list[JobId]) -> None:
+        self.has_deadlines = True
+        for job in jobs:
+            if expires_at_ms := self._records[job].expires_at_ms:
+                self.deadlines.push(expires_at_ms, job)
+        if len(self.deadlines) > STALE_MAX_COUNT + 2 * len(self):
+            self.deadlines.prune()
 
     def set_paused(self, is_paused: IsPaused | None, tasks: Container[str]) -> None:
         """Replace the rule that pauses individual jobs, and apply it to the jobs that are already queued.
@@ -432,7 +462,7 @@ class JobQueue(JobStore):
         """
         header = record.header
         self.held.pop(record.job, None)
-        self._ready_queues.discard(header.work_key, priority_of(header, self.policies), record.job)
+        self._ready_queues.discard(work_of(header, self.policies), priority_of(header, self.policies), record.job)
         if self._limiter is not None:
             self._limiter.withdraw(record.job, keeps_position=keeps_position)
 
@@ -463,11 +493,13 @@ class JobQueue(JobStore):
             if self._limiter is None:
                 self._limiter = Limiter(self, self._ready_queues.push_admitted)
             self._limiter.add_ready(header, jobs, Arrival.RETURNED if front else Arrival.OLD if is_old else Arrival.NEW)
-        elif front:
-            for job in jobs:
-                self._ready_queues.push_front(header, job, target, priority_of(header, self.policies))
         else:
-            self._ready_queues.push(header, jobs, target, priority_of(header, self.policies))
+            work, priority = work_of(header, self.policies), priority_of(header, self.policies)
+            if front:
+                for job in jobs:
+                    self._ready_queues.push_front(header, work, job, target, priority)
+            else:
+                self._ready_queues.push(header, work, jobs, target, priority)
         self._prune_if_needed()
 
     def release_committed(self, commit_index: Callable[[int], int]) -> bool:
@@ -526,9 +558,14 @@ class JobQueue(JobStore):
 
         def is_shared(group: UncommittedGroup) -> bool:
             header = group.header
-            runs = group.target is None and header.scope == "any" and not header.once and header.work_key in runnable
+            runs = group.target is None and header.scope == "any" and not (header.once or header.expires_ms)
             is_coordinated = header.limits or header.task in self.coordinated_tasks
-            return runs and not is_coordinated and self.occurrences.keys().isdisjoint(group.jobs)
+            return (
+                runs
+                and work_of(header, self.policies) in runnable
+                and not is_coordinated
+                and self.occurrences.keys().isdisjoint(group.jobs)
+            )
 
         def was_assigned(group: UncommittedGroup) -> bool:
             return group.front or not self._records.keys().isdisjoint(group.jobs)

@@ -2,7 +2,7 @@
 
 Higher priorities go first. Within a priority, tasks take turns, and the jobs of one task are first in, first out. So a
 large backlog of one task does not delay other tasks, and jobs that no worker can run do not delay other jobs. Each
-definition of a task has its own FIFO, because a worker may accept one definition and not another.
+definition and each named queue of a task has its own FIFO, because a worker may accept one and not another.
 
 Removal is lazy. An id whose job is no longer ready is *stale*, and stays until it reaches the front or `prune` is
 called.
@@ -280,9 +280,11 @@ class ReadyQueues:
         """Remove and return all queued job ids of `tasks`, in FIFO order. Some jobs may no longer be ready."""
         return [job for queue in self._queues() for job in queue.take_tasks(tasks)]
 
-    def push(self, header: Header, jobs: Sequence[JobId], target: Incarnation | None, priority: int = 0) -> None:
+    def push(
+        self, header: Header, work: WorkKey, jobs: Sequence[JobId], target: Incarnation | None, priority: int = 0
+    ) -> None:
         """Queue jobs that have become ready. If `target` is not None, the jobs are reserved for that member."""
-        self._queue_of(header, target).push(header.work_key, priority, jobs)
+        self._queue_of(header, target).push(work, priority, jobs)
 
     def push_admitted(self, work: WorkKey, priority: int, jobs: Sequence[JobId]) -> None:
         """Queue jobs that the limiter has admitted. Any member can run them."""
@@ -296,9 +298,11 @@ class ReadyQueues:
         """Record that `count` of the jobs that were just taken are not dispatched, because a limit refused them."""
         self._shared.uncount(count)
 
-    def push_front(self, header: Header, job: JobId, target: Incarnation | None, priority: int = 0) -> None:
+    def push_front(
+        self, header: Header, work: WorkKey, job: JobId, target: Incarnation | None, priority: int = 0
+    ) -> None:
         """Put a job at the front of its queue, after a worker has returned the job."""
-        self._queue_of(header, target).push_front(header.work_key, priority, job)
+        self._queue_of(header, target).push_front(work, priority, job)
 
     def take(self, count: int, member: Incarnation, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return up to `count` jobs for `member`.
@@ -318,7 +322,7 @@ class ReadyQueues:
         return list(taken)
 
     def broadcast_work(self) -> set[WorkKey]:
-        """Return the (task name, task definition) pairs of the queued broadcast jobs."""
+        """Return the work keys of the queued broadcast jobs."""
         return set(self._broadcasts.waiting(self._is_ready))
 
     def take_broadcasts(self, runnable: Container[WorkKey]) -> list[JobId]:

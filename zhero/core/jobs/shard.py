@@ -72,6 +72,7 @@ class Shard(JobQueue):
         """Create an empty shard. Pass `can_dispatch=False` for a replica, which needs no ready queues."""
         super().__init__(name, primary, epoch, limits, can_dispatch=can_dispatch)
         self.moved_jobs: list[JobId] = []  # jobs moved to other primaries since the engine last read this list
+        self.failure_jobs: list[tuple[JobId, Header]] = []  # `on_failure` jobs that the engine has not counted yet
         self._open_batch: list[Put] = []  # the entries of a batch whose last entry has not arrived yet
         self._handlers: dict[type[Entry], Callable[..., None]] = {
             Put: self._apply_put,
@@ -155,10 +156,15 @@ class Shard(JobQueue):
             self._open_batch.append(entry)
             return
         if self._open_batch:
-            batch, self._open_batch = self._open_batch, []
-            for part in batch:
-                self._insert(part)
-        self._insert(entry)
+            self._close_batch()
+        if entry.jobs:
+            self._insert(entry)
+
+    def _close_batch(self) -> None:
+        """Add the jobs of the open batch. A failure closes a batch too; see `dispatch/failure_handlers.py`."""
+        batch, self._open_batch = self._open_batch, []
+        for part in batch:
+            self._insert(part)
 
     def _insert(self, entry: Put) -> None:
         header, due_at_ms = entry.header, entry.due_at_ms
@@ -324,6 +330,8 @@ class Shard(JobQueue):
                 self._supersede(job, successor)
             else:
                 self._add_alias(job, successor)
+        if self._open_batch:
+            self._close_batch()
 
     def _apply_done_many(self, entry: Done) -> None:
         in_flight_batches, in_flight_jobs, occurrences, at_ms = (
@@ -390,6 +398,7 @@ class Shard(JobQueue):
         self._set_state(record, JobState.DELAYED)
         self.bytes -= record.size
         record.tries += entry.uses_retry
+        record.never_expires |= not entry.uses_retry
         record.started_at_ms = 0
         record.due_at_ms = entry.due_at_ms
         record.outcome = entry.outcome
@@ -435,6 +444,7 @@ class Shard(JobQueue):
         ending.evicted = self._add_dead_letter(
             replace(record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms)
         )
+        self._close_batch()
 
     def _apply_cancel_requested(self, entry: CancelRequested) -> None:
         self._require_transition(entry.job, entry)
@@ -457,7 +467,7 @@ class Shard(JobQueue):
         self.bytes -= record.size
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
         if entry.header is not None:
-            record.header, record.tries, record.crash_count = entry.header, 0, 0
+            record.header, record.tries, record.crash_count, record.never_expires = entry.header, 0, 0, False
             self._enqueue_unblocked(self.unique.update_header(record))
         self.bytes += record.size
         record.params_version = Version(self.epoch, self.last_index) if entry.version is None else entry.version
@@ -469,7 +479,7 @@ class Shard(JobQueue):
         self._require_transition(job, entry)
         record = self._take_dead_letter(job)
         record.state = JobState.READY
-        record.tries = 0
+        record.tries, record.never_expires = 0, True
         record.worker = None
         if entry.target is not None:
             record.target = entry.target
@@ -552,6 +562,7 @@ class Shard(JobQueue):
             self._require_transition(job, entry)
             record = self.records[job]
             record.crash_count += job in killed
+            record.never_expires = True
             record.started_at_ms = 0
             self._unassign_for_retry(record)
             self._set_state(record, JobState.READY)

@@ -17,14 +17,14 @@ The store counts the jobs by state and by worker, and tracks their total size. `
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from ...errors import Bug
 from ..limits import Limits
 from ..schema.ids import NO_JOB, JobId, parse_job_id
 from ..schema.members import Incarnation, ShardName
-from ..schema.policies import Policies, priority_of
+from ..schema.policies import Policies, priority_of, work_of
 from ..schema.records import (
     PREFIX_BYTES,
     BroadcastState,
@@ -418,6 +418,8 @@ class JobStore:
             waits_for=waits_for,
             carried=header.carried,
             wait=wait,
+            queue=work_of(header, self.policies)[2] or header.queue,
+            expires_at_ms=record.expires_at_ms if record.state in (JobState.READY, JobState.DELAYED) else 0,
         )
 
     def step_outcome(self, job: JobId) -> Outcome | None:
@@ -463,6 +465,15 @@ class JobStore:
         """Return whether `job` is assigned to a worker, or is running."""
         record = self._records.get(job)
         return job in self.in_flight_batches if record is None else record.worker is not None
+
+    def assigned_to(self, worker: Incarnation, jobs: Iterable[JobId]) -> list[JobId]:
+        """Return the ids in `jobs` that are assigned to `worker`."""
+        batches, records = self.in_flight_batches, self._records
+        return [job for job in jobs if (state := batches.get(job) or records.get(job)) and state.worker == worker]
+
+    def queue_of(self, job: JobId) -> str:
+        """Return the name of the queue of a live job."""
+        return work_of(self.header_of(job), self.policies)[2]
 
     # --- changing -----------------------------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from ..lazy_dataclass import dataclass
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
+from ..schema.policies import Policies, work_of
 from ..schema.values import Header, WorkKey
 
 
@@ -80,9 +81,9 @@ class UncommittedJobs:
         """
         return list(self.queues)
 
-    def work(self, replica_count: int) -> set[WorkKey]:
+    def work(self, replica_count: int, policies: Policies) -> set[WorkKey]:
         """Return the (task name, task definition) pairs of the jobs that are waiting for `replica_count` replicas."""
-        return {group.header.work_key for group in self.queues.get(replica_count, ())}
+        return {work_of(group.header, policies) for group in self.queues.get(replica_count, ())}
 
     def take_committed(self, commit_index: Callable[[int], int]) -> list[UncommittedGroup]:
         """Remove and return the groups of jobs whose log entries are committed.

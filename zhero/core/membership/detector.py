@@ -209,16 +209,14 @@ class FailureDetector:
     def handle_heartbeat(self, member: Member, heartbeat: Heartbeat, now_ms: int) -> None:
         """Record the load and the event loop lag that a member reports in its heartbeat."""
         if (
-            not member.heartbeat_count
-            or heartbeat.slots != member.slots
+            self._member_list.set_slots(member, heartbeat.slots, heartbeat.pools)
+            or not member.heartbeat_count
             or heartbeat.full_percent != member.full_percent
             or member.is_lagging
         ):
             self._outbox.pending_work.cluster = True
         member.heartbeat_count, member.view_hash = heartbeat.number, heartbeat.view_hash
-        if (heartbeat.slots > 0) != member.has_workers:
-            self._member_list.clear_matches()
-        member.slots, member.busy, member.is_listener_paused = heartbeat.slots, heartbeat.busy, heartbeat.paused
+        member.busy, member.is_listener_paused = heartbeat.busy, heartbeat.paused
         member.loop_lag_ms, member.full_percent = heartbeat.age_ms, heartbeat.full_percent
         if heartbeat.age_ms > self._profile.lag_ms:
             member.lagged_at_ms = now_ms

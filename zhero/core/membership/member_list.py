@@ -22,10 +22,12 @@ from ..schema.definitions import Definition, parse_definition
 from ..schema.gossip import PROTOCOL
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
+from ..schema.queues import ANY_QUEUE, PoolSlots
 from ..schema.values import Pause, TaskSpec, WorkKey
 from .lifecycle import Lifecycle
 from .losses import LossList
 from .pauses import ParamsMatcher, Pauses, never_matches
+from .slot_pools import SlotPool
 
 LARGE_CLUSTER_COUNT = 16
 """The number of members above which a cluster counts as large.
@@ -37,6 +39,8 @@ HEARTBEATS_PER_INTERVAL_COUNT = 25
 
 If the cluster has more members than this number, each member sends its heartbeats less often.
 """
+MATCHES_MAX_COUNT = 10_000
+"""The maximum number of kinds of jobs whose workers are cached. Callers can invent any number of queue names."""
 _ALWAYS_HASHED_COUNT = 13
 """How many fields of `TaskSpec`, counted from the first, are always included in the hash of a member's tasks.
 
@@ -52,9 +56,8 @@ class Member:
         info: The member's name, addresses and version.
         incarnation: Shortcut for `info.incarnation`.
         specs: The tasks that the member defines (its *task table*), by task name.
-        eligible_work: The task names and definitions that the member may run, as computed by
-            `MemberList.match_workers`.
-        capacity: Number of unfinished jobs that the executor accepts at once. Set only for the local member.
+        eligible_work: The kinds of jobs that the member may run, as computed by `MemberList.match_workers`.
+        pools: The member's slot pools, by name. There is at least one.
         tasks_hash: The hash that the member reports for its task table, or 0 if the table has not arrived yet.
         slots: Number of jobs that the member accepts at once, from its last heartbeat or else from its task table.
         busy: Number of jobs that were assigned to the member at its last heartbeat.
@@ -81,7 +84,7 @@ class Member:
     incarnation: Incarnation
     specs: dict[str, TaskSpec] = field(default_factory=dict[str, TaskSpec])
     eligible_work: set[WorkKey] = field(default_factory=set[WorkKey])
-    capacity: int = 0
+    pools: dict[str, SlotPool] = field(default_factory=dict[str, SlotPool])
     tasks_hash: int = 0
     slots: int = 0
     busy: int = 0
@@ -105,9 +108,29 @@ class Member:
     shards: tuple[ShardSummary, ...] = ()
     is_taking_over: bool = False
 
+    def __post_init__(self) -> None:
+        self.set_pools([ANY_QUEUE])
+
+    def set_pools(self, names: Iterable[str]) -> None:
+        """Give the member an empty slot pool for each name."""
+        self.pools = {name: SlotPool(self.incarnation, name) for name in names}
+
+    @property
+    def pool_slots(self) -> PoolSlots:
+        """The slots of each pool, in the form that is sent to other members."""
+        return () if [*self.pools] == [ANY_QUEUE] else tuple([(name, pool.slots) for name, pool in self.pools.items()])
+
+    def serves(self, queue: str) -> bool:
+        """Return whether the member has a pool for the jobs of `queue`."""
+        return queue in self.pools or ANY_QUEUE in self.pools or queue == ANY_QUEUE
+
+    def pool_for(self, queue: str) -> SlotPool:
+        """Return the pool for the jobs of `queue`, or the first pool if the member does not serve that queue."""
+        return self.pools.get(queue) or self.pools.get(ANY_QUEUE) or next(iter(self.pools.values()))
+
     @property
     def has_workers(self) -> bool:
-        return self.capacity > 0 or self.slots > 0
+        return self.slots > 0
 
     @property
     def lacks_workers(self) -> bool:
@@ -156,10 +179,12 @@ class MemberList:
         departed: The members that have died or left, by incarnation, oldest first.
         specs: The tasks of all members, by name. They are used to validate enqueue calls and schedules.
         mismatch_counts: For each task, the number of members whose definition conflicts with the definition in `specs`.
-        matched_work: The (task name, task definition) pairs that `match_workers` has already processed.
+        matched_work: The kinds of jobs that `match_workers` has already processed.
     """
 
-    def __init__(self, local_info: MemberInfo, matches: ParamsMatcher = never_matches) -> None:
+    def __init__(
+        self, local_info: MemberInfo, matches: ParamsMatcher = never_matches, pools: Sequence[str] = (ANY_QUEUE,)
+    ) -> None:
         self.pauses = Pauses(matches)
         self.losses = LossList()
         self.lifecycle = Lifecycle()
@@ -167,13 +192,14 @@ class MemberList:
         self.local = Member(
             local_info, local_info.incarnation, tasks_hash=hash_task_table({}), heartbeat_count=1, protocol=PROTOCOL
         )
+        self.local.set_pools(pools)
         self.departed: dict[Incarnation, DepartedMember] = {}
         self.specs: dict[str, TaskSpec] = {}
         self.mismatch_counts: dict[str, int] = {}
         # Task -> all parameters that any member has for it, only for tasks whose parameters differ between members.
         self.signatures: dict[str, Definition] = {}
         self.matched_work: set[WorkKey] = set()
-        self.unmatched_programs: list[WorkKey] = []  # cleared by the reader
+        self.unmatched_programs: list[tuple[str, str]] = []  # cleared by the reader
         self.new_arrivals: list[Member] = []  # cleared by the engine, like `new_departures`
         self.new_departures: list[DepartedMember] = []
         self.last_added_at_ms: int | None = None
@@ -270,6 +296,19 @@ class MemberList:
         self.update_tasks_hash()
         return self.merge_specs()
 
+    def set_slots(self, member: Member, slots: int, pools: PoolSlots) -> bool:
+        """Record the slots that another member has announced. Return whether anything has changed."""
+        by_name = dict(pools) or {ANY_QUEUE: slots}
+        if by_name.keys() != member.pools.keys():
+            member.set_pools(by_name)
+            self.clear_matches()
+        elif (slots > 0) != member.has_workers:
+            self.clear_matches()
+        has_changed, member.slots = slots != member.slots, slots
+        for name, pool in member.pools.items():
+            has_changed, pool.slots = has_changed or pool.slots != by_name[name], by_name[name]
+        return has_changed
+
     @property
     def awaits_task_tables(self) -> bool:
         """Whether the tasks of some member are not known yet."""
@@ -321,8 +360,8 @@ class MemberList:
     def match_workers(self, wanted: Set[WorkKey]) -> None:
         """Determine which members are allowed to run each kind of job in `wanted`.
 
-        A kind of job is a `(task name, task definition)` pair. The result is stored in `Member.eligible_work`, and is
-        cached until `clear_matches` is called.
+        The result is stored in `Member.eligible_work` and `SlotPool.eligible_work`, and is cached until `clear_matches`
+        is called.
 
         A member must define the task. Members are then filtered by these conditions, in order:
 
@@ -331,12 +370,14 @@ class MemberList:
         3. The member's `version` of the task is at least as high as the job's version.
         4. The member has workers.
 
-        A condition is skipped if it would exclude all remaining members.
+        A condition is skipped if it would exclude all remaining members. Finally, the member must serve the queue.
         """
+        if len(self.matched_work) > MATCHES_MAX_COUNT and not wanted <= self.matched_work:
+            self.clear_matches()
         for work in wanted - self.matched_work if not wanted <= self.matched_work else ():
-            task, required = work[0], parse_definition(work[1])
-            if task in self.pauses.tasks:
-                self.matched_work.add(work)  # no member may run a paused task
+            task, required, queue = work[0], parse_definition(work[1]), work[2]
+            if self.pauses.is_paused(work):
+                self.matched_work.add(work)  # no member may run a paused job
                 continue
             # Conditions are skipped so that a job never waits forever for code that a deploy has removed.
             candidates = [member for member in self.members.values() if task in member.specs]
@@ -345,7 +386,7 @@ class MemberList:
             ]
             if candidates and not same_program:
                 self.unmatched_programs.append((task, required.function))
-            if not all(member.lacks_workers for member in same_program):
+            if any(member.serves(queue) and not member.lacks_workers for member in same_program):
                 candidates = same_program
             # A member without workers can satisfy the next two conditions. A job from a newly deployed web process then
             # matches only that process, and waits until the new workers have joined.
@@ -358,7 +399,10 @@ class MemberList:
             if work[1]:
                 candidates = [member for member in candidates if not member.lacks_workers] or candidates
             for member in candidates:
-                member.eligible_work.add(work)
+                if member.serves(queue):
+                    member.eligible_work.add(work)
+                    for pool in member.pools.values() if queue == ANY_QUEUE else [member.pool_for(queue)]:
+                        pool.eligible_work.add(work)
             self.matched_work.add(work)
 
     def clear_matches(self) -> None:
@@ -366,6 +410,8 @@ class MemberList:
         self.matched_work.clear()
         for member in self.members.values():
             member.eligible_work.clear()
+            for pool in member.pools.values():
+                pool.eligible_work.clear()
 
     def is_superseded(self, incarnation: Incarnation) -> bool:
         """Return whether `incarnation` is obsolete, because a later incarnation of the same node has died or left."""
@@ -472,6 +518,8 @@ class MemberList:
         local.incarnation = Incarnation(node, boot, rejoin_count + 1)
         local.info = replace(local.info, incarnation=local.incarnation)
         local.refute_count = 0
+        for pool in local.pools.values():
+            pool.set_incarnation(local.incarnation)
         self.members = {local.incarnation: local, **self.members}
         self._incarnation_by_node[node] = local.incarnation
         self._rebuild_caches()

@@ -43,6 +43,7 @@ from ..schema.messages import Frame, Message
 from ..schema.requests import AbandonRequest, ClientRequest, Hello, MemberStatus
 from ..schema.timestamps import earliest
 from ..schema.validation import (
+    are_valid_pools,
     is_valid_heartbeat,
     is_valid_loss,
     is_valid_member,
@@ -299,6 +300,7 @@ class Membership:
             0,
             at_ms=now_ms,
             full_percent=full_percent,
+            pools=local.pool_slots,
         )
         heartbeat.protocol, heartbeat.shards, heartbeat.is_taking_over = PROTOCOL, local.shards, local.is_taking_over
         return Frame(local.incarnation, None, [heartbeat])
@@ -360,7 +362,7 @@ class Membership:
         local = self._member_list.local
         specs = list(local.specs.values())
         pauses, losses = self._member_list.pauses.known, self._member_list.losses.known
-        table = TaskTable(specs, local.slots, local.tasks_hash, pauses, losses)
+        table = TaskTable(specs, local.slots, local.tasks_hash, pauses, losses, local.pool_slots)
         self._outbox.send_reliable(to, table, 100 * (len(specs) + len(pauses) + len(losses)))
 
     def _handle_task_table(self, sender: Incarnation, message: TaskTable, now_ms: int) -> None:
@@ -374,8 +376,9 @@ class Membership:
                 PeerMisbehaved(sender, f"the peer sent {len(advertised) - len(member.specs)} invalid task definitions")
             )
         member.tasks_hash = message.hash
-        if not member.heartbeat_count:  # a new member can be given jobs before its first heartbeat
-            member.slots = message.slots
+        # A new member can be given jobs before its first heartbeat.
+        if not member.heartbeat_count and are_valid_pools(message.pools):
+            self._member_list.set_slots(member, message.slots, message.pools)
         self._member_list.pauses.merge(filter(is_valid_pause, message.pauses), now_ms)
         wall_ms = self._member_list.pauses.wall_clock_ms(now_ms)
         self._member_list.losses.merge(filter(is_valid_loss, message.losses), wall_ms)
@@ -438,6 +441,7 @@ class Membership:
             is_self=is_local,
             degraded=degraded if is_local else 0,
             fenced=is_local and not self.majority.has_lease,
+            pools={name: pool.slots for name, pool in member.pools.items()},
         )
 
     # --- time -----------------------------------------------------------------------------------------------------

@@ -18,7 +18,8 @@ from heapq import nsmallest
 
 from ..limits import PAUSES_MAX_COUNT
 from ..schema.payloads import NO_PARAMS
-from ..schema.values import Pause
+from ..schema.queues import QUEUE_PAUSE_PREFIX
+from ..schema.values import Pause, WorkKey
 
 ParamsMatcher = Callable[[bytes, bytes], bool]
 """A function `(params, where)` that returns whether a job matches the argument filter of a pause rule.
@@ -42,7 +43,8 @@ class Pauses:
 
     Attributes:
         known: All stored rules, including the tombstones. The list is replaced whenever a rule changes.
-        tasks: Names of the tasks that are paused completely. The set is updated in place, so callers may keep it.
+        tasks: Names of the tasks that are paused completely, and of the paused queues with `QUEUE_PAUSE_PREFIX`. The
+            set is updated in place, so callers may keep it.
         wall_clock_offset_ms: Wall clock minus engine clock.
         has_changed: Whether the active rules have changed. The caller resets this flag after handling the change.
     """
@@ -61,6 +63,10 @@ class Pauses:
     def active(self) -> list[Pause]:
         """The pause rules that are in effect, sorted by task."""
         return [self._active[key] for key in sorted(self._active)]
+
+    def is_paused(self, work: WorkKey) -> bool:
+        """Return whether a rule pauses the whole task or the queue of these jobs."""
+        return bool(self.tasks) and (work[0] in self.tasks or QUEUE_PAUSE_PREFIX + work[2] in self.tasks)
 
     def _latest(self, key: tuple[str, bytes]) -> Pause | None:
         return self._active.get(key) or self._tombstones.get(key)

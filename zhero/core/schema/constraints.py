@@ -36,6 +36,8 @@ class LimitSpec:
         in_order: Whether jobs run in strict FIFO order, so that a job that waits for a retry blocks later jobs.
         starts: The maximum number of jobs that start within `per_ms`; 0 means unlimited.
         burst: How many jobs may start at the same moment under the rate limit.
+        per: "host" or "node" if `running` applies to each host or node separately, and otherwise empty. zhero 0.2.0
+            ignores this field, and so applies `running` to the whole cluster.
     """
 
     # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
@@ -47,10 +49,12 @@ class LimitSpec:
     starts: int = 0
     per_ms: int = 0
     burst: int = 1
+    per: str = ""
 
     def __repr__(self) -> str:
         # The task table hash includes this text, so it must stay the same across versions.
-        fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in self.__match_args__)
+        names = [name for name in self.__match_args__ if name != "per" or self.per]
+        fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in names)
         return f"Limit({fields})"
 
 

@@ -141,6 +141,15 @@ class TaskMissing:
 
 
 @dataclass(slots=True)
+class QueueUnserved:
+    """An event: jobs of a task are waiting in a queue that no member with this task serves."""
+
+    queue: str
+    task: str
+    waiting: int
+
+
+@dataclass(slots=True)
 class FunctionMissing:
     """An event: jobs were enqueued for a function that no longer exists on any member.
 
@@ -526,6 +535,7 @@ EngineEvent = (
     | TaskPaused
     | TaskUnscheduled
     | TaskMissing
+    | QueueUnserved
     | TaskMixed
     | FunctionMissing
     | DeadLetterDropped

@@ -11,6 +11,7 @@ from dataclasses import field
 from ..lazy_dataclass import dataclass
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate, ShardSummary
+from .queues import PoolSlots
 from .values import Pause, TaskSpec
 
 PROTOCOL = 3
@@ -52,6 +53,7 @@ class Heartbeat:
         protocol: The sender's protocol version; see `PROTOCOL`.
         shards: The shards whose primary is the sender. Empty in heartbeats from zhero 0.2.0.
         is_taking_over: Whether the sender has a replica that has lost its primary and is waiting for a takeover.
+        pools: How `slots` is divided between named queues.
     """
 
     number: int
@@ -67,6 +69,7 @@ class Heartbeat:
     protocol: int = 0
     shards: tuple[ShardSummary, ...] = ()
     is_taking_over: bool = False
+    pools: PoolSlots = ()
 
 
 @dataclass(slots=True)
@@ -168,6 +171,7 @@ class TaskTable:
             because an older release drops unknown task options when it decodes the table.
         pauses: All pause rules that the sender knows.
         losses: The recent losses of shards that the sender knows.
+        pools: How `slots` is divided between named queues.
     """
 
     specs: list[TaskSpec]
@@ -175,6 +179,7 @@ class TaskTable:
     hash: int = 0
     pauses: list[Pause] = field(default_factory=list[Pause])
     losses: list[ShardLoss] = field(default_factory=list[ShardLoss])
+    pools: PoolSlots = ()
 
 
 Gossip = (

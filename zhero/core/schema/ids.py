@@ -4,7 +4,7 @@ A job id is a 128-bit integer, created by the process that enqueues the job. It 
 per process, and a counter. This is faster than `uuid4` (0.14 us against 1.7 us), and the ids of one process increase.
 
 When several nodes must derive the same id independently, the id is a hash: see `occurrence_id`, `keyed_id`,
-`child_job_id` and `step_id`.
+`child_job_id`, `failure_job_id` and `step_id`.
 """
 
 from __future__ import annotations
@@ -81,6 +81,11 @@ def keyed_id(task: str, key: str) -> JobId:
 def child_job_id(parent: JobId, node: NodeId) -> JobId:
     """Return the id of the job that runs on `node` as part of the broadcast job `parent`."""
     return _digest(b"part", parent.to_bytes(16), node)
+
+
+def failure_job_id(failed: JobId, attempt: int) -> JobId:
+    """Return the id of the `on_failure` job for the job `failed`, whose last attempt had the number `attempt`."""
+    return _digest(b"failure", failed.to_bytes(16), attempt.to_bytes(8))
 
 
 def step_id(flow: JobId, number: int, element: int = -1) -> JobId:

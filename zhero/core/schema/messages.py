@@ -9,7 +9,7 @@ Receivers dispatch on the type of a message. A message is never modified after i
 
 from __future__ import annotations
 
-from dataclasses import field, replace
+from dataclasses import field
 
 from ..lazy_dataclass import dataclass
 from .entries import Entry
@@ -139,14 +139,16 @@ class AssignmentBatch:
     enqueued_at_ms: int
     number: int = 0
     checkpoint: bytes = b""
+    expires_in_ms: int | None = None
 
-    def runs(self) -> list[Run]:
-        """Return one `Run` for each job in the batch."""
-        if self.checkpoint:
-            return [replace(run, checkpoint=self.checkpoint) for run in replace(self, checkpoint=b"").runs()]
+    def runs(self, pool: str = "") -> list[Run]:
+        """Return one `Run` for each job in the batch. `pool` is the slot pool in which the jobs will run."""
         header, attempt, tries, epoch = self.header, self.attempt, self.tries, self.epoch
-        at_ms, number = self.enqueued_at_ms, self.number
-        return [Run(job, header, params, attempt, tries, epoch, at_ms, number) for job, params in self.jobs]
+        at_ms, number, checkpoint, expires_in_ms = self.enqueued_at_ms, self.number, self.checkpoint, self.expires_in_ms
+        return [
+            Run(job, header, params, attempt, tries, epoch, at_ms, number, checkpoint, expires_in_ms, pool)
+            for job, params in self.jobs
+        ]
 
 
 @dataclass(slots=True)
@@ -157,19 +159,22 @@ class AssignJobs:
         more: Whether the primary has more ready jobs to assign.
         after_index: If 0, the worker can start the jobs immediately. Otherwise the worker is also a backup of the
             shard, and must first store the log entry with this index.
+        pool: The worker's slot pool for these jobs. Flow control is separate for each pool, so the other messages that
+            state or request a window also name their pool. Messages from zhero 0.2.0 name none.
     """
 
     shard_id: ShardId
     batches: list[AssignmentBatch]
     more: bool
     after_index: int = 0
+    pool: str = ""
 
     @property
     def runs(self) -> list[Run]:
         """The assigned jobs as `Run` objects, in the order in which the worker must start them."""
         runs: list[Run] = []
         for batch in self.batches:
-            runs += batch.runs()
+            runs += batch.runs(self.pool)
         return runs
 
 
@@ -202,6 +207,7 @@ class RunsFinished:
     shard_id: ShardId
     reports: list[RunReport]
     window: int | None
+    pool: str = ""
 
 
 @dataclass(slots=True)
@@ -218,6 +224,7 @@ class ReturnJobs:
     shard_id: ShardId
     jobs: list[JobId]
     window: int | None
+    pool: str = ""
 
 
 @dataclass(slots=True)
@@ -265,16 +272,21 @@ class WindowUpdate:
     """
 
     window: int | None
+    pool: str = ""
 
 
 @dataclass(slots=True)
 class NoWork:
     """Notify a worker that this primary has no jobs to assign, so that the worker can ask another primary for jobs."""
 
+    pool: str = ""
+
 
 @dataclass(slots=True)
 class WorkAvailable:
     """Notify a worker that this primary has ready jobs and has not found a worker with free capacity."""
+
+    pool: str = ""
 
 
 @dataclass(slots=True)

@@ -9,6 +9,8 @@ from .ids import JobId
 
 CarriedHeaders = tuple[tuple[str, str], ...]
 """Name-value pairs that travel with a job in addition to its arguments, such as a trace context."""
+INTERNAL_HEADER_PREFIX = "zhero-"
+"""The prefix of the names of the carried headers that zhero itself uses."""
 ENCODED_NONE = b"\xc0"
 """The encoded form of `None`."""
 NO_PARAMS = b"\x80"

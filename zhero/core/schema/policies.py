@@ -10,16 +10,25 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from .constraints import LimitSpec, UniqueRule
-from .values import Header
+from .queues import DEFAULT_QUEUE
+from .values import FailureHandler, Header, WorkKey
 
 
 class TaskPolicy(NamedTuple):
-    """The options of a task that also apply to the jobs that are already waiting. `TaskSpec` describes the fields."""
+    """The options of a task that also apply to the jobs that are already waiting. `TaskSpec` describes the fields.
+
+    Attributes:
+        queue: `ANY_QUEUE` for broadcast tasks and for zhero's own tasks, which run on every member with workers.
+        header: For a task that is the failure handler of another task, the header of its jobs. Otherwise None.
+    """
 
     priority: int = 0
     limits: tuple[LimitSpec, ...] = ()
     unique: UniqueRule | None = None
     sensitive: tuple[str, ...] = ()
+    queue: str = DEFAULT_QUEUE
+    on_failure: FailureHandler | None = None
+    header: Header | None = None
 
     @property
     def needs_owner(self) -> bool:
@@ -34,6 +43,13 @@ Policies = Mapping[str, TaskPolicy]
 def priority_of(header: Header, policies: Policies) -> int:
     """Return the priority of a job: the one that its caller chose, or else the current priority of its task."""
     return policies[header.task].priority if header.inherits_priority and header.task in policies else header.priority
+
+
+def work_of(header: Header, policies: Policies) -> WorkKey:
+    """Return a job's task, code version and queue. Unless the caller chose it, the queue is that of the task."""
+    task = header.task
+    queue = header.queue if header.has_own_queue or task not in policies else policies[task].queue
+    return task, header.definition or header.function, queue
 
 
 def limits_of(header: Header, policies: Policies) -> tuple[LimitSpec, ...]:

@@ -50,6 +50,8 @@ class JobRecord:
         is_transferring: Whether the job is being moved to the delayed shard, which may already have it.
         superseded_by: The newer unique job that has taken this job's place. This job never starts again.
         aliases: The ids that also refer to this job (see `jobs/aliases.py`).
+        never_expires: Whether the job's deadline no longer applies. Either the job has started in time and must
+            continue, or an operator has retried it.
     """
 
     job: JobId
@@ -75,6 +77,15 @@ class JobRecord:
     is_transferring: bool = False
     superseded_by: JobId = NO_JOB
     aliases: bytes = b""
+    never_expires: bool = False
+
+    @property
+    def expires_at_ms(self) -> int:
+        """The time by which the job's next attempt must start, or 0 if there is no such limit."""
+        header = self.header
+        if not header.expires_ms or self.never_expires:
+            return 0
+        return max(1, self.enqueued_at_ms + header.due_after_ms + header.expires_ms)
 
     @property
     def size(self) -> int:
@@ -458,7 +469,7 @@ def broadcast_outcome(children: list[Outcome]) -> Outcome:
     """
     ran = [child for child in children if child.status is not Status.SKIPPED]
     if not ran:
-        return Outcome(Status.SKIPPED)
+        return next((child for child in children if child.is_expired), Outcome(Status.SKIPPED))
     if all(child.status is Status.CANCELLED for child in ran):
         return Outcome(Status.CANCELLED)
     failed = next((child for child in ran if child.status is not Status.SUCCEEDED), None)

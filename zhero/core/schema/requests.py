@@ -30,6 +30,7 @@ from .ids import NO_JOB, JobId
 from .losses import ShardLoss
 from .members import MemberInfo, MemberState
 from .payloads import NO_PARAMS, CarriedHeaders
+from .queues import QueueStatus
 from .values import JobInfo, Outcome, Pause
 from .waits import LimitUsage
 from .workflows import StepSpec
@@ -42,7 +43,7 @@ class NewStep:
     """One step of a workflow, as part of an `Enqueue` call.
 
     `params` holds the step's encoded arguments, without the arguments that other steps will produce. The fields
-    `priority`, `announce`, `function` and `definition` have the same meaning as in `Enqueue`.
+    from `priority` onward have the same meaning as in `Enqueue`.
     """
 
     task: str
@@ -52,6 +53,9 @@ class NewStep:
     announce: bool | None = None
     function: str = ""
     definition: str = ""
+    queue: str = ""
+    expires_ms: int | None = None
+    carried: CarriedHeaders = ()
 
 
 @dataclass(slots=True)
@@ -83,6 +87,9 @@ class Enqueue:
             becomes an alias of the existing job.
         is_resent: Whether an earlier owner may have stored these jobs. Their ids are then remembered like custom ids,
             because that owner can return with the jobs in its journal.
+        queue: Overrides the task's queue, unless empty.
+        expires_ms: Overrides the task's `expires` option, unless None. `Header` describes the value.
+        is_extra: Whether to enqueue ordinary jobs of a periodic task, and leave its schedule as it is.
     """
 
     task: str
@@ -105,6 +112,9 @@ class Enqueue:
     result_ttl_ms: int | None = None
     is_id_exposed: bool = False
     is_resent: bool = False
+    queue: str = ""
+    expires_ms: int | None = None
+    is_extra: bool = False
 
 
 @dataclass(slots=True)
@@ -370,10 +380,16 @@ class JobList:
 
 @dataclass(slots=True)
 class JobCounts:
-    """The answer to `CountJobs`: the number of jobs by queue name."""
+    """The answer to `CountJobs`: the number of jobs by queue name.
+
+    Attributes:
+        queues: The number of jobs in each `Queue`.
+        named_queues: The number of jobs in each named queue that are due and have not started.
+    """
 
     queues: dict[str, int]
     unreachable: list[str] = field(default_factory=list[str])
+    named_queues: dict[str, int] = field(default_factory=dict[str, int])
 
 
 @dataclass(slots=True)
@@ -412,7 +428,7 @@ The last number counts the durations that exceed the highest bound.
 class Stats:
     """The answer to `GetStats`: counters since the node started.
 
-    The counters are named enqueued, started, succeeded, retried, dead and cancelled.
+    The counters are named enqueued, started, succeeded, retried, dead, cancelled and expired.
 
     Attributes:
         totals: The counters of all tasks together, by name.
@@ -468,6 +484,7 @@ class MemberStatus:
         is_self: The member is the reporting node.
         degraded: The number of the member's jobs that have too few replicas.
         fenced: The member cannot reach a majority, and starts no jobs.
+        pools: The number of slots in each of the member's slot pools, by name.
     """
 
     member: MemberInfo
@@ -482,6 +499,7 @@ class MemberStatus:
     is_self: bool = False
     degraded: int = 0
     fenced: bool = False
+    pools: dict[str, int] = field(default_factory=dict[str, int])
 
 
 @dataclass(slots=True)
@@ -500,6 +518,7 @@ class ClusterStatus:
         held: The number of jobs in the state DOUBTFUL.
         full_disks: The names of the members whose journal disk is full.
         limits: The current use of each limit.
+        named_queues: The jobs of each named queue.
     """
 
     members: list[MemberStatus]
@@ -518,6 +537,7 @@ class ClusterStatus:
     held: int = 0
     full_disks: list[str] = field(default_factory=list[str])
     limits: list[LimitUsage] = field(default_factory=list[LimitUsage])
+    named_queues: dict[str, QueueStatus] = field(default_factory=dict[str, QueueStatus])
 
 
 @dataclass(slots=True)

@@ -61,8 +61,9 @@ from .exports import RESTORE_TASK, RestorePart
 from .gossip import Heartbeat
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate
+from .queues import ANY_QUEUE, DEFAULT_QUEUE, QUEUES_MAX_COUNT, PoolSlots, is_queue_name
 from .records import PREFIX_BYTES, Chunk, JobRecord, ScheduleState
-from .values import Header, JobState, Pause, Progress, TaskSpec
+from .values import FAILURE_PARAMETERS, FailureHandler, Header, JobState, Pause, Progress, TaskSpec
 from .workflows import StepSpec
 
 SENSITIVE_MAX_LENGTH = 40_000
@@ -120,7 +121,7 @@ def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
     """Return whether all numbers in the heartbeat are in range."""
     if len(heartbeat.shards) > 2 or any(len(item.backups) > SUMMARY_BACKUPS_MAX_COUNT for item in heartbeat.shards):
         return False
-    return are_valid_numbers(
+    return are_valid_pools(heartbeat.pools) and are_valid_numbers(
         *[summary.jobs for summary in heartbeat.shards],
         heartbeat.number,
         heartbeat.join_number,
@@ -130,6 +131,13 @@ def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
         heartbeat.at_ms,
         heartbeat.full_percent,
         heartbeat.protocol,
+    )
+
+
+def are_valid_pools(pools: PoolSlots) -> bool:
+    """Return whether a member's slot pools have valid names and numbers of slots."""
+    return len(pools) <= QUEUES_MAX_COUNT and all(
+        (name == ANY_QUEUE or is_queue_name(name)) and are_valid_numbers(slots) for name, slots in pools
     )
 
 
@@ -159,6 +167,10 @@ def is_valid_header(header: Header | TaskSpec) -> bool:
             )
         )
         and len(header.definition) <= DEFINITION_MAX_LENGTH
+        and (header.queue == DEFAULT_QUEUE or is_queue_name(header.queue))
+        and -1 <= header.expires_ms <= DURATION_MAX_MS
+        and (type(header) is not Header or -NUMBER_MAX <= header.due_after_ms <= NUMBER_MAX)
+        and (header.on_failure is None or _is_valid_handler(header.on_failure))
         and (isinstance(header, TaskSpec) or header.carried_bytes <= CARRIED_MAX_BYTES)
         and (isinstance(header, TaskSpec) or header.step is None or is_valid_step(header.step))
         and (
@@ -166,6 +178,11 @@ def is_valid_header(header: Header | TaskSpec) -> bool:
             or (len(header.limits) <= LIMITS_MAX_COUNT + 1 and all(map(_is_valid_limit, header.limits)))
         )
     )
+
+
+def _is_valid_handler(handler: FailureHandler) -> bool:
+    names = handler.parameters
+    return _is_name(handler.task) and len(names) <= len(FAILURE_PARAMETERS) and set(names) <= set(FAILURE_PARAMETERS)
 
 
 def _is_valid_limit(limit: LimitSpec) -> bool:
@@ -177,6 +194,7 @@ def _is_valid_limit(limit: LimitSpec) -> bool:
         and 0 <= limit.starts <= RUNNING_MAX_COUNT
         and 0 <= limit.per_ms <= DURATION_MAX_MS
         and 1 <= limit.burst <= RUNNING_MAX_COUNT
+        and (not limit.per or (limit.per in ("host", "node") and limit.running > 0))
         and len(limit.default) <= PAUSE_PARAMS_MAX_BYTES
     )
 

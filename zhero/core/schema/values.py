@@ -8,7 +8,7 @@ arguments.
 from __future__ import annotations
 
 from enum import Enum
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from ..lazy_dataclass import dataclass
 from .constraints import LimitSpec, UniqueKey, UniqueRule
@@ -16,13 +16,14 @@ from .definitions import parse_definition
 from .ids import JobId
 from .members import Incarnation
 from .payloads import ENCODED_NONE, NO_PARAMS, CarriedHeaders, carried_size
+from .queues import DEFAULT_QUEUE
 from .waits import Wait
 from .workflows import StepSpec
 
 Scope = Literal["any", "all"]
 
-WorkKey = tuple[str, str]
-"""A (task name, code version) pair that determines which workers can run a job.
+WorkKey = tuple[str, str, str]
+"""The task name, code version and queue of a job, which determine the workers that can run it.
 
 `definitions.py` describes the code version. If the version is empty, a worker with any version of the task can run the
 job.
@@ -31,6 +32,17 @@ job.
 
 SortKey = tuple[int, JobId]
 """The position of a job in listings; see `JobInfo.sort_key`."""
+
+
+FAILURE_PARAMETERS = ("job_id", "task", "arguments", "error", "traceback")
+"""The parameters that an `on_failure` task can have."""
+
+
+class FailureHandler(NamedTuple):
+    """The name of an `on_failure` task, and those of `FAILURE_PARAMETERS` that its function has."""
+
+    task: str
+    parameters: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +69,12 @@ class Header:
         definition: The version of the task's code in the process that enqueued the job (`Definition.text`). Empty if
             zhero 0.2.0 or earlier stored the job.
         inherits_priority: Whether the caller chose no priority, so that the job follows the priority of its task.
+        queue: The name of the job's queue when the job was enqueued.
+        has_own_queue: Whether the caller chose the queue. Otherwise the job follows the queue of its task.
+        expires_ms: How long after its due time the job may still start; 0 means no limit. A negative value means that
+            the deadline had passed when the job was enqueued.
+        due_after_ms: For a job that expires, its first due time minus the time at which it was enqueued.
+        on_failure: The task's failure handler when the job was enqueued, or None.
     """
 
     task: str
@@ -76,24 +94,24 @@ class Header:
     step: StepSpec | None = None
     definition: str = ""
     inherits_priority: bool = False
+    queue: str = DEFAULT_QUEUE
+    has_own_queue: bool = False
+    expires_ms: int = 0
+    due_after_ms: int = 0
+    on_failure: FailureHandler | None = None
 
     @property
     def is_unshared(self) -> bool:
         """Whether this header belongs to a single enqueue call and cannot be reused for other calls."""
         # These fields differ from one enqueue call to the next. Jobs of one call can still share a header, such as the
         # jobs of a workflow step that runs once for each item of a list.
-        return bool(self.key or self.carried or self.unique or self.step)
+        return bool(self.key or self.carried or self.unique or self.step or self.has_own_queue or self.expires_ms)
 
     @property
     def carried_bytes(self) -> int:
         """The size in bytes of the name-value pairs in `carried`, such as a trace context."""
         # This size is added to the size of every job that uses this header.
         return carried_size(self.carried) if self.carried else 0
-
-    @property
-    def work_key(self) -> WorkKey:
-        """The task name and the version of the task's code. A worker must have both to run jobs with this header."""
-        return self.task, self.definition or self.function
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +134,9 @@ class TaskSpec:
         unique: The deduplication rule, or None.
         definition: The version of the task's code and parameters (`Definition.text`). Empty if the member runs zhero
             0.2.0 or earlier.
+        queue: The name of the queue of the task's jobs.
+        expires_ms: How long after its due time a job may still start; 0 means no limit.
+        on_failure: The task that is enqueued when a job has failed for good, or None.
     """
 
     # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
@@ -141,6 +162,9 @@ class TaskSpec:
     limits: tuple[LimitSpec, ...] = ()
     unique: UniqueRule | None = None
     definition: str = ""
+    queue: str = DEFAULT_QUEUE
+    expires_ms: int = 0
+    on_failure: FailureHandler | None = None
 
     @property
     def is_periodic(self) -> bool:
@@ -164,6 +188,9 @@ class TaskSpec:
             limits=self.limits,
             definition=program.text if self.definition else "",
             inherits_priority=True,
+            queue=self.queue,
+            expires_ms=self.expires_ms,
+            on_failure=self.on_failure,
         )
 
 
@@ -202,6 +229,29 @@ class Outcome:
         """The approximate size of the result and of the error text, in bytes."""
         failure = self.failure
         return len(self.result) + (0 if failure is None else len(failure.message) + len(failure.traceback))
+
+    @property
+    def is_expired(self) -> bool:
+        """Whether the job did not start by its deadline."""
+        return self.status is Status.SKIPPED and self.failure is not None and self.failure.kind == JOB_EXPIRED
+
+    @property
+    def status_name(self) -> str:
+        """The status as users see it, such as "succeeded" or "expired"."""
+        return "expired" if self.is_expired else self.status.value
+
+
+JOB_EXPIRED = "JobExpired"
+"""The `Failure.kind` of an expired job. Its status is SKIPPED, because zhero 0.2.0 cannot decode a new status."""
+
+
+def expired_outcome(previous: Outcome | None = None) -> Outcome:
+    """Return the outcome of an expired job. `previous` is the outcome of its last attempt, if it had one."""
+    cause = None if previous is None else previous.failure
+    if cause is None:
+        return Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, "the job did not start in time (expires)"))
+    message = f"the retry did not start in time (expires); the last error was {cause.kind}: {cause.message}"
+    return Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, message, cause.traceback))
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,6 +301,8 @@ class Run:
         tries: How many attempts count against the task's `retries` option, including this attempt.
         number: For a periodic task, the number of the scheduled run; otherwise 0.
         checkpoint: The encoded state that the job saved most recently; empty if the job has saved none.
+        expires_in_ms: How long after its assignment the run may still start, or None if there is no limit.
+        pool: The name of the worker's slot pool in which the run takes place.
     """
 
     job: JobId
@@ -262,6 +314,8 @@ class Run:
     enqueued_at_ms: int
     number: int = 0
     checkpoint: bytes = b""
+    expires_in_ms: int | None = None
+    pool: str = ""
 
 
 @dataclass(slots=True)
@@ -280,6 +334,11 @@ class RunReport:
     outcome: Outcome
     delay_ms: int = 0
     pauses_limits: bool = False
+
+
+def expired_report(run: Run) -> RunReport:
+    """Return the report for a job whose time to start has run out while it waited on its worker."""
+    return RunReport(run.job, run.attempt, Disposition.CANCELLED, expired_outcome())
 
 
 def interrupted_report(run: Run, *, has_started: bool) -> RunReport:
@@ -377,6 +436,8 @@ class JobInfo:
         carried: The name-value headers that were stored with the job, such as a trace context.
         wait: Why the job has not started, unless its state and its due time show that.
         step: The job's position in its workflow. Set only in a listing of that workflow.
+        queue: The name of the job's named queue.
+        expires_at_ms: The time by which the job must start.
     """
 
     job: JobId
@@ -403,6 +464,8 @@ class JobInfo:
     carried: CarriedHeaders = ()
     wait: Wait | None = None
     step: StepSpec | None = None
+    queue: str = DEFAULT_QUEUE
+    expires_at_ms: int = 0
 
     @property
     def sort_key(self) -> SortKey:

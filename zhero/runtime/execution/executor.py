@@ -23,7 +23,6 @@ import threading
 import time
 import types
 from bisect import bisect_left
-from collections import deque
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from contextvars import copy_context
@@ -35,7 +34,17 @@ from ...core.limits import MIB
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.requests import DURATION_BUCKETS_MS, ActionResult, Answer, Refused, SaveCheckpoint
 from ...core.schema.scheduled_runs import scheduled_run_of
-from ...core.schema.values import Disposition, Failure, Outcome, Progress, Run, RunReport, Status, interrupted_report
+from ...core.schema.values import (
+    Disposition,
+    Failure,
+    Outcome,
+    Progress,
+    Run,
+    RunReport,
+    Status,
+    expired_report,
+    interrupted_report,
+)
 from ...views.failure_reports import report_run
 from ...views.log import printable
 from ..cron import format_timestamp
@@ -77,8 +86,6 @@ CLOSE_CANCELS_MAX = 3
 RUN_IS_STALE = "this run is stale (no longer valid), because the job has finished or was reassigned to another node"
 
 _MEAN_WEIGHT = 1 / 8
-_INITIAL_MEAN_S = 10 * SHORT_JOB_S
-"""The mean run time that is assumed before the first job has run."""
 
 _CANCELLED = Outcome(Status.CANCELLED)
 _BUCKET_BOUNDS_S = [bound_ms / 1000 for bound_ms in DURATION_BUCKETS_MS]
@@ -94,7 +101,9 @@ class _ActiveRun(SlotHolder):
 
     __slots__ = ("deadline", "handler", "is_start_reported", "started_at", "worker")
 
-    def __init__(self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], started_at: float) -> None:
+    def __init__(
+        self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], slots: Slots, started_at: float
+    ) -> None:
         # Calling super().__init__ would add a tenth to the cost of a job that does nothing.
         self.run = run
         self.node = node
@@ -102,6 +111,7 @@ class _ActiveRun(SlotHolder):
         self.sensitive = handler.sensitive_in(run) if run.header.sensitive else handler.sensitive
         self.reported = self.interrupted = False
         self.stop = None
+        self.slots = slots
         self.has_slot = True
         self.wait_count = 0
         self.is_finished = False
@@ -123,7 +133,7 @@ class Executor:
     The executor collects a *report* whenever a job starts or finishes. The driver fetches these reports.
 
     Args:
-        workers: The maximum number of jobs that run at once.
+        pools: The maximum number of jobs that run at once in each slot pool, by the name that `Run.pool` has.
         handlers: The handler for each task name. A handler is looked up whenever a job starts.
         wake: Notifies the driver of new reports. It is not called again until the driver has fetched the reports.
         step_driver: Makes the driver fetch the reports immediately. The driver may submit new jobs during this call.
@@ -135,7 +145,7 @@ class Executor:
 
     def __init__(
         self,
-        workers: int,
+        pools: Mapping[str, int],
         handlers: Mapping[str, Handler],
         wake: Callable[[], None],
         *,
@@ -152,26 +162,26 @@ class Executor:
         self._deadline = math.inf  # end of a drain, if unstarted jobs can wait for the next start
         self._drain_s = 0.0
         self._step_driver = step_driver or wake
-        self._is_stepping = False  # a worker is inside `step_driver`, and will take the first run that it submits
+        self._stepping: Slots | None = (
+            None  # the pool of a worker that is inside `step_driver`, and takes its first run
+        )
         self.started: list[JobId] = []
         self.finished: list[RunReport] = []
         self.run_times: dict[str, list[float]] = {}  # task -> run time histogram, as in `MemberStats` but in seconds
-        self._workers = workers
+        self._pool_sizes = pools
         self._handlers = handlers
         self._wake = wake
         self._node = node
         self._rng = rng
         self._log = logger
         self._result_max_bytes = result_max_bytes
-        self._queue: deque[Run] = deque()
+        self._start_by: dict[JobId, float] = {}  # the `time.monotonic` deadlines of the queued jobs that expire
         self._active: dict[JobId, _ActiveRun] = {}
-        self._off_loop_count = 0  # active runs in threads and child processes
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_wake_pending = False
         self._progress: dict[JobId, tuple[RunningJob, Progress]] = {}  # updates not yet taken; written by any thread
         self._progress_lock = threading.Lock()
         self.has_progress = False
-        self._mean_s = _INITIAL_MEAN_S
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         # Threads whose jobs are waiting to get a slot back.
@@ -189,8 +199,10 @@ class Executor:
         self._context = copy_context()
         self._context.run(ON_PROGRESS.set, self._on_progress)
         self._context.run(ON_SAVE.set, self._save_checkpoint)
-        self._slots = Slots(self._loop, self._workers, self._queue, self._start_worker, self._wake)
-        self._overdue = OverdueThreads(self._slots, self._log)
+        self._pools = {
+            name: Slots(self._loop, count, self._start_worker, self._wake) for name, count in self._pool_sizes.items()
+        }
+        self._overdue = OverdueThreads(self._log)
         self._coroutines = CoroutineRunner(self._context, self._result_max_bytes)
         self._threads: JobThreadPool | CallerThread = JobThreadPool(self._loop)
         self._processes = ProcessPool(self._loop, self._handlers, self._node, self._context, self._result_max_bytes)
@@ -216,7 +228,8 @@ class Executor:
             _unblock_thread(resumed)
 
     async def _cancel_handlers(self) -> None:
-        self._slots.close()
+        for slots in self._pools.values():
+            slots.close()
         for active in self._active.values():
             active.interrupted = True
         for cancels in range(CLOSE_CANCELS_MAX + 1):
@@ -246,12 +259,17 @@ class Executor:
             runs = self._postpone_long_runs(runs)
             if not runs:
                 return False
-        self._queue += runs
-        slots, without_worker = self._slots, len(runs) - self._is_stepping
-        starts_job, self._is_stepping = self._is_stepping or slots.free > 0, False
-        while without_worker > 0 and slots.free:
-            slots.activate_worker()
-            without_worker -= 1
+        starts_job = False
+        for run in runs:
+            slots = self._pools[run.pool]
+            slots.queue.append(run)
+            if run.expires_in_ms is not None:
+                self._start_by[run.job] = time.monotonic() + run.expires_in_ms / 1000
+            if slots is self._stepping:
+                starts_job, self._stepping = True, None
+            elif slots.free:
+                starts_job = True
+                slots.activate_worker()
         return starts_job
 
     def finish_within(self, drain_s: float) -> None:
@@ -286,18 +304,31 @@ class Executor:
 
         Return False, and do nothing, if the executor is busy or has no idle worker.
         """
-        if self._active or self._queue or not (self._slots.parked and self._slots.free):
-            return False
-        self.owes_step = True
-        self._slots.activate_worker()
-        return True
+        for slots in () if self._active else self._pools.values():
+            if slots.parked and slots.free and not slots.queue:
+                self.owes_step = True
+                slots.activate_worker()
+                return True
+        return False
 
     def clear_queue(self) -> None:
         """Drop the jobs that are waiting for a worker slot.
 
         Call this after the node has left the cluster. Other nodes will run these jobs.
         """
-        self._queue.clear()
+        for slots in self._pools.values():
+            slots.queue.clear()
+        self._start_by.clear()
+
+    def _take_queued(self, job: JobId) -> Run | None:
+        """Remove and return the run of `job` that is waiting for a worker slot, or None if there is none."""
+        for slots in self._pools.values():
+            for index, run in enumerate(slots.queue):
+                if run.job == job:
+                    del slots.queue[index]
+                    self._start_by.pop(job, None)
+                    return run
+        return None
 
     def cancel(self, job: JobId) -> bool:
         """Cancel a running or queued job. The job is later reported as finished.
@@ -308,12 +339,9 @@ class Executor:
         """
         active = self._active.get(job)
         if active is None:
-            for index, run in enumerate(self._queue):
-                if run.job == job:
-                    del self._queue[index]
-                    self.finished.append(RunReport(job, run.attempt, Disposition.CANCELLED, _CANCELLED))
-                    self._wake_once()
-                    break
+            if (run := self._take_queued(job)) is not None:
+                self.finished.append(RunReport(job, run.attempt, Disposition.CANCELLED, _CANCELLED))
+                self._wake_once()
             return True
         in_thread = active.handler.mode == "thread"
         if active.stop is None:
@@ -332,8 +360,7 @@ class Executor:
         """
         active = self._active.get(job)
         if active is None:
-            for run in [run for run in self._queue if run.job == job]:
-                self._queue.remove(run)
+            while (run := self._take_queued(job)) is not None:
                 self.finished.append(interrupted_report(run, has_started=False))
                 self._wake_once()
             return True
@@ -425,28 +452,30 @@ class Executor:
         self.has_progress = True
         self._wake_once()
 
-    def capacity(self) -> int:
-        """Return the maximum number of unfinished jobs that should be assigned to this executor at the moment."""
-        return self._workers + self._slots.waiting_count + self.prefetch_count()
+    def capacities(self) -> list[tuple[str, int, int]]:
+        """Return each pool's name, how many unfinished jobs it accepts now, and how many of these are prefetched."""
+        capacities: list[tuple[str, int, int]] = []
+        for name, slots in self._pools.items():
+            ahead = self._prefetch_count(slots) if slots.mean_s < SHORT_JOB_S and not slots.off_loop_count else 0
+            capacities += [(name, slots.count + slots.waiting_count + ahead, ahead)]
+        return capacities
 
     @property
     def waiting_count(self) -> int:
         """The number of running jobs that are waiting for another job's result."""
-        return self._slots.waiting_count
+        return sum([slots.waiting_count for slots in self._pools.values()])
 
-    def prefetch_count(self) -> int:
-        """Return how many extra jobs this node should request in advance, beyond one job for each worker slot.
-
-        The result is 0 unless the mean run time of jobs is below `SHORT_JOB_S`.
-        """
-        if self._mean_s < SHORT_JOB_S and not self._off_loop_count:
-            oldest = next(iter(self._active.values())) if self._active else None
-            if oldest is None or time.monotonic() - oldest.started_at < SHORT_JOB_S:
-                window = PREFETCH_PER_WORKER
-                while window < PREFETCH_PER_WORKER_MAX and 2 * window * self._mean_s < PREFETCH_TARGET_S:
-                    window *= 2
-                return window * self._workers
-        return 0
+    def _prefetch_count(self, slots: Slots) -> int:
+        """Return how many jobs a pool with short jobs should request in advance, beyond one job for each slot."""
+        for oldest in self._active.values() if self._active else ():
+            if oldest.slots is slots:
+                if time.monotonic() - oldest.started_at >= SHORT_JOB_S:
+                    return 0
+                break
+        window = PREFETCH_PER_WORKER
+        while window < PREFETCH_PER_WORKER_MAX and 2 * window * slots.mean_s < PREFETCH_TARGET_S:
+            window *= 2
+        return window * slots.count
 
     @property
     def is_busy(self) -> bool:
@@ -455,7 +484,8 @@ class Executor:
 
         A job that is waiting for another job's result does not count as running.
         """
-        return bool(self._queue or self.started or self.finished) or len(self._active) > self._slots.waiting_count
+        has_queued = any(slots.queue for slots in self._pools.values())
+        return bool(has_queued or self.started or self.finished) or len(self._active) > self.waiting_count
 
     @property
     def is_in_job(self) -> bool:
@@ -481,9 +511,9 @@ class Executor:
 
     # --- workers ------------------------------------------------------------------------------------------------------
 
-    def _start_worker(self) -> None:
+    def _start_worker(self, slots: Slots) -> None:
         # Avoid `create_task`: an eager task factory would run the worker inside the code that freed the slot.
-        task = WorkerTask(self._work(), loop=self._loop, name="zhero-worker", context=self._context)
+        task = WorkerTask(self._work(slots), loop=self._loop, name="zhero-worker", context=self._context)
         self._tasks.add(task)
         task.add_done_callback(self._on_worker_done)
 
@@ -499,10 +529,10 @@ class Executor:
     # Workers are reused, because creating an asyncio task, queue or timeout for each job would cost more than all the
     # other work for that job. The overhead is 2.0 us for a job that does nothing, and 2.5 us with two arguments, on the
     # idle reference machine.
-    async def _work(self) -> None:
+    async def _work(self, slots: Slots) -> None:
         worker = asyncio.current_task()
         assert isinstance(worker, WorkerTask)
-        queue, slots, monotonic = self._queue, self._slots, time.monotonic
+        queue, monotonic = slots.queue, time.monotonic
         last_handler: Handler | None = None  # the handler whose histogram is cached below
         histogram: list[float] = []
         shortest_s, done = _BUCKET_BOUNDS_S[0], Disposition.DONE
@@ -514,11 +544,11 @@ class Executor:
             while True:
                 if self.owes_step:
                     has_reports = bool(self.finished)
-                    self.owes_step, self._is_stepping = False, not queue
+                    self.owes_step, self._stepping = False, None if queue else slots
                     try:
                         self._step_driver()
                     finally:
-                        self._is_stepping = False
+                        self._stepping = None
                     if queue:
                         if has_reports:
                             # Let callers that awaited the last job resume before the next one starts.
@@ -528,20 +558,22 @@ class Executor:
                 if slots.resuming or not queue:
                     has_slot = False
                     slots.release()
-                    if len(slots.parked) >= self._workers:
+                    if len(slots.parked) >= slots.count:
                         return
                     await slots.park()
                     has_slot = True
                     now = yielded_at = monotonic()
                     continue
                 run = queue.popleft()
+                if self._start_by and self._expire_if_late(run):
+                    continue
                 handler = self._handlers.get(run.header.task)
                 if handler is None:
                     self._report_missing_task(run)
                     continue
                 if run.header.carried and self._skip_if_late(run):
                     continue
-                active = self._active[run.job] = _ActiveRun(run, self._node, handler, worker, now)
+                active = self._active[run.job] = _ActiveRun(run, self._node, handler, worker, slots, now)
                 if handler.timeout_ms is not None:
                     active.deadline = now + handler.timeout_ms / 1000
                     self._arm_timer(active.deadline)
@@ -573,7 +605,7 @@ class Executor:
                         has_slot = slots.finish_run(active)
                 now = monotonic()
                 elapsed_s = now - active.started_at
-                self._mean_s += (elapsed_s - self._mean_s) * _MEAN_WEIGHT
+                slots.mean_s += (elapsed_s - slots.mean_s) * _MEAN_WEIGHT
                 if handler is not last_handler:
                     last_handler, histogram = (
                         handler,
@@ -606,7 +638,7 @@ class Executor:
     async def _run_off_loop(self, active: _ActiveRun) -> CallResult:
         """Run a job in a thread or in a child process."""
         run, handler = active.run, active.handler
-        self._off_loop_count += 1
+        active.slots.off_loop_count += 1
         try:
             if handler.mode == "thread":
                 context = self._context.copy()
@@ -626,7 +658,7 @@ class Executor:
                 )
             return await self._processes.run(handler.source, handler.child, active)
         finally:
-            self._off_loop_count -= 1
+            active.slots.off_loop_count -= 1
 
     # --- reports --------------------------------------------------------------------------------------------------
 
@@ -639,6 +671,14 @@ class Executor:
         active.is_start_reported = True
         self.started.append(active.run.job)
         self._wake_once()
+
+    def _expire_if_late(self, run: Run) -> bool:
+        """Report a job as expired if its deadline has passed, and return whether it has."""
+        if time.monotonic() < self._start_by.pop(run.job, math.inf):
+            return False
+        self.finished.append(expired_report(run))
+        self._wake_once()
+        return True
 
     def _skip_if_late(self, run: Run) -> bool:
         """Skip a scheduled run whose latest start time has passed, and return whether it was skipped."""
@@ -762,13 +802,13 @@ class Executor:
 
     @asynccontextmanager
     async def _without_slot(self, active: SlotHolder) -> AsyncGenerator[None]:
-        self._slots.begin_wait(active)
+        active.slots.begin_wait(active)
         try:
             yield
         finally:
             # If several asyncio tasks of one job wait at once, the job takes a slot when the last of them stops
             # waiting.
-            await self._slots.end_wait(active)
+            await active.slots.end_wait(active)
 
     @contextmanager
     def waiting_sync(self) -> Generator[None]:
@@ -785,7 +825,7 @@ class Executor:
         if active is None:
             yield
             return
-        self._loop.call_soon_threadsafe(self._slots.begin_wait, active)
+        self._loop.call_soon_threadsafe(active.slots.begin_wait, active)
         try:
             yield
         finally:
@@ -811,7 +851,7 @@ class Executor:
         if self._closing:
             _unblock_thread(resumed)
             return
-        task = self._loop.create_task(self._slots.end_wait(active), name="zhero-return")
+        task = self._loop.create_task(active.slots.end_wait(active), name="zhero-return")
         self._resume_tasks.add(task)
         task.add_done_callback(self._resume_tasks.discard)
         task.add_done_callback(lambda _: _unblock_thread(resumed))

@@ -11,7 +11,7 @@ import logging
 from typing import Literal
 
 from .handlers import Handler
-from .slots import SlotHolder, Slots
+from .slots import SlotHolder
 
 ABANDONED_MAX_COUNT = 32
 """The maximum number of abandoned threads on one node. Each further thread that times out keeps its worker slot."""
@@ -20,8 +20,7 @@ ABANDONED_MAX_COUNT = 32
 class OverdueThreads:
     """The timed-out threads of one executor."""
 
-    def __init__(self, slots: Slots, logger: logging.Logger) -> None:
-        self._slots = slots
+    def __init__(self, logger: logging.Logger) -> None:
         self._log = logger
         self._abandoned: list[SlotHolder] = []
         self._is_full = False
@@ -52,5 +51,5 @@ class OverdueThreads:
             "%s timed out, but its thread keeps running. The job counts as running until the thread returns",
             description,
         )
-        self._slots.begin_wait(holder)
+        holder.slots.begin_wait(holder)
         return "wait"

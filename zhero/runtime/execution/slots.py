@@ -19,19 +19,24 @@ from typing import Any
 from ...core.schema.values import Run
 from .context import RunningJob
 
+INITIAL_MEAN_S = 0.01
+"""The mean run time that is assumed before the first job has run. Jobs this long are not prefetched."""
+
 
 class SlotHolder(RunningJob):
     """A running job that also records whether it currently occupies a worker slot.
 
     Attributes:
+        slots: The slot pool in which the job runs.
         has_slot: Whether the job holds a slot. Every job holds a slot when it starts.
         wait_count: The number of the job's asyncio tasks or threads that are waiting for other jobs.
         is_finished: Whether the job has finished running.
         code: The job's coroutine, or the id of its thread while the function runs. None if the job has neither.
     """
 
-    __slots__ = ("code", "has_slot", "is_finished", "wait_count")
+    __slots__ = ("code", "has_slot", "is_finished", "slots", "wait_count")
 
+    slots: Slots
     has_slot: bool
     wait_count: int
     is_finished: bool
@@ -39,29 +44,34 @@ class SlotHolder(RunningJob):
 
 
 class Slots:
-    """The worker slots of an executor, which limit how many jobs run at once.
+    """One slot pool of an executor, which limits how many jobs run at once. Each queue that a node lists has its own.
 
     Args:
         count: The number of slots.
-        queue: The jobs that are waiting to start.
-        start_worker: Starts a new worker coroutine. A slot has already been reserved for that worker.
+        start_worker: Starts a new worker coroutine for this pool. A slot has already been reserved for that worker.
         on_waiting_changed: Called when the number of jobs that wait for other jobs changes.
+
+    Attributes:
+        queue: The jobs that are waiting to start.
+        mean_s: A moving average of the run time of the pool's jobs.
+        off_loop_count: The number of the pool's jobs that are running in threads and child processes.
     """
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         count: int,
-        queue: deque[Run],
-        start_worker: Callable[[], None],
+        start_worker: Callable[[Slots], None],
         on_waiting_changed: Callable[[], None],
     ) -> None:
-        self.free = count
+        self.count = self.free = count
+        self.queue: deque[Run] = deque()
+        self.mean_s = INITIAL_MEAN_S
+        self.off_loop_count = 0
         self.waiting_count = 0  # runs without a slot
         self.parked: list[asyncio.Future[None]] = []
         self.resuming: deque[asyncio.Future[None]] = deque()
         self._loop = loop
-        self._queue = queue
         self._start_worker = start_worker
         self._on_waiting_changed = on_waiting_changed
         self._closed = False
@@ -71,7 +81,7 @@ class Slots:
         # A running job that released its slot to wait for another job can still continue. It gets a slot when a worker
         # exits.
         self._closed = True
-        self._queue.clear()
+        self.queue.clear()
 
     def activate_worker(self) -> None:
         """Give a free slot to the worker that became idle most recently, or to a new worker if no worker is idle."""
@@ -79,7 +89,7 @@ class Slots:
         while self.parked:
             if _grant(self.parked.pop()):
                 return
-        self._start_worker()
+        self._start_worker(self)
 
     def release(self) -> None:
         """Release a worker slot.
@@ -91,7 +101,7 @@ class Slots:
             if _grant(self.resuming.popleft()):
                 return
         self.free += 1
-        if self._queue:
+        if self.queue:
             self.activate_worker()
 
     async def park(self) -> None:

@@ -586,7 +586,9 @@ def test_new_leader_loads_the_earliest_delayed_jobs_first() -> None:
     successor = run_until_half_imported(cluster, late + soon)
     assert successor.engine.shards.delayed is not None
     assert not any(job in successor.engine.shards.delayed.shard for job in late)
-    assert successor.ask_and_wait(CountJobs()) == JobCounts({"global": 0, "local": 0, "delayed": 400, "processing": 0})
+    assert successor.ask_and_wait(CountJobs()) == JobCounts(
+        {"global": 0, "local": 0, "delayed": 400, "processing": 0}, [], {"default": 0}
+    )
     cluster.run(70_000)
     assert [len(cluster.runs_of(jobs)) for jobs in (soon, late)] == [200, 200]
     assert is_drained(cluster)

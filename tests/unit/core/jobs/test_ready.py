@@ -13,6 +13,7 @@ from zhero.core.jobs.due import DueQueue
 from zhero.core.jobs.ready import LOWER_PRIORITY_EVERY, ReadyQueue, ReadyQueues
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation
+from zhero.core.schema.policies import work_of
 from zhero.core.schema.values import Header
 
 ME, OTHER = (Incarnation(NodeId(bytes([number]) * 16), 1, 0) for number in range(2))
@@ -150,8 +151,8 @@ def queues(ready: Ready) -> ReadyQueues:
 
 
 def test_child_job_of_a_broadcast_is_dispatched_only_to_its_target_member(queues: ReadyQueues) -> None:
-    queues.push(CLEAN, ids(1), ME)
-    queues.push(CLEAN, ids(2), OTHER)
+    queues.push(CLEAN, work_of(CLEAN, {}), ids(1), ME)
+    queues.push(CLEAN, work_of(CLEAN, {}), ids(2), OTHER)
     assert queues.take(9, ME, ALL) == [1]
     assert queues.take(9, ME, ALL) == []
     assert queues.take(9, OTHER, ALL) == [2]
@@ -159,8 +160,8 @@ def test_child_job_of_a_broadcast_is_dispatched_only_to_its_target_member(queues
 
 @pytest.mark.parametrize("batch_size", [1, 2, 3, 4])
 def test_broadcast_jobs_and_ordinary_jobs_are_dispatched_in_turns(queues: ReadyQueues, batch_size: int) -> None:
-    queues.push(MAIL, ids(*range(50)), None)
-    queues.push(CLEAN, ids(*range(100, 150)), ME)
+    queues.push(MAIL, work_of(MAIL, {}), ids(*range(50)), None)
+    queues.push(CLEAN, work_of(CLEAN, {}), ids(*range(100, 150)), ME)
     taken = [job for _ in range(24 // batch_size) for job in queues.take(batch_size, ME, ALL)]
     children = [job for job in taken if job >= 100]
     assert len(children) == 12
@@ -168,8 +169,8 @@ def test_broadcast_jobs_and_ordinary_jobs_are_dispatched_in_turns(queues: ReadyQ
 
 
 def test_broadcast_jobs_fill_the_slots_that_ordinary_jobs_leave_free(queues: ReadyQueues) -> None:
-    queues.push(MAIL, ids(1), None)
-    queues.push(CLEAN, ids(11, 12, 13), ME)
+    queues.push(MAIL, work_of(MAIL, {}), ids(1), None)
+    queues.push(CLEAN, work_of(CLEAN, {}), ids(11, 12, 13), ME)
     assert sorted(queues.take(4, ME, ALL)) == [1, 11, 12, 13]
 
 
@@ -179,34 +180,34 @@ def test_broadcast_or_ordinary_job_that_is_queued_twice_is_dispatched_once(
 ) -> None:
     """An id is queued twice if its job is cancelled and enqueued again, or becomes due again before a commit."""
     header = Header("a", "any" if target is None else "all", 0)
-    queues.push(Header("b", "any", 0), ids(8), None)
-    queues.push(Header("p", "all", 0), ids(9), ME)
-    queues.push(header, ids(1, 2, 1, 3), target)
+    queues.push(Header("b", "any", 0), ("b", "", "default"), ids(8), None)
+    queues.push(Header("p", "all", 0), ("p", "", "default"), ids(9), ME)
+    queues.push(header, work_of(header, {}), ids(1, 2, 1, 3), target)
     assert sorted(queues.take(6, ME, ALL)) == ids(1, 2, 3, 8, 9)
 
 
 def test_child_job_that_cannot_run_does_not_block_other_jobs(queues: ReadyQueues) -> None:
-    queues.push(CLEAN, ids(1), ME)
-    queues.push(MAIL, ids(2), None)
-    assert queues.take(9, ME, {MAIL.work_key}) == [2]
-    assert queues.waiting() == {CLEAN.work_key: 1}
+    queues.push(CLEAN, work_of(CLEAN, {}), ids(1), ME)
+    queues.push(MAIL, work_of(MAIL, {}), ids(2), None)
+    assert queues.take(9, ME, {work_of(MAIL, {})}) == [2]
+    assert queues.waiting() == {work_of(CLEAN, {}): 1}
     assert queues.take(9, ME, ALL) == [1]
 
 
 def test_parent_job_of_a_broadcast_is_never_dispatched_to_a_worker(queues: ReadyQueues) -> None:
-    queues.push(CLEAN, ids(1, 2), None)
+    queues.push(CLEAN, work_of(CLEAN, {}), ids(1, 2), None)
     assert queues.take(9, ME, ALL) == []
-    assert queues.take_broadcasts({MAIL.work_key}) == []
-    assert queues.waiting() == {CLEAN.work_key: 2}
+    assert queues.take_broadcasts({work_of(MAIL, {})}) == []
+    assert queues.waiting() == {work_of(CLEAN, {}): 2}
     assert queues.take_broadcasts(ALL) == [1, 2]
     assert queues.take_broadcasts(ALL) == []
 
 
 def test_pruning_removes_stale_ids_from_every_queue(queues: ReadyQueues, ready: Ready) -> None:
-    queues.push(MAIL, ids(1, 2), None)
-    queues.push(CLEAN, ids(3, 4), None)
-    queues.push(CLEAN, ids(5, 6), ME)
-    queues.push(CLEAN, ids(7), OTHER)
+    queues.push(MAIL, work_of(MAIL, {}), ids(1, 2), None)
+    queues.push(CLEAN, work_of(CLEAN, {}), ids(3, 4), None)
+    queues.push(CLEAN, work_of(CLEAN, {}), ids(5, 6), ME)
+    queues.push(CLEAN, work_of(CLEAN, {}), ids(7), OTHER)
     ready -= set(ids(1, 3, 5, 7))
     queues.prune()
     assert sorted(queues) == [2, 4, 6]

@@ -48,7 +48,7 @@ class Harness:
         self._has_reports = asyncio.Event()
         self._run_count = 0
         self.executor = Executor(
-            workers,
+            {"": workers},
             self.handlers,
             lambda: asyncio.get_running_loop().call_soon(self._take) and None,
             node="the node",
@@ -377,7 +377,7 @@ def test_jobs_start_in_submission_order() -> None:
 def test_executor_without_workers_has_no_capacity() -> None:
     async def scenario() -> None:
         async with Harness(task("it", nothing), workers=0) as harness:
-            assert harness.executor.capacity() == 0
+            assert harness.executor.capacities()[0][1] == 0
 
     asyncio.run(scenario())
 
@@ -386,7 +386,7 @@ def test_executor_notifies_the_node_once_per_batch_of_finished_jobs() -> None:
     async def scenario() -> None:
         woken: list[None] = []
         executor = Executor(
-            2,
+            {"": 2},
             {"it": task("it", nothing)},
             lambda: woken.append(None),
             node=None,
@@ -415,7 +415,7 @@ def test_job_start_is_reported_unless_the_job_succeeds_immediately() -> None:
 
         tasks = {"it": task("it", nothing), "fail": task("fail", fail), "turn": task("turn", turn)}
         executor = Executor(
-            3, tasks, lambda: None, node=None, rng=random.Random(), logger=logging.getLogger("zhero.test")
+            {"": 3}, tasks, lambda: None, node=None, rng=random.Random(), logger=logging.getLogger("zhero.test")
         )
         executor.open()
         harness = Harness()
@@ -432,13 +432,13 @@ def test_executor_stops_prefetching_when_a_job_runs_for_a_long_time() -> None:
     async def scenario() -> None:
         blocking = BlockingTask()
         async with Harness(task("it", nothing), task("stay", blocking.block), workers=2) as harness:
-            assert harness.executor.capacity() == 2
+            assert harness.executor.capacities()[0][1] == 2
             runs = [harness.make_run("it") for _ in range(200)]
             harness.executor.submit(runs)
             await harness.wait_finished(runs[-1].job)
-            assert harness.executor.capacity() > 10
+            assert harness.executor.capacities()[0][1] > 10
             job = harness.submit("stay")
-            await until(lambda: harness.executor.capacity() == 2)
+            await until(lambda: harness.executor.capacities()[0][1] == 2)
             blocking.gate.set()
             await harness.wait_finished(job)
 
@@ -730,12 +730,12 @@ def test_job_can_wait_for_another_job_even_with_only_one_slot() -> None:
         async def parent(params: dict[str, Any]) -> Any:
             child = harness.submit("echo", x=1)
             async with harness.executor.waiting():
-                assert harness.executor.capacity() == 2
+                assert harness.executor.capacities()[0][1] == 2
                 return decode((await harness.wait_finished(child)).outcome.result)
 
         async with Harness(task("parent", parent), task("echo", echo), workers=1) as harness:
             assert decode((await harness.run("parent")).outcome.result) == {"x": 1}
-            assert harness.executor.capacity() == 1
+            assert harness.executor.capacities()[0][1] == 1
 
     asyncio.run(scenario())
 
@@ -754,7 +754,7 @@ def test_job_can_wait_for_several_jobs_at_once() -> None:
 
         async with Harness(task("parent", parent), workers=1) as harness:
             assert decode((await harness.run("parent", depth=3)).outcome.result) == 27
-            assert harness.executor.capacity() == 1
+            assert harness.executor.capacities()[0][1] == 1
 
     asyncio.run(scenario())
 
@@ -813,7 +813,7 @@ def test_concurrency_limit_holds_while_jobs_wait_and_resume() -> None:
             for job in jobs:
                 assert (await harness.wait_finished(job)).disposition is Disposition.DONE
             assert harness.started == jobs
-            assert harness.executor.capacity() == 3
+            assert harness.executor.capacities()[0][1] == 3
 
     asyncio.run(scenario())
     assert peak == 3
@@ -875,7 +875,7 @@ def test_suspended_job_can_be_stopped_while_all_workers_are_busy(stop_method: st
                 harness.executor.cancel(job)
             finished = await harness.wait_finished(job)
             assert finished.outcome.status is (Status.CANCELLED if stop_method == "cancel" else Status.TIMED_OUT)
-            assert (blocking.running_count, harness.executor.capacity()) == (1, 1)
+            assert (blocking.running_count, harness.executor.capacities()[0][1]) == (1, 1)
             blocking.gate.set()
             await until(lambda: len(harness.finished_jobs) == 2)
 
@@ -905,7 +905,7 @@ def test_subtask_that_outlives_its_job_takes_no_slot() -> None:
             blocking.gate.set()
             for job in jobs:
                 assert (await harness.wait_finished(job)).disposition is Disposition.DONE
-            assert (blocking.peak, harness.executor.capacity()) == (1, 1)
+            assert (blocking.peak, harness.executor.capacities()[0][1]) == (1, 1)
 
     asyncio.run(scenario())
 
@@ -913,7 +913,7 @@ def test_subtask_that_outlives_its_job_takes_no_slot() -> None:
 def test_executor_capacity_is_unchanged_when_code_outside_a_job_waits() -> None:
     async def scenario() -> None:
         async with Harness() as harness, harness.executor.waiting():
-            assert harness.executor.capacity() == 2
+            assert harness.executor.capacities()[0][1] == 2
 
     asyncio.run(scenario())
 

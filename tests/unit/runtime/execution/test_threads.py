@@ -43,7 +43,7 @@ class Harness:
         self.finished_jobs: dict[int, RunReport] = {}
         self._run_count = 0
         self.executor = Executor(
-            workers,
+            {"": workers},
             {handler.name: handler for handler in handlers},
             lambda: asyncio.get_running_loop().call_soon(self._take) and None,
             node="the node",
@@ -326,7 +326,7 @@ def test_thread_job_can_wait_for_another_job_with_only_one_slot() -> None:
             answered.set()
             assert decode((await harness.wait_finished(job)).outcome.result) == 2
             assert (await harness.run(child)).disposition is Disposition.DONE
-            assert executor.capacity() == 1
+            assert executor.capacities()[0][1] == 1
             with pytest.raises(RuntimeError, match="block the event loop"), executor.waiting_sync():
                 pass
 

@@ -1,0 +1,48 @@
+"""The options `queue`, `expires` and `extra` of an enqueue call: their validation, and their place in the header."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from ..limits import DURATION_MAX_MS
+from ..schema.members import MemberInfo
+from ..schema.queues import is_queue_name
+from ..schema.requests import Enqueue, NewStep, Refusal, Refused
+from ..schema.scheduled_runs import scheduled_run_of
+from ..schema.values import Header, TaskSpec
+
+_RELEASES_WITHOUT_NEW_OPTIONS = ("0.1.", "0.2.")
+
+
+def check_job_options(call: Enqueue | NewStep, spec: TaskSpec | None) -> str | None:
+    """Return what is wrong with the queue or the expiry of new jobs, or None."""
+    if call.queue and not is_queue_name(call.queue):
+        return f"{call.queue[:100]!r} is not a valid name for a queue"
+    if call.queue and spec is not None and spec.scope == "all":
+        return f"task {spec.name} runs on every node, whichever queues the node serves: remove `queue`"
+    if not -1 <= (call.expires_ms or 0) <= DURATION_MAX_MS:
+        return "`expires` is out of range"
+    return None
+
+
+def with_job_options(header: Header, call: Enqueue, wall_ms: int) -> Header:
+    """Return `header` with the queue and the deadline of the jobs of `call`."""
+    expires_ms, scheduled = call.expires_ms or header.expires_ms, scheduled_run_of(call.carried)
+    late_ms = 0 if scheduled is None else min(max(0, wall_ms - scheduled.planned_at_ms), DURATION_MAX_MS)
+    return replace(
+        header,
+        queue=call.queue or header.queue,
+        has_own_queue=bool(call.queue),
+        expires_ms=expires_ms,
+        due_after_ms=call.delay_ms - late_ms if expires_ms else 0,
+    )
+
+
+def refuse_in_mixed_cluster(feature: str, members: Iterable[MemberInfo]) -> Refused | None:
+    """Return a refusal if a member runs a release that would ignore `feature`, or else None."""
+    for member in members:
+        if member.version.startswith(_RELEASES_WITHOUT_NEW_OPTIONS):
+            text = f"{feature} needs zhero 0.3 on every node, but {member.name} runs an earlier release"
+            return Refused(Refusal.PARAMS_INVALID, f"{text}: upgrade that node first")
+    return None

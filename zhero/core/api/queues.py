@@ -1,0 +1,61 @@
+"""This node's view of the named queues: their jobs, and the queues that no member serves."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from ..dispatch.assignments import Assignments
+from ..membership.member_list import MemberList
+from ..replication.log import LocalShards
+from ..schema.effects import Outbox
+from ..schema.events import QueueUnserved
+from ..schema.policies import work_of
+from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QueueStatus
+from ..schema.values import WorkKey
+
+
+class NamedQueues:
+    """Counts the jobs of each named queue, and reports the jobs that wait for a queue that no member serves."""
+
+    def __init__(self, member_list: MemberList, shards: LocalShards, assignments: Assignments, outbox: Outbox) -> None:
+        self._member_list = member_list
+        self._shards = shards
+        self._assignments = assignments
+        self._outbox = outbox
+        self._reported: set[tuple[str, str]] = set()
+
+    def statuses(self, now_ms: int) -> dict[str, QueueStatus]:
+        """Return the waiting jobs of this node's shards and the jobs that run here, for each queue that is in use."""
+        members, policies = self._member_list, self._shards.policies
+        queues = defaultdict[str, QueueStatus](QueueStatus)
+        for name in (*[spec.queue for spec in members.specs.values()], *members.local.pools):
+            queues[name or DEFAULT_QUEUE].add(QueueStatus())
+        for log in self._shards:
+            for work, (ready, paused, limited, age_ms) in log.shard.backlog(members.pauses.is_paused, now_ms):
+                is_unserved = ready > 0 and self._is_unserved(work)
+                queues[work[2] or DEFAULT_QUEUE].add(QueueStatus(ready, paused, limited, 0, age_ms, is_unserved))
+        for run in self._assignments.runs():
+            queues[run.pool or work_of(run.header, policies)[2] or DEFAULT_QUEUE].running += 1
+        return dict(queues)
+
+    def _is_unserved(self, work: WorkKey) -> bool:
+        """Return whether members have the task of these jobs, but none of them serves their queue."""
+        task, _, queue = work
+        members = [member for member in self._member_list if task in member.specs]
+        if queue == ANY_QUEUE or not members or self._member_list.awaits_task_tables:
+            return False
+        workers = [member for member in members if not member.lacks_workers]
+        # Without any worker, the jobs of the default queue are not waiting because of their queue.
+        return not any(member.serves(queue) for member in workers) and (bool(workers) or queue != DEFAULT_QUEUE)
+
+    def report_unserved(self) -> None:
+        """Emit `QueueUnserved` for each task whose jobs have begun to wait for a queue that no member serves."""
+        counts = defaultdict[tuple[str, str], int](int)
+        for log in self._shards:
+            for work, count in log.shard.waiting_work().items():
+                if self._is_unserved(work):
+                    counts[work[2], work[0]] += count
+        for key, count in counts.items():
+            if key not in self._reported:
+                self._outbox.emit(QueueUnserved(*key, count))
+        self._reported = set(counts)
