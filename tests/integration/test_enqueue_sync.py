@@ -10,7 +10,9 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -387,6 +389,47 @@ def test_export_of_a_stopped_cluster_warns_about_the_inbox(inbox: Path) -> None:
     command = [sys.executable, "-m", "zhero", "export", "jobs.jsonl", "--data-dir", ".zhero"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert f"the jobs in {inbox} (files: 1) are left out" in done.stderr
+
+
+def test_incomplete_file_is_ignored_and_later_removed(inbox: Path) -> None:
+    note.enqueue_sync("killed")
+    (file,) = waiting(inbox)
+    os.utime(file.rename(f"{file}.1.new"), (0, 0))
+    note.enqueue_sync("whole")
+    with running() as node:
+        finish_all(node, inbox)
+    assert RUNS == ["whole"]
+
+
+def test_every_job_runs_once_while_servers_come_and_go(inbox: Path) -> None:
+    stop, sent = threading.Event(), list[int]()
+    script = "for line in __import__('sys').stdin: print(zhero.enqueue_sync('note', {'value': int(line)}), flush=True)"
+    command = [sys.executable, "-c", f"import zhero\n{script}"]
+
+    def send() -> None:
+        while not stop.is_set():
+            print(len(sent), file=process.stdin, flush=True)
+            assert process.stdout is not None
+            assert process.stdout.readline().startswith("<Job")
+            sent.append(len(sent))
+
+    with (
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process,
+        ThreadPoolExecutor(1) as pool,
+    ):
+        sending = pool.submit(send)
+        try:
+            for _ in range(2):
+                wait_until(lambda: sending.done() or waiting(inbox))
+                with running():
+                    target = len(sent) + 50
+                    wait_until(lambda target=target: sending.done() or len(sent) > target)
+        finally:
+            stop.set()
+        sending.result()
+    with running() as node:
+        finish_all(node, inbox)
+    assert Counter(RUNS) == Counter(sent)
 
 
 def test_threads_write_at_the_same_time(inbox: Path) -> None:

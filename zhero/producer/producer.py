@@ -123,11 +123,13 @@ class Producer(Hub):
     async def _enqueue_anywhere(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:
         async with session.order:
             client = await self._choose_way(session)
-            if client is None:
-                return self._write(call, called_at_ns)
-            if self._last_written is not None:  # this job must not overtake the earlier ones
+            if client is not None and self._last_written is not None:  # this job must not overtake the earlier ones
                 await self._wait_for_pickup([self._last_written], TIMEOUT_S)
                 self._last_written = None
+                client = await self._choose_way(session)
+            if client is None:
+                return self._write(call, called_at_ns)
+            client.has_fallback = not self._writer.refusal()
         try:
             answer = await client.ask(call)
         except NotReached as error:
@@ -136,7 +138,7 @@ class Producer(Hub):
                 "was enqueued. To repeat an enqueue call safely, give the job an id with options(id=...)"
             ) from None
         is_stopping = isinstance(answer, Refused) and answer.reason is Refusal.LEAVING
-        return self._write(call, called_at_ns) if is_stopping and not self._writer.refusal() else answer
+        return self._write(call, called_at_ns) if is_stopping and client.has_fallback else answer
 
     async def _choose_way(self, session: Session) -> SessionClient | None:
         """Return a client whose node accepts jobs, or None if jobs must be written to the inbox.

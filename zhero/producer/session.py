@@ -12,6 +12,7 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from ..client import Client
+from ..core.schema.requests import Call, Enqueue
 from ..hub import Hub
 from ..settings.resolve import Settings
 
@@ -27,7 +28,13 @@ _open_sessions: set[Session] = set()
 
 
 class SessionClient(Client):
-    """A client that can tell, before it sends a call, whether its node still accepts jobs."""
+    """A client that can tell, before it sends a call, whether its node still accepts jobs.
+
+    Attributes:
+        has_fallback: Whether a job that a stopping node refuses can go to the inbox instead of waiting for a new node.
+    """
+
+    has_fallback = False
 
     def __init__(self, settings: Settings) -> None:
         Hub.__init__(self)
@@ -43,6 +50,12 @@ class SessionClient(Client):
         while not self._has_serving_node and await self._switch_node_until(self._require_connection(), until_s):
             pass
         return self._has_serving_node
+
+    def _reconnect_until_s(self, call: Call, failed_at_s: float) -> float:
+        # A job with a custom id keeps waiting, because the client also repeats such a call if its outcome is unknown.
+        if self.has_fallback and isinstance(call, Enqueue) and not call.keyed:
+            return failed_at_s
+        return super()._reconnect_until_s(call, failed_at_s)
 
     @property
     def _has_serving_node(self) -> bool:

@@ -61,7 +61,7 @@ class Mailbox:
         self._handler = handler
         self._not_running_error = not_running_error
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._incoming: deque[ThreadCall] = deque()
+        self.incoming: deque[ThreadCall] = deque()
         self._collected: deque[list[ThreadCall]] = deque()  # held until the next loop iteration
         self._is_wakeup_pending = False
 
@@ -90,7 +90,7 @@ class Mailbox:
         if loop is None:
             self._refuse([thread_call])
             return thread_call
-        self._incoming.append(thread_call)
+        self.incoming.append(thread_call)
         if not self._is_wakeup_pending:
             self._is_wakeup_pending = True
             try:
@@ -105,8 +105,8 @@ class Mailbox:
         self._is_wakeup_pending = False
         thread_calls: list[ThreadCall] = []
         try:
-            while self._incoming:
-                thread_calls.append(self._incoming.popleft())
+            while self.incoming:
+                thread_calls.append(self.incoming.popleft())
         except IndexError:  # after `close` several threads may collect
             pass
         if self._loop is None:

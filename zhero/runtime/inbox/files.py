@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import time
 from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
@@ -25,6 +26,8 @@ FOLDER = "inbox"
 JOINED_FILE = "joined"
 """A file that exists if the last node that started in the data directory had the `join` setting."""
 SUFFIX = ".job"
+INCOMPLETE_TTL_S = 3600
+_TEMPORARY_SUFFIX = ".new"
 _MAGIC = b"zhero-inbox-1\n"
 _CHECKSUM_BYTES = 8
 
@@ -99,7 +102,7 @@ class Inbox:
             sync_directory(self.data_dir)
         body = _pack(call)
         entry = InboxEntry(called_at_ns, call.jobs[0][0], len(body))
-        temporary = self.folder / f"{entry.name}.{os.getpid()}.new"
+        temporary = self.folder / f"{entry.name}.{os.getpid()}{_TEMPORARY_SUFFIX}"
         try:
             with open(temporary, "wb", opener=private_opener) as file:
                 file.writelines([_prefix_of(body), body])
@@ -159,6 +162,13 @@ class Inbox:
         # `is_id_exposed`: the writer has returned the job's id, which must also work if the job is a duplicate.
         call: Enqueue = replace(_unpack(body), is_resent=True, is_id_exposed=True)
         return call
+
+    def remove_incomplete(self) -> None:
+        """Remove the temporary files of writers that were killed long ago."""
+        for file in self.folder.glob(f"*{_TEMPORARY_SUFFIX}"):
+            with contextlib.suppress(OSError):
+                if file.stat().st_mtime < time.time() - INCOMPLETE_TTL_S:
+                    file.unlink()
 
     def remove(self, entries: list[InboxEntry]) -> None:
         """Remove calls that the cluster has accepted.

@@ -134,6 +134,7 @@ class InboxReader:
                 break
         self._has_new_jobs = False
         if accepted_count:
+            await in_thread("zhero-inbox", self._inbox.remove_incomplete)
             LOG.info("· jobs taken from the inbox path=%s calls=%d", self._inbox.folder, accepted_count)
 
     def _try_lock(self) -> bool:
