@@ -23,6 +23,8 @@ import pytest
 import zhero
 from zhero.cluster.secrets import generate
 from zhero.producer import session
+from zhero.runtime.inbox import reader
+from zhero.testing import TestNode
 
 TIMEOUT_S = 30
 RUNS: list[object] = []
@@ -74,6 +76,12 @@ def once(value: str) -> str:
 @zhero.task(frequency=86_400_000)
 def daily() -> None:
     RUNS.append("daily")
+
+
+@zhero.task(executor="process")
+def in_child() -> list[object]:
+    jobs = note.enqueue_sync("by task"), zhero.enqueue_sync("note", {"value": "by name"})
+    return [job.result_sync(TIMEOUT_S) for job in jobs]
 
 
 @pytest.fixture(autouse=True)
@@ -188,6 +196,22 @@ def test_job_enqueues_through_its_own_node_when_the_process_has_two() -> None:
         assert outer.on(node).enqueue_sync().result_sync(TIMEOUT_S) == "inner"
         with pytest.raises(zhero.NotBound, match="2 nodes are running"):
             note.enqueue_sync(1)
+
+
+def test_job_in_a_child_process_enqueues_through_its_node() -> None:
+    # The child could not find this node as a client, because it does not know the runtime directory.
+    with running(in_child, note, runtime_dir="elsewhere", workers=1):
+        assert in_child.enqueue_sync().result_sync(TIMEOUT_S) == ["by task", "by name"]
+
+
+def test_inline_test_node_runs_the_job_during_the_call() -> None:
+    node = TestNode([note], inline=True)
+    node.start()
+    try:
+        note.enqueue_sync(1)
+        assert RUNS == [1]
+    finally:
+        node.stop()
 
 
 def test_refusal_by_the_node_is_raised_and_nothing_goes_to_the_journal(inbox: Path) -> None:
@@ -430,6 +454,16 @@ def test_every_job_runs_once_while_servers_come_and_go(inbox: Path) -> None:
     with running() as node:
         finish_all(node, inbox)
     assert Counter(RUNS) == Counter(sent)
+
+
+def test_lookup_waits_for_a_job_that_is_still_in_the_inbox(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZHERO_DATA_DIR", "fixed")
+    monkeypatch.setattr(reader, "BATCH_COUNT", 1)
+    with running():
+        pass
+    jobs = [note.enqueue_sync(number) for number in range(30)]
+    with running() as node:
+        assert node.result_sync(jobs[-1].id, TIMEOUT_S) == 29
 
 
 def test_threads_write_at_the_same_time(inbox: Path) -> None:

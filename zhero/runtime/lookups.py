@@ -56,12 +56,18 @@ class HeldLookups:
 
     Attributes:
         is_recovering: Returns whether journals remain to be recovered. None if this node never recovers journals.
+        expects_jobs: Whether the cluster is about to accept jobs from the journal's inbox.
         pending: The unanswered lookups, by caller.
     """
 
     def __init__(self) -> None:
         self.is_recovering: Callable[[], bool] | None = None
+        self.expects_jobs = False
         self.pending: dict[Hashable, _Lookup] = {}
+
+    def expect_jobs(self, is_expected: bool) -> None:
+        """Set whether unsuccessful lookups must wait for the jobs in the journal's inbox."""
+        self.expects_jobs = is_expected
 
     def on_call(self, caller: Hashable, call: Call, repeat: Callable[[], None]) -> None:
         """Record a job lookup that is about to be passed to the engine. `repeat` submits the same lookup again."""
@@ -88,7 +94,7 @@ class HeldLookups:
         self.pending.pop(caller, None)
 
     def _may_be_incomplete(self) -> bool:
-        return self.is_recovering is not None and self.is_recovering()
+        return self.expects_jobs or (self.is_recovering is not None and self.is_recovering())
 
     def _repeat(self, caller: Hashable, lookup: _Lookup) -> None:
         if self.pending.get(caller) is lookup:

@@ -48,6 +48,7 @@ class InboxReader:
     Args:
         submit: Passes a call to this process's node.
         is_stopping: Returns whether the node has begun to shut down.
+        expect_jobs: Receives True when the inbox has jobs that the cluster is about to accept, and later False.
     """
 
     def __init__(
@@ -55,12 +56,13 @@ class InboxReader:
         inbox: Inbox,
         submit: Callable[[Enqueue], concurrent.futures.Future[Answer]],
         is_stopping: Callable[[], bool],
+        expect_jobs: Callable[[bool], None],
     ) -> None:
         self._inbox = inbox
         self._submit = submit
         self._is_stopping = is_stopping
         self._lock: int | None = None
-        self._has_new_jobs = False
+        self._expect_jobs = expect_jobs
         self._retry_at: dict[InboxEntry, float] = {}
         self._last_problems: set[str] = set()
         self._submitted = asyncio.Event()
@@ -71,10 +73,6 @@ class InboxReader:
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-inbox")
         if self._inbox.has_entries():
             await self._submitted.wait()
-
-    def has_new_jobs(self) -> bool:
-        """Return whether the inbox may have jobs that the cluster is about to accept."""
-        return self._has_new_jobs
 
     async def close(self) -> None:
         """Stop reading. The calls that have not been removed stay for the next node."""
@@ -99,7 +97,7 @@ class InboxReader:
             except NotRunning:
                 return
             except OSError as error:
-                self._has_new_jobs = False
+                self._expect_jobs(False)
                 problems.add(str(error))
             finally:
                 self.unlock()
@@ -113,9 +111,10 @@ class InboxReader:
 
     async def _scan(self, problems: set[str]) -> None:
         """Submit the waiting calls. Add to `problems` the reasons why calls stay in the inbox."""
-        self._has_new_jobs = self._inbox.has_entries()
+        has_entries = self._inbox.has_entries()
+        self._expect_jobs(has_entries)
         # Nodes that start together can each be the owner for a moment, so only one of them may read.
-        if not self._has_new_jobs or not self._try_lock():
+        if not has_entries or not self._try_lock():
             return
         entries = await in_thread("zhero-inbox", self._inbox.entries)
         now = time.monotonic()
@@ -132,7 +131,7 @@ class InboxReader:
             if not may_continue:
                 self._postpone(*waiting)  # so that later jobs do not overtake the refused ones
                 break
-        self._has_new_jobs = False
+        self._expect_jobs(False)
         if accepted_count:
             await in_thread("zhero-inbox", self._inbox.remove_incomplete)
             LOG.info("· jobs taken from the inbox path=%s calls=%d", self._inbox.folder, accepted_count)
