@@ -455,22 +455,19 @@ class Node(Hub):
             )
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.stop
+            driver.lookups.is_recovering = adoption.is_recovering
             adoption.start()
         if data_directory is not None and config.data_dir is not None:
             inbox = Inbox(config.data_dir)
             inbox.record_node(has_join=bool(config.join))
-            self._inbox = InboxReader(inbox, driver.ask_soon, lambda: self.state not in ("starting", "running"))
+            self._inbox = InboxReader(
+                inbox, driver.ask_soon, lambda: self.state not in ("starting", "running"), driver.lookups.expect_jobs
+            )
             stack.push_async_callback(self._inbox.close)
-            driver.lookups.is_recovering = self._has_jobs_on_disk
             await self._inbox.start()
         reloader_watch = asyncio.create_task(self._stop_if_reloader())
         stack.callback(lambda: reloader_watch.get_loop().is_closed() or reloader_watch.cancel())
         return driver
-
-    def _has_jobs_on_disk(self) -> bool:
-        """Return whether the cluster is about to receive jobs from an orphaned journal or from the inbox."""
-        is_recovering = self._adoption is not None and self._adoption.is_recovering()
-        return is_recovering or (self._inbox is not None and self._inbox.has_new_jobs())
 
     async def _stop_if_reloader(self) -> None:
         """Stop the node if this process turns out to be the auto-reloader of a development server."""
@@ -725,7 +722,11 @@ class Node(Hub):
 
     def check_enqueue(self, call: Enqueue) -> None:
         """Raise the error with which this node would refuse an enqueue call now. Safe to call from any thread."""
-        refused = None if self._driver is None else self._driver.foresee_refusal(call)
+        driver = self._driver
+        # In a burst of calls, the engine has not seen the earlier ones, so its state would be outdated anyway.
+        if driver is None or (driver.thread_calls and call.task in self._tasks):
+            return
+        refused = driver.foresee_refusal(call)
         # The engine may not have received the tasks that another thread has just set.
         if refused is not None and not (refused.reason is Refusal.UNKNOWN_TASK and call.task in self._tasks):
             self._running()  # In a forked child, the engine's state is that of the parent at the fork.

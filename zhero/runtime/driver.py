@@ -162,6 +162,8 @@ class Driver:
         """A coroutine function that submits a call to the engine. Use it only on the driver's loop."""
         self.ask_soon = self._callers.mailbox.put
         """The thread-safe form of `ask`. It returns a future, and cancelling that future abandons the call."""
+        self.thread_calls = self._callers.mailbox.incoming
+        """The calls from `ask_soon` that the loop has not collected yet. Do not change this queue."""
         self._step_handle: asyncio.Handle | None = None
         self._is_idle = False  # the engine has no pending calls, and no effect is being applied
         self._heartbeat_timer: asyncio.TimerHandle | None = None
@@ -423,7 +425,7 @@ class Driver:
     def _submit(self, ref: int, call: Call) -> None:
         """Pass a call from this process to the engine. `ref` is the number that identifies the engine's reply."""
         engine, now_ms = self._engine, self.clock.now_ms()
-        if self.lookups.is_recovering is not None and type(call) in LOOKUPS:
+        if (self.lookups.is_recovering is not None or self.lookups.expects_jobs) and type(call) in LOOKUPS:
             self.lookups.on_call(ref, call, partial(self._submit, ref, call))
         was_idle, self._is_idle = self._is_idle, False
         effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
