@@ -150,13 +150,20 @@ def double(number: int) -> int:
 
 @zhero.task(executor="process")
 def enqueues() -> int:
-    return double.enqueue_soon(1).result_sync() + len(echo.enqueue_soon(b"abc").result_sync())
+    return double.enqueue_sync(1).result_sync() + len(echo.enqueue_soon(b"abc").result_sync())
 
 
 @zhero.task(executor="process")
 async def enqueues_async() -> list[int]:
     jobs = await double.enqueue_many([{"number": 1}, {"number": 2}])
     return await asyncio.gather(*[job.result() for job in jobs])
+
+
+@zhero.task(executor="process")
+async def starts_a_workflow() -> Any:
+    flow = zhero.Flow("twice")
+    flow.add(double, flow.add(double, 3))
+    return await (await flow.enqueue()).result()
 
 
 @zhero.task(executor="process", jobs_per_child=1)
@@ -166,8 +173,7 @@ def enqueues_and_exits() -> str:
 
 @zhero.task(executor="process")
 def gives_up_waiting() -> str:
-    job = double.options(run_in=1000).enqueue_soon(1)
-    job.wait_accepted()
+    job = double.options(run_in=1000).enqueue_sync(1)
     with contextlib.suppress(TimeoutError):
         job.result_sync(timeout=0.01)
     return job.id

@@ -217,6 +217,7 @@ async def test_children_are_fresh_interpreters_where_forking_is_unsafe(
 async def test_job_enqueues_and_frees_its_slot_while_it_waits() -> None:
     assert await run(tasks.enqueues) == 5
     assert await run(tasks.enqueues_async) == [2, 4]
+    assert await run(tasks.starts_a_workflow) == 12
 
 
 @on_a_node

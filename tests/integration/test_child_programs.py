@@ -86,6 +86,7 @@ def test_node_of_a_module_forwards_calls_and_is_not_started_again(tmp_path: Path
 @zhero.task
 def other(): return os.getpid()
 {WORK}
+    other.on(node).enqueue_soon().result_sync()
     job = node.enqueue_sync(other)
     return job.id, job.result_sync() != os.getpid(), len(node.status_sync().members)
 node = zhero.Node([work, other], data_dir="none")
@@ -94,6 +95,17 @@ node.start()
     first, second = run(tmp_path, jobs=jobs)[0]
     assert first != second
     assert first.endswith("True, 1)")
+
+
+def test_job_can_start_a_node_of_its_own(tmp_path: Path) -> None:
+    jobs = f"""{IMPORTS}
+@zhero.task
+def other(): return os.getpid()
+{WORK}
+    zhero.Node([other], cluster="own", data_dir="none").start()
+    return other.enqueue_soon().result_sync() == os.getpid()
+"""
+    assert run(tmp_path, jobs=jobs, main=MAIN.replace("range(2)", "range(1)"))[0] == ["True"]
 
 
 @pytest.mark.parametrize(
@@ -157,6 +169,49 @@ def work():
     assert output == ["(True, 1, True)"] * 2
 
 
+BACKEND_JOBS = """
+import asyncio, os, pathlib
+from django.contrib.contenttypes.models import ContentType
+from django_tasks import task
+@task()
+def other(): return "other"
+@task(executor="process", jobs_per_child=1, takes_context=True)
+def work(context, number):
+    return [os.getpid(), ContentType.objects.count() + number, context.attempt, other.enqueue().id]
+@task(executor="process", grace=600)
+async def waits():
+    try:
+        pathlib.Path("began").touch()
+        await asyncio.sleep(1000)
+    finally:
+        await asyncio.sleep(0.05)
+        pathlib.Path("cleaned").touch()
+"""
+BACKEND_MAIN = """
+import time, django.core.wsgi, jobs, zhero.django
+def finished(result):
+    while not result.is_finished:
+        time.sleep(0.02)
+        result.refresh()
+    return result
+pid, count, attempt, other = finished(jobs.work.enqueue(10)).return_value
+print(pid != os.getpid(), count, attempt, finished(jobs.other.get_result(other)).return_value)
+waiting = jobs.waits.enqueue()
+while not os.path.exists("began"):
+    time.sleep(0.02)
+zhero.django.get_hub().cancel_sync(waiting.id)
+while not os.path.exists("cleaned"):
+    time.sleep(0.02)
+"""
+
+
+def test_task_of_the_django_backend_runs_in_a_child(tmp_path: Path) -> None:
+    pytest.importorskip("django_tasks")
+    backend = 'TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"data_dir": "none"}}}'
+    output, _ = run(tmp_path, settings=SETTINGS + backend, jobs=BACKEND_JOBS, main=DJANGO_MAIN + BACKEND_MAIN)
+    assert output == ["True 11 1 other"]
+
+
 FLASK_JOBS = """
 import flask, zhero
 @zhero.task
@@ -187,3 +242,29 @@ def test_flask_job_has_an_application_context(tmp_path: Path, target: str) -> No
     write(tmp_path, jobs=FLASK_JOBS, factory=FLASK_FACTORY, wsgi=wsgi)
     with served(tmp_path, "gunicorn", "--bind", "127.0.0.1:0", target) as ask:
         assert ask("") == ["live", "other"]
+
+
+def test_flask_script_has_an_application_context(tmp_path: Path) -> None:
+    pytest.importorskip("flask")
+    main = f"""{FLASK_FACTORY}
+if __name__ == "__main__":
+    print(create_app("script").test_client().get("/").json)
+"""
+    assert run(tmp_path, jobs=FLASK_JOBS, main=main)[0] == ["['script', 'other']"]
+
+
+def test_flask_application_that_cannot_be_recreated_draws_a_warning(tmp_path: Path) -> None:
+    pytest.importorskip("flask")
+    main = """
+import flask, jobs, zhero.flask
+def main():
+    app = flask.Flask(__name__)
+    zhero.flask.Zhero(app, tasks=[jobs], data_dir="none").node.start()
+    print("main has run")
+if __name__ == "__main__":
+    main()
+    print(jobs.work.enqueue_soon().result_sync(50))
+"""
+    output, log = run(tmp_path, jobs=f"import flask\n{IMPORTS}{WORK}    return flask.has_app_context()", main=main)
+    assert output == ["main has run", "False"]
+    assert "cannot set up Flask in child processes" in log

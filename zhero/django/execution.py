@@ -11,10 +11,11 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ..core.schema.values import Status as RunStatus
-from ..errors import JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
-from ..runtime.execution.context import RUNNING, Context, current
+from ..errors import Interrupted, JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
+from ..runtime.execution.context import INTERRUPT_WITH, RUNNING, Context, current
 from ..runtime.execution.executor import CANCEL_RETRY_S
 from ..runtime.execution.groups import find_signal
+from ..runtime.execution.parent import parent_node
 from ..tasks.functions import is_coroutine_function
 from ..tasks.middleware import record_result
 from ..tasks.options import TaskDefinition
@@ -43,6 +44,7 @@ def run_task(
     """Run the Django task of the current job in this thread. Return a dict with its return value and run details."""
     job, running = current(), RUNNING.get()
     sensitive = running.sensitive
+    node: Any = job.node or parent_node()
     call = arguments.to_call(params, job.headers, job.enqueued_at_ms / 1000)
     redacted_call = arguments.redacted(call, sensitive)
     wait_until_announced(job.job_id)
@@ -52,8 +54,8 @@ def run_task(
         redacted_call,
         status=Status.RUNNING,
         started_at=datetime.now(UTC),
-        worker_ids=[job.node.name] * job.attempt,
-        errors=_earlier_errors(job),
+        worker_ids=[node.name] * job.attempt,
+        errors=_earlier_errors(job, node),
     )
     with _fresh_connections():
         # send_robust: a failing receiver is logged, and must not make a task that succeeded run again.
@@ -78,7 +80,7 @@ def run_task(
         else:
             update(result, status=Status.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=record_result(value))
             task_finished.send_robust(sender, task_result=result)
-            return to_record(result, redacted_call, job.node.payload_max_bytes)
+            return to_record(result, redacted_call, node.payload_max_bytes)
         # Outside the except block, because Django's own receiver logs the current exception with its raw text.
         task_finished.send_robust(sender, task_result=result)
         raise failed
@@ -115,6 +117,7 @@ def _call(task: Any, call: Call, result: Any, definition: TaskDefinition) -> Any
         finally:
             watcher.cancel()
 
+    INTERRUPT_WITH.set(lambda _: None)  # in a child process, the main thread must wait for the coroutine's cleanup
     # Not on the node's loop: with async_to_sync, the task's ORM calls use this thread's database connection.
     return async_to_sync(run_until_stopped)()
 
@@ -126,24 +129,26 @@ def _stop_error(definition: TaskDefinition) -> Exception:
 
 
 def _fail(result: Any, error: BaseException, redactor: Redactor, definition: TaskDefinition) -> None:
-    if RUNNING.get().stop is RunStatus.TIMED_OUT and not isinstance(error, JobTimedOut):
+    is_timed_out = RUNNING.get().stop is RunStatus.TIMED_OUT
+    if isinstance(error, Interrupted) or (is_timed_out and not isinstance(error, JobTimedOut)):
         error = _stop_error(definition)
     text = redactor.redact("".join(traceback.format_exception(error)))
     result.errors.append(TaskError(exception_class_path=class_path(type(error)), traceback=text))
     update(result, status=Status.FAILED, finished_at=datetime.now(UTC))
 
 
-def _earlier_errors(job: Context) -> list[Any]:
+def _earlier_errors(job: Context, node: Any) -> list[Any]:
     if job.attempt > 1:
         with suppress(ZheroError):  # A failed lookup of earlier errors must not fail this attempt.
-            return errors_of(job.node.job_sync(job.job_id))
+            return errors_of(node.job_sync(job.job_id))
     return []
 
 
 @contextmanager
 def _fresh_connections() -> Generator[None]:
     """Close unusable and obsolete database connections before and after a task, as Django does for a request."""
-    # Only a test runs tasks in the main thread or inside a transaction, and it still needs its connections.
+    # A test runs tasks in the main thread or inside a transaction, and still needs its connections. A child process
+    # also runs them in the main thread, and closes the connections itself.
     if threading.current_thread() is threading.main_thread() or any(
         connection.in_atomic_block for connection in _open_connections()
     ):

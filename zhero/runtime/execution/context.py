@@ -284,8 +284,8 @@ ON_PROGRESS: ContextVar[ProgressCallback] = ContextVar("zhero_report")
 """The callback that receives the current job's progress."""
 ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
-INTERRUPT_WITH: ContextVar[Callable[[Interrupted], BaseException]] = ContextVar("zhero_interrupt_with")
-"""The function that the current job has passed to `Context.interrupt_with`."""
+INTERRUPT_WITH: ContextVar[Callable[[Interrupted], BaseException | None]] = ContextVar("zhero_interrupt_with")
+"""The function that the current job has passed to `Context.interrupt_with`. If it returns None, nothing is raised."""
 # `RUNNING` is set only for jobs that occupy a worker slot, and a direct call occupies none.
 INLINE: ContextVar[Context] = ContextVar("zhero_inline")
 """The `Context` of a task that was called directly with `task.run()`, instead of being enqueued.

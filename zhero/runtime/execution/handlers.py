@@ -33,12 +33,15 @@ class TaskSource:
         path: The module's file. It is used if the module cannot be imported by name.
         attribute: The dotted name of the task object, task class or function within the module.
         name: The task name. If `attribute` does not exist, the child searches the module for a task with this name.
+        finder: The name of a module whose function `find_task(name)` returns the task once `module` has been imported,
+            or "" if the task is an attribute of `module`.
     """
 
     module: str | None
     path: str | None
     attribute: str
     name: str
+    finder: str = ""
 
 
 @dataclass(frozen=True, slots=True)

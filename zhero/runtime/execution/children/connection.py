@@ -15,7 +15,7 @@ from typing import Any, cast
 from ....codec.encodings import WireError
 from ....core.schema.requests import AwaitResult, Call
 from ....core.schema.values import Failure, Progress, Status
-from ....errors import InterruptReason
+from ....errors import InterruptReason, NotRunning
 from ..context import ON_PROGRESS, ON_SAVE, RUNNING, RunningJob
 from ..results import CallResult, Raised
 from .launcher import EXIT_TIMEOUT_S, ChildProcess
@@ -190,8 +190,12 @@ class Child(asyncio.Protocol):
             )
             wait.add_done_callback(lambda _: self._waits.pop(number))
             wait.add_done_callback(partial(self._on_answer, number))
-        else:
+            return
+        try:
             answered = self._node.ask_soon(call)
+        except NotRunning as error:
+            self.send(Message(["reply", number, str(error)]))
+        else:
             answered.add_done_callback(partial(self._in_loop, partial(self._on_answer, number)))
 
     async def _await_result(self, call: AwaitResult) -> Any:

@@ -89,7 +89,7 @@ def _plain_copy(value: Any) -> Any:
         return [_plain_copy(item) for item in value]
     if value.__class__ is dict and all(type(key) is str for key in value):
         return {key: _plain_copy(item) for key, item in value.items()}
-    raise TypeError(type(value))
+    raise TypeError("the value is not plain data")
 
 
 def _is_running(frame: FrameType) -> bool:

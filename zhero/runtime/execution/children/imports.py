@@ -67,6 +67,8 @@ def find_function(source: TaskSource, main_name: str | None = None) -> TaskFunct
             if hasattr(candidate, "__zhero_call__") and getattr(candidate, "name", None) == source.name
         )
         target = next(candidates, None)
+    if source.finder:
+        target = importlib.import_module(source.finder).find_task(source.name)
     if target is None:
         raise TaskNotFound(
             f"task {source.name}: a child process cannot find {source.attribute} in {module.__name__}; "

@@ -86,6 +86,7 @@ class Interrupter:
             task.get_loop().call_soon_threadsafe(task.cancel)
             if current is None:  # an exception would reach the event loop's own code
                 return
-        error = Interrupted(self._reason)
         convert = INTERRUPT_WITH.get(None)
-        raise error if convert is None else convert(error)
+        error = Interrupted(self._reason) if convert is None else convert(Interrupted(self._reason))
+        if error is not None:
+            raise error

@@ -16,6 +16,8 @@ from ....codec.records import pack_row
 from .link import Link
 
 _FORMATTER = logging.Formatter()
+_FORWARDED = "_zhero_forwarded"
+_LOCAL_FIELDS = ("args", "exc_info", _FORWARDED)
 
 
 class LogLevels(NamedTuple):
@@ -66,16 +68,17 @@ def forward_records(link: Link) -> None:
             logging.root.handlers = [item for item in logging.root.handlers if not isinstance(item, _Placeholder)]
             call_handlers(self, record)
             return
-        # Python writes a record that has no handler to stderr, which the node does already.
-        if self.hasHandlers():
-            call_handlers(self, record)
+        vars(record)[_FORWARDED] = True
+        call_handlers(self, record)
         link.send_log(_pack_record(record, handled))
 
+    if logging.lastResort is not None:  # if a record has no handler in either process, the node writes it to stderr
+        logging.lastResort.addFilter(lambda record: _FORWARDED not in vars(record))
     logging.Logger.callHandlers = call_handlers_and_forward  # type: ignore[method-assign]
 
 
 def _pack_record(record: logging.LogRecord, handled: list[str]) -> bytes:
-    fields = {str(name): _plain(value) for name, value in vars(record).items() if name not in ("args", "exc_info")}
+    fields = {str(name): _plain(value) for name, value in vars(record).items() if name not in _LOCAL_FIELDS}
     try:
         fields["msg"] = record.getMessage()
     except Exception as error:  # a mistake in a log call must not fail the job
@@ -99,8 +102,11 @@ def handle_record(data: bytes) -> None:
     fields: dict[str, Any]
     fields, handled = unpackb(data)
     record = logging.makeLogRecord(fields)
+    origin = logging.getLogger(record.name)
+    if not origin.filter(record):
+        return
     has_handler = bool(handled)
-    for logger in _chain(logging.getLogger(record.name)):
+    for logger in _chain(origin):
         for handler in logger.handlers:
             has_handler = True
             if record.levelno >= handler.level and logger.name not in handled:

@@ -118,7 +118,7 @@ class Loader:
             try:
                 with main_module.importing_tasks():
                     module.set_up(*framework.arguments)
-            except Exception as error:  # a task that does not use the framework can still run
+            except (Exception, SystemExit) as error:  # a task that does not use the framework can still run
                 LOG.warning("! cannot set up %s in child processes: %r", framework.name, error, exc_info=True)
             else:
                 self.frameworks.append(module)

@@ -103,7 +103,7 @@ def pack_run(running: RunningJob, source: TaskSource, result_max_bytes: int) -> 
     header = (run.header.task, run.header.key, run.header.carried)
     counters = (run.attempt, run.tries, run.epoch, run.enqueued_at_ms, run.number)
     options = (running.zone, running.sensitive, running.is_last_attempt)
-    location = (source.module, source.path, source.attribute)
+    location = (source.module, source.path, source.attribute, source.finder)
     fields = ["run", run.job.to_bytes(16), header, counters, run.checkpoint, options, location, result_max_bytes]
     return Message(fields, run.params)
 
@@ -113,12 +113,12 @@ def unpack_run(message: Message) -> tuple[RunningJob, TaskSource, int]:
     _, job, (task, key, headers), counters, checkpoint, options, location, result_max_bytes = message.fields
     attempt, tries, epoch, enqueued_at_ms, number = counters
     zone, sensitive, is_last_attempt = options
-    module, path, attribute = location
+    module, path, attribute, finder = location
     header = Header(task, key=key, carried=tuple([(name, value) for name, value in headers]))
     job_id = JobId(int.from_bytes(job))
     run = Run(job_id, header, message.payload, attempt, tries, epoch, enqueued_at_ms, number, checkpoint)
     running = RunningJob(run, None, zone, tuple(sensitive), is_last_attempt)
-    return running, TaskSource(module, path, attribute, task), result_max_bytes
+    return running, TaskSource(module, path, attribute, task, finder), result_max_bytes
 
 
 def pack_result(result: CallResult, memory: MemoryUse) -> Message:
