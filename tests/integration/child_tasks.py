@@ -51,11 +51,13 @@ def cleans_up(folder: str, how: str = "sleep") -> None:
 
 
 @zhero.task(executor="process", timeout=1, grace=600)
-def times_out(folder: str) -> str:
+def times_out(folder: str, returns: bool) -> str:
     try:
         block("sleep")
     except zhero.Interrupted as error:
         note(folder, "cleaned", error.reason)
+        if not returns:
+            raise
     return "too late"
 
 

@@ -47,11 +47,13 @@ async def read(file: Path) -> str:
 # --- soft time limits -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("returns", [True, False])
 @on_a_node
-async def test_timeout_raises_in_the_job_and_counts_whatever_it_returns(tmp_path: Path) -> None:
+async def test_timeout_raises_in_the_job_and_counts_whatever_it_does(tmp_path: Path, returns: bool) -> None:
     before = await run(tasks.pids)  # so that startup does not count towards the timeout
-    with pytest.raises(zhero.JobTimedOut):
-        await run(tasks.times_out, str(tmp_path))
+    with pytest.raises(zhero.JobTimedOut) as failed:
+        await run(tasks.times_out, str(tmp_path), returns)
+    assert returns or failed.value.remote_traceback.endswith("time.sleep(1000)\nzhero.errors.Interrupted: timeout\n")
     assert (tmp_path / "cleaned").read_text() == "timeout"
     assert (await run(tasks.pids))[0] != before[0]
 

@@ -47,6 +47,9 @@ class Interrupter:
         try:
             self._raise_if_requested()
             yield
+        except BaseException as error:
+            _drop_handler_frames(error)
+            raise
         finally:
             self._is_allowed = False
 
@@ -90,3 +93,12 @@ class Interrupter:
         error = Interrupted(self._reason) if convert is None else convert(Interrupted(self._reason))
         if error is not None:
             raise error
+
+
+def _drop_handler_frames(error: BaseException) -> None:
+    """Make the traceback end at the line that was interrupted, instead of in the signal handler."""
+    trace = error.__traceback__
+    while trace is not None and (inner := trace.tb_next) is not None:
+        if inner.tb_frame.f_code.co_qualname == "Interrupter._on_signal":
+            trace.tb_next = None
+        trace = trace.tb_next
