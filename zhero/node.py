@@ -439,7 +439,8 @@ class Node(Hub):
         driver = Driver(setup, self._handlers, self._log)
         stack.callback(self._unregister)
         for other in list(running_nodes):
-            if isinstance(other, Node) and other._lifecycle.is_forked:  # that node runs in the parent process
+            # These nodes run in the parent process.
+            if other is parent_node() or (isinstance(other, Node) and other._lifecycle.is_forked):
                 running_nodes.remove(other)
         await driver.open(stack)
         with self._tasks_lock:

@@ -84,6 +84,9 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
     limits: Any = field(default=None, hash=False)
     delivery: Any = None
     executor: Any = None
+    grace: Any = None
+    jobs_per_child: Any = None
+    child_memory: Any = None
     result_ttl: Any = None
     reenqueue_on_error: Any = None
     sensitive: Any = field(default=None, hash=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -15,7 +16,7 @@ from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.definitions import parse_definition
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
-from ..runtime.execution.handlers import Handler
+from ..runtime.execution.handlers import Handler, TaskSource
 from ..tasks import options as task_options
 from ..tasks.function_task import FunctionTask
 from ..tasks.functions import is_coroutine_function
@@ -81,7 +82,14 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         """Return the `Handler` with which the executor runs jobs of this task."""
         # Even an async Django task runs in a thread. `run_task` polls for a request to stop, and then cancels the
         # coroutine.
-        return replace(super().handler(api, middleware), polls_stop=is_coroutine_function(self.origin.func))
+        polls_stop = self._mode == "thread" and is_coroutine_function(self.origin.func)
+        return replace(super().handler(api, middleware), polls_stop=polls_stop)
+
+    def _source(self) -> TaskSource:
+        # The module has Django's task object, and only the backend has this one.
+        module = self.origin.func.__module__
+        path = getattr(sys.modules.get(module), "__file__", None)
+        return TaskSource(module, path, self.origin.func.__name__, self.name, f"{__package__}.child_tasks")
 
     @cached_property
     def _needs_names(self) -> bool:
@@ -160,7 +168,8 @@ def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]
         raise TaskInvalid(f"task {path}: {error}") from None
     if fields.get("name", path) != path:
         LOG.warning("! option ignored task=%s name=%r: a Django task is named by its path", path, fields["name"])
-    if fields.get("executor", "auto") not in ("auto", "thread"):
+    executor = "process" if fields.get("executor") == "process" else "thread"
+    if fields.get("executor", "auto") not in ("auto", executor):
         LOG.warning("! option ignored task=%s executor=%r: Django tasks run in threads", path, fields["executor"])
     if origin.priority:
         fields["priority"] = origin.priority
@@ -170,7 +179,7 @@ def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]
     unique = fields.get("unique")
     if _names_wrapped_params(unique.by if isinstance(unique, Unique) else unique, parameters):
         fields["unique"] = replace(unique, by=()) if isinstance(unique, Unique) else True
-    return {"result_ttl": RESULT_TTL_S, **fields, "name": path, "executor": "thread"}
+    return {"result_ttl": RESULT_TTL_S, **fields, "name": path, "executor": executor}
 
 
 def _names_wrapped_params(option: object, parameters: list[Parameter]) -> bool:
