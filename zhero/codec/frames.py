@@ -18,11 +18,12 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
-from msgpack import unpackb
+from msgpack import ExtType, unpackb
 
 from ..core.limits import FRAME_MAX_BYTES, MESSAGES_MAX_COUNT
 from ..core.schema.messages import Frame
 from .encodings import WireError, WireInvalid, type_of
+from .large_values import reference_hook
 from .records import encoding_for, pack_row
 
 __all__ = ["VERSION", "WireCluster", "WireError", "WireInvalid", "WireVersion", "cluster_tag", "decode", "encode"]
@@ -64,12 +65,13 @@ def cluster_tag(name: str) -> bytes:
     return blake2b(name.encode(), digest_size=_TAG_BYTES).digest()
 
 
-def encode(frame: Frame, cluster: bytes) -> bytes:
+def encode(frame: Frame, cluster: bytes, transform: Callable[[Any], Any] | None = None) -> bytes:
     """Encode a frame.
 
     Args:
         frame: The frame to send.
         cluster: The result of `cluster_tag` for this cluster.
+        transform: Replaces large values in the frame's nested lists before they are serialized (see `large_values`).
 
     Raises:
         WireInvalid: The frame is too large, has too many messages, or has an integer beyond 64 bits (128 for a job id).
@@ -77,7 +79,8 @@ def encode(frame: Frame, cluster: bytes) -> bytes:
     if len(frame.messages) > MESSAGES_MAX_COUNT or len(frame.reliable) > MESSAGES_MAX_COUNT:
         _check_counts([frame.messages, frame.reliable])
     try:
-        data = _HEADER + pack_row([cluster, *_pack_frame(frame)])
+        row = [cluster, *_pack_frame(frame)]
+        data = _HEADER + pack_row(row if transform is None else transform(row))
     except OverflowError as error:
         raise WireInvalid(f"an integer in the frame is out of range: {error}") from error
     if len(data) > FRAME_MAX_BYTES:
@@ -85,12 +88,13 @@ def encode(frame: Frame, cluster: bytes) -> bytes:
     return data
 
 
-def decode(data: bytes, cluster: bytes) -> Frame:
+def decode(data: bytes, cluster: bytes, value_of: Callable[[bytes], bytes] | None = None) -> Frame:
     """Decode and validate a frame.
 
     Args:
         data: The received bytes.
         cluster: The result of `cluster_tag` for this cluster.
+        value_of: Returns the payload with a given id, if the frame may contain references (see `large_values`).
 
     Raises:
         WireInvalid: The frame is malformed or exceeds a limit.
@@ -104,8 +108,9 @@ def decode(data: bytes, cluster: bytes) -> Frame:
         if size < _HEADER_BYTES or not data.startswith(_MAGIC):
             raise WireInvalid("not a zhero frame")
         raise WireVersion(data[len(_MAGIC)])
+    body, hook = data[_HEADER_BYTES:], ExtType if value_of is None else reference_hook(value_of)
     try:
-        row = unpackb(data[_HEADER_BYTES:]) if size <= ARRAYS_MAX_COUNT else _unpack_large(data[_HEADER_BYTES:])
+        row = unpackb(body, ext_hook=hook) if size <= ARRAYS_MAX_COUNT else unpack_bounded(body, hook)
     except Exception as error:  # Arbitrary bytes can raise many kinds of error.
         raise WireInvalid(f"invalid msgpack: {error or type(error).__name__}") from error
     if type_of(row) is not list or not row:
@@ -120,11 +125,12 @@ def decode(data: bytes, cluster: bytes) -> Frame:
     return _unpack_frame(rest)
 
 
-def _unpack_large(body: bytes) -> Any:
+def unpack_bounded(body: bytes, ext_hook: Callable[[int, bytes], Any] = ExtType) -> Any:
+    """Deserialize untrusted msgpack data. Raise an exception if it is malformed or has too many arrays."""
     # These bytes also occur inside strings and ids, so their count is only an upper bound on the number of arrays and
     # maps.
-    if len(body) - len(body.translate(None, _CONTAINER_MARKERS)) <= ARRAYS_MAX_COUNT:
-        return unpackb(body)
+    if len(body) <= ARRAYS_MAX_COUNT or len(body) - len(body.translate(None, _CONTAINER_MARKERS)) <= ARRAYS_MAX_COUNT:
+        return unpackb(body, ext_hook=ext_hook)
     remaining = ARRAYS_MAX_COUNT
 
     def count(container: Any) -> Any:
@@ -134,7 +140,7 @@ def _unpack_large(body: bytes) -> Any:
             raise WireInvalid(f"the frame has more than {ARRAYS_MAX_COUNT} arrays")
         return container
 
-    return unpackb(body, list_hook=count, object_hook=count)
+    return unpackb(body, ext_hook=ext_hook, list_hook=count, object_hook=count)
 
 
 def _check_counts(lists: list[Any]) -> None:

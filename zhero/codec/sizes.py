@@ -16,6 +16,8 @@ from .values import CONTAINER_MAX_DEPTH
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 _SIZED: tuple[type, ...] = (str, bytes, bytearray, dict, list, tuple, set, frozenset)
 _CONTAINERS: tuple[type, ...] = (dict, list, tuple, set, frozenset)
+_FEW_COUNT = 1_000
+_RECURSION_DEPTH = 100
 
 
 def is_larger_than(params: Mapping[str, Any], max_bytes: int) -> bool:
@@ -33,9 +35,24 @@ def is_larger_than(params: Mapping[str, Any], max_bytes: int) -> bool:
             return True
         nested: set[type] = {kind for kind in sized if issubclass(kind, _CONTAINERS)}
         containers: list[Any] = [*compress(level, map(nested.__contains__, map(type, level)))]
+        if len(containers) > _FEW_COUNT and 2 * len({*map(id, containers)}) <= len(containers):
+            sizes: dict[int, int] = {}  # Shared containers could make the next levels grow exponentially.
+            return sum([_size(item, sizes, _RECURSION_DEPTH) - len(item) for item in containers]) > max_bytes
         dicts: list[Any] = [item for item in containers if isinstance(item, dict)]
         level = [*chain.from_iterable(containers), *chain.from_iterable([item.values() for item in dicts])]
     return False  # The encoder reports that the value is nested too deeply or contains itself.
+
+
+def _size(value: Any, sizes: dict[int, int], depth: int) -> int:
+    """Return a lower bound of the encoded size of a value. `sizes` caches the result for each container by `id()`."""
+    if not issubclass(type(value), _CONTAINERS):
+        return len(value) if issubclass(type(value), _SIZED) else 0
+    key = id(value)
+    if key not in sizes:
+        sizes[key] = len(value)
+        items: Any = chain(value, value.values()) if issubclass(type(value), dict) else value
+        sizes[key] += sum([_size(item, sizes, depth - 1) for item in items]) if depth else 0
+    return sizes[key]
 
 
 def any_larger_than(batch: Sequence[Mapping[str, Any]], max_bytes: int) -> bool:

@@ -9,6 +9,10 @@ from __future__ import annotations
 from .lazy_dataclass import dataclass
 
 MIB = 1024 * 1024
+_ENCODING_BYTES = 4 * 1024
+"""Room for the parameter names and length fields, so that a value of exactly 16 MiB or 128 MiB fits."""
+PAYLOAD_MAX_BYTES = 128 * MIB + _ENCODING_BYTES
+"""The highest value of the `max_payload` setting. Every node can receive and store a payload of this size."""
 SOLO_AFTER_MS = 5_000
 """How long a node waits by default for its known peers to respond before it starts to work alone."""
 JOIN_TIMEOUT_MS = 30_000
@@ -54,7 +58,7 @@ class Limits:
 
     jobs_max: int = 2_000_000
     jobs_max_bytes: int = 1024 * MIB
-    payload_max_bytes: int = MIB
+    payload_max_bytes: int = 16 * MIB + _ENCODING_BYTES
     batch_max_count: int = 100_000
     results_max_count: int = 100_000
     dead_max_count: int = 10_000
@@ -216,6 +220,10 @@ MEMBER_TEXT_MAX_LENGTH = 400
 
 FRAME_MAX_BYTES = 2 * MIB
 """The maximum size of a frame. libzmq closes a connection that sends a larger one."""
+LARGE_BYTES = MIB
+"""The size above which a payload is never copied, is sent in chunks, and has its own file in the journal."""
+INLINE_MAX_BYTES = FRAME_MAX_BYTES - 64 * 1024
+"""The size of the largest payload that fits into a frame. zhero 0.2.0 cannot receive a larger one."""
 MESSAGES_MAX_COUNT = 10_000
 """The maximum number of messages in one frame."""
 CLIENTS_MAX_COUNT = 1_024
@@ -248,9 +256,6 @@ BOUNDS: dict[str, tuple[float, float]] = {
     "max_jobs": (1, 100_000_000),
     "max_bytes": (1, 1024 * 1024 * MIB),
     "id_ttl": (1, 10 * 365 * 24 * 3600),
-    "max_payload": (1, FRAME_MAX_BYTES - 64 * 1024),
+    "max_payload": (1, PAYLOAD_MAX_BYTES),
 }
-"""The minimum and maximum of each numeric setting. Times are in seconds.
-
-The maximum payload size is chosen so that a payload fits into one network frame.
-"""
+"""The minimum and maximum of each numeric setting. Times are in seconds."""

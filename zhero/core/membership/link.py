@@ -24,7 +24,14 @@ from operator import itemgetter
 
 from ...errors import Bug
 from ..lazy_dataclass import dataclass
-from ..limits import LINK_FRAME_BYTES, LINK_WINDOW_BYTES, LINK_WINDOW_COUNT, MESSAGES_MAX_COUNT, Profile
+from ..limits import (
+    INLINE_MAX_BYTES,
+    LINK_FRAME_BYTES,
+    LINK_WINDOW_BYTES,
+    LINK_WINDOW_COUNT,
+    MESSAGES_MAX_COUNT,
+    Profile,
+)
 from ..schema.effects import Outbox, Send
 from ..schema.gossip import SyncMembers
 from ..schema.members import Incarnation, MemberState
@@ -124,9 +131,12 @@ class _Session:
         self.piggybacked = []
         while self.queued and len(self.in_flight) < LINK_WINDOW_COUNT:
             message, estimated_bytes = self.queued[0]
+            if estimated_bytes > INLINE_MAX_BYTES:  # The runtime sends only references to the message's payloads.
+                estimated_bytes = LINK_FRAME_BYTES
             if self.in_flight and self.in_flight_bytes + estimated_bytes > LINK_WINDOW_BYTES:
                 break
-            taken.append(self.queued.popleft())
+            self.queued.popleft()
+            taken.append((message, estimated_bytes))
             self.in_flight.append((message, estimated_bytes))
             self.in_flight_bytes += estimated_bytes
         return taken

@@ -4,22 +4,29 @@ libzmq connects in the background and reconnects after a loss. Frames that are s
 so only a reply proves that a frame has arrived.
 
 Incoming data never raises an exception: invalid bytes, and frames from or for another incarnation, are dropped. A frame
-is limited to `FRAME_MAX_BYTES`, and libzmq's queues are limited by high-water marks.
+is limited to `FRAME_MAX_BYTES`, and larger payloads travel in chunks (see `exchange.py`). libzmq's queues are limited
+by high-water marks.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Callable
 
 import zmq
 
 from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
+from ...codec import packets
 from ...core.schema.members import Incarnation
 from ...core.schema.messages import Frame, Message
+from ...core.schema.requests import Enqueue
 from ...errors import NotReached
+from ..payload_registry import PayloadRegistry
+from .exchange import PayloadExchange
+from .large_calls import large_params, shard_name_of
 from .sockets import MESSAGE_MAX_BYTES, HandshakeMonitor, ZmqContext
 from .watched import Socket, WatchedSocket
 
@@ -44,6 +51,7 @@ class ClientConnection:
 
     Attributes:
         peer: The node's incarnation. While it is None, frames from any node at the endpoint are accepted.
+        is_old_peer: Whether the node runs a release that cannot fetch payloads.
 
     Raises:
         NotReached: The endpoint is invalid.
@@ -59,6 +67,7 @@ class ClientConnection:
         key: str = "",
     ) -> None:
         self.peer: Incarnation | None = None
+        self.is_old_peer = False
         self.endpoint = endpoint
         self._local = local
         self._tag = tag
@@ -67,6 +76,16 @@ class ClientConnection:
         self._is_closed = False
         self._on_lost: Callable[[], None] | None = None
         self._keyring, self._key = keyring, key
+        self._exchange = PayloadExchange(
+            tag,
+            local,
+            PayloadRegistry(),
+            lambda peer, data: self._send_encoded(data),
+            lambda frame: self._on_frame(frame),
+            lambda reason: None,
+        )
+        self._uploads: dict[str, asyncio.Lock] = {}  # by task, while it has enqueue calls that wait for an upload
+        self._upload_counts = Counter[str]()
         socket = context.socket(zmq.DEALER)
         for option, value in (
             (zmq.LINGER, 0),
@@ -113,6 +132,7 @@ class ClientConnection:
         """Close the connection, and give queued frames up to `linger_ms` to be sent."""
         self._send_batch()
         self._is_closed = True
+        self._exchange.close()
         self._monitor.close()
         self._socket.close(linger_ms)
 
@@ -124,9 +144,31 @@ class ClientConnection:
         """
         if self._batch:
             self._send_batch()
-        data = wire.encode(Frame(self._local, self.peer, messages), self._tag)
-        with contextlib.suppress(zmq.Again):
-            self._socket.send(data)
+        for data in self._exchange.encode(Frame(self._local, self.peer, messages), is_old_peer=self.is_old_peer):
+            self._send_encoded(data)
+
+    def _send_encoded(self, data: bytes) -> None:
+        if not self._is_closed:
+            with contextlib.suppress(zmq.Again):
+                self._socket.send(data)
+
+    async def upload(self, call: Enqueue) -> None:
+        """Copy the large arguments of a call to the node, so that the call's time limit need not cover the transfer.
+
+        The calls of one task return in the order in which they were made, even if only some have large arguments.
+        """
+        values, task = large_params(call), call.task
+        if self.peer is None or self.is_old_peer or not (values or task in self._uploads):
+            return
+        self._upload_counts[task] += 1
+        try:
+            async with self._uploads.setdefault(task, asyncio.Lock()):
+                for value in () if self._is_closed else values:
+                    await self._exchange.preload(self.peer, value, shard_name_of(call), task)
+        finally:
+            self._upload_counts[task] -= 1
+            if not self._upload_counts[task]:
+                del self._upload_counts[task], self._uploads[task]
 
     def send_soon(self, message: Message) -> None:
         """Queue a small message. All messages that are queued in one event loop iteration are sent in a single frame.
@@ -152,12 +194,15 @@ class ClientConnection:
     def _read(self, socket: Socket) -> None:
         data = socket.recv(zmq.NOBLOCK)
         try:
-            frame = wire.decode(data, self._tag)
+            item = (packets.decode if data.startswith(packets.HEADER) else wire.decode)(data, self._tag)
         except wire.WireInvalid:
             return
         except wire.WireError as error:
             self._on_rejected(str(error))
             return
-        is_authentic = self._keyring.is_authorized(frame.sender.node, self._key)
-        if is_authentic and frame.to in (None, self._local) and self.peer in (None, frame.sender):
+        if not self._keyring.is_authorized(item.sender.node, self._key) or self.peer not in (None, item.sender):
+            return
+        if isinstance(item, packets.Packet):
+            self._exchange.handle(item)
+        elif item.to in (None, self._local) and (frame := self._exchange.admit(item, len(data))) is not None:
             self._on_frame(frame)

@@ -32,7 +32,9 @@ from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
 from ...errors import BindFailed, RuntimeDirInvalid
 from ..blocking import in_thread
+from ..payload_registry import PayloadRegistry
 from .descriptors import ensure_descriptors
+from .exchange import PayloadExchange
 from .gate import Gate
 from .heartbeats import HeartbeatPublisher
 from .shared_port import is_held_by_local_node, spare_endpoints
@@ -97,7 +99,9 @@ class Network:
         handler: NetworkHandler,
         logger: logging.Logger,
         rng: Random,
+        payloads: PayloadRegistry | None = None,
     ) -> None:
+        self._payloads = payloads
         self._config = config
         self._incarnation = incarnation
         self._handler = handler
@@ -171,6 +175,7 @@ class Network:
             on_rejected=self._handler.rejected,
             keyring=keyring,
             logger=self._log,
+            payloads=self._payloads,
         )
         bound, inbox = await self._bind()
         stack.push_async_callback(self._close)
@@ -315,6 +320,15 @@ class Network:
     def catch_up(self) -> None:
         """Read all waiting heartbeats immediately, instead of at the next periodic read."""
         self._transport.catch_up()
+
+    @property
+    def exchange(self) -> PayloadExchange:
+        """The component that transfers large payloads. It exists after `open`."""
+        return self._transport.exchange
+
+    async def preload(self, member: Incarnation, value: bytes, shard: str = "") -> None:
+        """Make a member fetch a payload, if it can. See `PayloadExchange.preload`."""
+        await self._transport.preload(member, value, shard)
 
     # --- effects ------------------------------------------------------------------------------------------------------
 

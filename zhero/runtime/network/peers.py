@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from random import Random
 
@@ -24,9 +24,9 @@ import zmq
 from ...cluster.secrets import Keyring
 from ...codec import frames as wire
 from ...core.schema.members import Incarnation
-from ...core.schema.messages import Frame, Rejected
+from ...core.schema.messages import Rejected
 from ...views.log import sanitize_untrusted
-from .sockets import DropCounter, HandshakeMonitor, MessageReader, ZmqContext, connect, encode_frame, new_socket
+from .sockets import DropCounter, HandshakeMonitor, MessageReader, ZmqContext, connect, new_socket
 from .watched import WatchedSocket
 
 TEMPORARY_CONNECTION_S = 5.0
@@ -158,19 +158,19 @@ class PeerConnections:
         if dealer is not None:
             dealer.close()
 
-    def send(self, to: Incarnation, frame: Frame) -> bool:
-        """Send a frame to a member. Return False if the receiver is not registered."""
+    def send(self, to: Incarnation, frames: Iterable[bytes]) -> bool:
+        """Send encoded frames to a member. Return False if the receiver is not registered."""
         dealer = self._peers.get(to)
         if dealer is None:
             if to not in self._unconnected:
                 return False
             dealer = self._open_connection(to)
         if dealer is not None:
-            self._send_frame(dealer, frame)
+            self._send_frames(dealer, frames)
         return True
 
-    def send_to_endpoint(self, endpoint: str, frame: Frame) -> None:
-        """Send a frame to an endpoint without knowing which node listens there.
+    def send_to_endpoint(self, endpoint: str, frames: list[bytes]) -> None:
+        """Send encoded frames to an endpoint without knowing which node listens there.
 
         This node does not know which encryption key the receiver uses. So it sends one copy of the frame for each key
         in its keyring.
@@ -190,7 +190,7 @@ class PeerConnections:
             dealer.close_timer = asyncio.get_running_loop().call_later(
                 TEMPORARY_CONNECTION_S, partial(self._close_temporary, address)
             )
-            self._send_frame(dealer, frame)
+            self._send_frames(dealer, frames)
             if len(self._temporary) > TEMPORARY_CONNECTIONS_MAX_COUNT:
                 self._close_temporary(next(iter(self._temporary)))
 
@@ -235,8 +235,8 @@ class PeerConnections:
         self._drop("bad endpoint")
         return None
 
-    def _send_frame(self, dealer: _Dealer, frame: Frame) -> None:
-        for data in encode_frame(frame, self._tag, self._drop):
+    def _send_frames(self, dealer: _Dealer, frames: Iterable[bytes]) -> None:
+        for data in frames:
             if not dealer.send(data):
                 self._drop("receiver is slow")
 

@@ -1,4 +1,4 @@
-"""Code shared by all sockets of a node: options, handshake errors, and reading and encoding messages.
+"""Code shared by all sockets of a node: options, handshake errors, and reading messages.
 
 The options guard against known problems of libzmq:
 
@@ -16,14 +16,12 @@ from __future__ import annotations
 import errno
 import itertools
 import struct
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from random import Random
 
 import zmq
 
-from ...codec import frames as wire
 from ...core.limits import FRAME_MAX_BYTES
-from ...core.schema.messages import Frame
 from ...errors import BindFailed
 from .inflow import Inflow
 from .watched import Socket, WatchedSocket
@@ -296,28 +294,3 @@ def _user_of(part: zmq.Frame) -> str:
         return str(part.get("User-Id"))
     except (zmq.ZMQError, UnicodeDecodeError):
         return ""
-
-
-def encode_frame(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterable[bytes]:
-    """Encode a frame, and split it if it is too large.
-
-    When a frame is split, each of its messages becomes a separate frame. A message that is too large by itself is
-    dropped.
-    """
-    try:
-        return (wire.encode(frame, tag),)
-    except wire.WireInvalid:
-        return _encode_separately(frame, tag, drop)
-
-
-def _encode_separately(frame: Frame, tag: bytes, drop: Callable[[str], None]) -> Iterator[bytes]:
-    single_frames = [Frame(frame.sender, frame.to, [message], [], 0, frame.ack) for message in frame.messages]
-    single_frames += [
-        Frame(frame.sender, frame.to, [], [message], frame.first_sequence + offset, frame.ack)
-        for offset, message in enumerate(frame.reliable)
-    ]
-    for single_frame in single_frames:
-        try:
-            yield wire.encode(single_frame, tag)
-        except wire.WireInvalid:
-            drop("can't be sent")

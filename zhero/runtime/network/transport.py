@@ -9,30 +9,36 @@ Incoming data never raises an exception: invalid frames are counted and dropped.
 is answered with `Rejected`, so that the sender can report the problem. The engine checks whether a frame is addressed
 to this incarnation.
 
-A frame is limited to `FRAME_MAX_BYTES`, and at most `CLIENTS_MAX_COUNT` client connections are remembered. High-water
-marks limit libzmq's queues, and `inflow.py` limits unfinished messages.
+A frame is limited to `FRAME_MAX_BYTES`, and larger payloads travel in chunks (see `exchange.py`). At most
+`CLIENTS_MAX_COUNT` client connections are remembered. High-water marks limit libzmq's queues, and `inflow.py` limits
+unfinished messages.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from random import Random
 
 import zmq
 
 from ...cluster.secrets import PLAIN, Keyring
 from ...codec import frames as wire
+from ...codec import packets
 from ...core.limits import CLIENTS_MAX_COUNT
 from ...core.schema.members import Incarnation, MemberInfo
 from ...core.schema.messages import Frame, Rejected
+from ...core.schema.old_releases import is_old_release
+from ...core.schema.requests import Hello
 from ...diagnostics.logger import LOG
 from ...errors import BindFailed
+from ..payload_registry import PayloadRegistry
+from .exchange import PayloadExchange
 from .gate import Gate
 from .heartbeats import HeartbeatPublisher, HeartbeatSubscriber
 from .inflow import Inflow
 from .peers import PeerConnections, RejectionHandler
-from .sockets import WRONG_IDENTITY, DropCounter, MessageReader, bind, encode_frame, new_context, new_socket
+from .sockets import WRONG_IDENTITY, DropCounter, MessageReader, bind, new_context, new_socket
 from .watched import Socket, WatchedSocket
 
 _QUEUED_FRAMES_MAX = 10_000
@@ -55,6 +61,7 @@ class Transport:
         on_lost: Called when the connection to a member is lost. That member may still be alive.
         on_rejected: Called with the endpoint and the reason when another node rejects this node.
         keyring: The keys for admitting peers and for connecting to them.
+        payloads: The large payloads that this node has in memory.
     """
 
     def __init__(
@@ -67,7 +74,9 @@ class Transport:
         on_rejected: RejectionHandler = _ignore_rejection,
         keyring: Keyring = PLAIN,
         logger: logging.Logger | None = None,
+        payloads: PayloadRegistry | None = None,
     ) -> None:
+        self._payloads = PayloadRegistry() if payloads is None else payloads
         self._keyring = keyring
         self._log = logger or LOG
         self._tag = wire.cluster_tag(cluster)
@@ -79,6 +88,7 @@ class Transport:
         self.gate: Gate  # set by `open`; the caller runs it, and closes it before `term`
         self._drop = DropCounter()
         self._routing_ids: dict[Incarnation, bytes] = {}  # by client, least recently active first
+        self._old_peers: set[Incarnation] = set()  # the members and clients that cannot fetch payloads
         self._is_open = False
 
     @property
@@ -103,6 +113,9 @@ class Transport:
             BindFailed: The address is in use, or does not belong to this host.
         """
         self._local = local
+        self.exchange = PayloadExchange(
+            self._tag, local, self._payloads, self._send_packet, lambda frame: self._on_frame(frame, False), self._drop
+        )
         self._context = new_context()
         self.gate = Gate(self._context, self._keyring, self._log)
         inflow = Inflow()
@@ -158,6 +171,7 @@ class Transport:
             for subscriber in self._subscribers.values():
                 subscriber.close()
             self._subscribers.clear()
+            self.exchange.close()
             self._peers.close()
             self._routing_ids.clear()
         self._inbox.close()
@@ -186,6 +200,8 @@ class Transport:
         """
         if self._is_open:
             self._routing_ids.pop(member.incarnation, None)
+            if is_old_release(member):
+                self._old_peers.add(member.incarnation)
             key = self._keyring.mark_of(member.incarnation.node, member.secret_id)
             if key not in self._keyring.marks and self._keyring.is_per_node:
                 self._drop("not allowed")
@@ -198,23 +214,47 @@ class Transport:
         """Close the connections to a member."""
         if self._is_open:
             self._peers.disconnect(incarnation)
+            self._old_peers.discard(incarnation)
+            self.exchange.forget(incarnation)
             for subscriber in self._subscribers.values():
                 subscriber.disconnect(incarnation)
 
     def send_to_endpoint(self, endpoint: str, frame: Frame) -> None:
         """Send a frame to any node that listens at the endpoint."""
         if self._is_open:
-            self._peers.send_to_endpoint(endpoint, frame)
+            try:
+                frames = [*self.exchange.encode(frame, is_old_peer=True)]
+            except wire.WireInvalid:
+                frames = [*self.exchange.encode_separately(frame, is_old_peer=True)]
+            self._peers.send_to_endpoint(endpoint, frames)
 
     def send(self, to: Incarnation, frame: Frame) -> None:
         """Send a frame to a connected member, or to a client from which a frame has arrived."""
-        if not self._is_open or self._peers.send(to, frame):
+        if not self._is_open:
             return
+        frames: Iterable[bytes]
+        try:
+            frames = self.exchange.encode(frame, is_old_peer=to in self._old_peers)
+        except wire.WireInvalid:
+            frames = self.exchange.encode_separately(frame, is_old_peer=to in self._old_peers)
+        if not self._peers.send(to, frames):
+            self._send_to_client(to, frames)
+
+    async def preload(self, to: Incarnation, value: bytes, shard: str) -> None:
+        """Make a member fetch a payload, if it can. See `PayloadExchange.preload`."""
+        if self._is_open and to in self._peers and to not in self._old_peers:
+            await self.exchange.preload(to, value, shard)
+
+    def _send_packet(self, to: Incarnation, data: bytes) -> None:
+        if self._is_open and not self._peers.send(to, (data,)):
+            self._send_to_client(to, (data,))
+
+    def _send_to_client(self, to: Incarnation, frames: Iterable[bytes]) -> None:
         routing_id = self._routing_ids.get(to)
         if routing_id is None:
             self._drop("unknown receiver")
             return
-        for data in encode_frame(frame, self._tag, self._drop):
+        for data in frames:
             self._reply(routing_id, data, to)
 
     def _reply(self, routing_id: bytes, data: bytes, to: Incarnation) -> None:
@@ -224,7 +264,12 @@ class Transport:
             self._drop("receiver is slow")
         except zmq.ZMQError:
             self._drop("receiver is gone")
-            self._routing_ids.pop(to, None)
+            self._forget_client(to)
+
+    def _forget_client(self, client: Incarnation) -> None:
+        if self._routing_ids.pop(client, None) is not None:
+            self._old_peers.discard(client)
+            self.exchange.forget(client)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
 
@@ -238,21 +283,30 @@ class Transport:
 
     def _deliver(self, routing_id: bytes, data: bytes, key_id: str) -> None:
         try:
-            frame = wire.decode(data, self._tag)
+            item = (packets.decode if data[:3] == packets.HEADER else wire.decode)(data, self._tag)
         except wire.WireError as error:
             self._drop(type(error).__name__)
             if not isinstance(error, wire.WireInvalid):
                 self._reject(routing_id, str(error))
             return
-        if not self._keyring.is_authorized(frame.sender.node, key_id):
+        if not self._keyring.is_authorized(item.sender.node, key_id):
             self._drop(WRONG_IDENTITY)
             return
-        if frame.sender not in self._peers:
-            self._routing_ids.pop(frame.sender, None)
-            self._routing_ids[frame.sender] = routing_id
-            if len(self._routing_ids) > CLIENTS_MAX_COUNT:
-                del self._routing_ids[next(iter(self._routing_ids))]
-        self._on_frame(frame, self._inbox.has_more())
+        if item.sender not in self._peers:
+            self._remember_client(item, routing_id)
+        if type(item) is not Frame:
+            assert isinstance(item, packets.Packet)
+            self.exchange.handle(item)
+        elif (frame := self.exchange.admit(item, len(data))) is not None:
+            self._on_frame(frame, self._inbox.has_more())
+
+    def _remember_client(self, item: Frame | packets.Packet, routing_id: bytes) -> None:
+        self._routing_ids.pop(item.sender, None)
+        self._routing_ids[item.sender] = routing_id
+        if isinstance(item, Frame) and item.messages == [Hello(can_fetch_payloads=False)]:
+            self._old_peers.add(item.sender)
+        if len(self._routing_ids) > CLIENTS_MAX_COUNT:
+            self._forget_client(next(iter(self._routing_ids)))
 
     def _reject(self, routing_id: bytes, reason: str) -> None:
         data = wire.encode(Frame(self._local, None, [Rejected(reason)]), self._tag)
