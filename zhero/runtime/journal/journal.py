@@ -32,11 +32,13 @@ from ...core.schema.effects import Persist
 from ...core.schema.ids import NodeId
 from ...core.schema.journal import DiskFault, JournalContents, StoredSegment, consistent_subset
 from ...errors import DataDirInvalid
+from ..payload_registry import PayloadRegistry
 from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, make_private, sync_directory
 from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
 from .orphans import DELETED_DATABASE_FILE, close_unchanged, remove_journal
+from .payload_files import PAYLOADS_DIR, PayloadFiles
 from .reserve import DiskReserve
-from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, chunks_op, is_damage, merge_ops
+from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, is_damage, merge_ops
 from .wal import find_wal_damage
 
 FULL_DISK_RETRY_S = 0.25
@@ -96,6 +98,7 @@ class Journal:
 
     Attributes:
         contents: The state that was read when the journal was opened.
+        payloads: The large payloads in `contents`, with their ids. The node adds its later payloads.
         node: The id that this node must use.
         boot: The time at which this node started. It is greater than every start time that the journal stored before.
         damage: Descriptions of the damage that was found, if any.
@@ -123,12 +126,16 @@ class Journal:
         self._is_optional = False
         self._prefix = prefix
         self._file, self._renamed_file = folder / DATABASE_FILE, folder / RENAMED_DATABASE_FILE
-        self._tables = Tables(DATABASE_FILE, self.damage)
+        self.payloads = PayloadRegistry()
+        self._tables = self._new_tables()
         self._reserve = DiskReserve(folder)
         self.contents = JournalContents()
         self._open(now_ms)
 
     # --- opening --------------------------------------------------------------------------------------------------
+
+    def _new_tables(self) -> Tables:
+        return Tables(DATABASE_FILE, self.damage, PayloadFiles(self.folder, self.payloads))
 
     def _open(self, now_ms: int) -> None:
         try:
@@ -141,7 +148,7 @@ class Journal:
             if is_full and self._reserve.release():
                 self.damage.clear()
                 self.contents = JournalContents()
-                self._tables = Tables(DATABASE_FILE, self.damage)
+                self._tables = self._new_tables()
                 self._open(now_ms)
                 return
             code = sqlite3.SQLITE_FULL if is_full else getattr(error, "sqlite_errorcode", 0) & 0xFF
@@ -195,6 +202,7 @@ class Journal:
         self._db.execute("COMMIT")
         self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")  # syncs the identity at every durability level
         sync_directory(self.folder)  # not every SQLite build does this, and a power failure could lose the new files
+        self._tables.files.remove_unreferenced()
 
     def _close_unchanged(self) -> None:
         """Close the database, if it is open, without modifying its files."""
@@ -267,7 +275,10 @@ class Journal:
             self._db.executescript(f"BEGIN IMMEDIATE; {steps} PRAGMA user_version = {VERSION};")
             if version <= LAST_ROW_PER_JOB_VERSION:
                 for segment in self.contents.segments:
-                    sql, rows = chunks_op(segment.segment, segment.next_chunk, split_into_chunks(segment.contents))
+                    sql, rows = self._tables.chunks_op(
+                        segment.segment, segment.next_chunk, split_into_chunks(segment.contents)
+                    )
+                    self._tables.files.write_pending()
                     self._execute(sql, rows)
                     self._execute(*self._tables.segment_op(segment.segment))
                     segment.next_chunk += len(rows)
@@ -290,7 +301,7 @@ class Journal:
         self._close_unchanged()
         quarantine_dir = self._quarantine_dir(now_ms)
         quarantine_dir.mkdir(mode=0o700)
-        for name in _FILES:
+        for name in (*_FILES, PAYLOADS_DIR):
             with contextlib.suppress(FileNotFoundError):
                 (self.folder / name).rename(quarantine_dir / name)
         self.damage.append(f"the damaged files were moved to {quarantine_dir}")
@@ -301,7 +312,7 @@ class Journal:
             if segment.contents.jobs or segment.contents.schedules or segment.entries:
                 salvaged.append(segment)
         self.contents.segments = salvaged
-        self._tables = Tables(DATABASE_FILE, self.damage)
+        self._tables = self._new_tables()
 
     def _quarantine_dir(self, now_ms: int) -> Path:
         return self.folder / f"{QUARANTINE_PREFIX}{now_ms}"
@@ -342,6 +353,10 @@ class Journal:
         """Queue operations for the writer thread."""
         self._queue.put(persist)
 
+    def preload(self, value: bytes) -> None:
+        """Write a large payload before an operation needs it. This method blocks, and any thread may call it."""
+        self._tables.files.preload(value)
+
     def close(self) -> None:
         """Write everything that is queued, if possible, and close the database. Block until that is done."""
         self._closing.set()
@@ -377,8 +392,9 @@ class Journal:
             ops = list(merge_ops(op for persist in batch for step in persist.ops for op in self._tables.ops(step)))
             while True:
                 try:
+                    self._tables.files.write_pending()
                     self._commit(ops)
-                except sqlite3.Error as error:
+                except (sqlite3.Error, OSError) as error:
                     with contextlib.suppress(sqlite3.Error):
                         self._db.execute("ROLLBACK")
                     if not self._reserve.is_disk_full(error):
@@ -409,7 +425,9 @@ class Journal:
         Return False if the checkpoint failed permanently. The journal must then stop writing.
         """
         try:
-            is_wal_short = self._wal_pages < WAL_CHECKPOINT_PAGES or self._checkpoint()
+            # Only a checkpoint makes sure that the rows which referred to an unused payload file stay deleted.
+            is_due = self._wal_pages >= WAL_CHECKPOINT_PAGES or self._tables.files.has_garbage()
+            is_wal_short = not is_due or self._checkpoint()
         except sqlite3.Error as error:
             return self._fail(error)
         # The disk counts as having space only once the reserve file has been recreated.
@@ -430,6 +448,7 @@ class Journal:
                     return False
             else:
                 self._wal_pages = 0
+                self._tables.files.remove_garbage()
                 return True
 
     def _commit(self, ops: list[Op]) -> None:

@@ -11,6 +11,8 @@ chunk.
     ended    id -> segment, forget_at_ms, chunk    results of finished jobs, one row per compaction
     log      id -> segment, entries                log entries since the last compaction
 
+Large payloads are stored in files beside the database (see `payload_files.py`).
+
 Every row has a CRC-32 checksum. `VERSION` is stored as SQLite's `user_version`.
 """
 
@@ -19,11 +21,13 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Iterator
 from dataclasses import field, replace
+from functools import cache
 from operator import attrgetter
 from typing import Any
 from zlib import crc32
 
-from ...codec.records import packer
+from ...codec.encodings import Encoding
+from ...codec.records import encoding_for, packer
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.entries import Entry
 from ...core.schema.ids import JobId
@@ -44,6 +48,7 @@ from ...core.schema.members import Incarnation, ShardId
 from ...core.schema.records import Chunk
 from ...core.schema.values import Header
 from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
+from .payload_files import PayloadFiles, PayloadMissing, RowKey
 
 VERSION = 4
 # Jobs are written only in batches and never looked up individually, so a backlog costs little more than its encoding.
@@ -91,10 +96,9 @@ class _SegmentRow:
 
 _pack_state, _unpack_state = packer(_SegmentRow, "segment")
 _pack_header, _unpack_header = packer(Header, "header")
-_pack_journal_chunk, _unpack_journal_chunk = packer(JournalChunk, "journal chunk")
-_pack_chunk, _unpack_chunk = packer(Chunk, "chunk")
-_pack_entries, _unpack_entries = packer(list[Entry], "entries")
 _pack_cluster_state, _unpack_cluster_state = packer(ClusterMetadata, "noted")
+_BODY_TYPES = {"portions": JournalChunk, "ended": Chunk, "log": list[Entry]}
+"""The type of the `body` column in each table whose rows can contain payloads."""
 
 _DAMAGE_CODES = {
     sqlite3.SQLITE_CORRUPT,
@@ -111,6 +115,11 @@ Before execution, `(*)` in the statement is replaced with one group of `?` place
 """
 
 
+@cache
+def _body_encoding(table: str) -> Encoding:
+    return encoding_for(_BODY_TYPES[table], table)
+
+
 class Tables:
     """The component that reads the journal's tables, and converts journal operations into SQL statements.
 
@@ -119,9 +128,11 @@ class Tables:
     Args:
         name: The database file name, for messages.
         damage: Receives a message for everything that cannot be read.
+        files: The payload files of the journal.
     """
 
-    def __init__(self, name: str, damage: list[str]) -> None:
+    def __init__(self, name: str, damage: list[str], files: PayloadFiles) -> None:
+        self.files = files
         self._name = name
         self._damage = damage
         self._segment_rows: dict[int, _SegmentRow] = {}
@@ -148,6 +159,14 @@ class Tables:
             return True
         self._damage.append(f"checksum mismatch in {label}")
         return False
+
+    def _unpack(self, body: bytes, key: RowKey, *, reads_files: bool = True) -> Any:
+        """Decode the body of a row. If one of its payloads is lost, record the damage and return None."""
+        try:
+            return self.files.unpack(_body_encoding(key[1]), body, key, reads_files=reads_files)
+        except PayloadMissing as error:
+            self._damage.append(str(error))
+            return None
 
     def read_meta(self, db: sqlite3.Connection) -> dict[str, bytes]:
         """Read the `meta` table, which has the node's identity and the cluster metadata."""
@@ -184,7 +203,7 @@ class Tables:
         for id_, segment, body, crc in self.rows(db, "SELECT id, shelf, body, crc FROM log ORDER BY id"):
             self._log_id = max(self._log_id, id_)
             if segment in segments and self.verify_row(crc, "entries", id_ ^ segment << 20, body):
-                segments[segment].entries += _unpack_entries(body)
+                segments[segment].entries += self._unpack(body, (segment, "log", 0)) or ()
         for segment, stored_segment in segments.items():
             stored_segment.contents.copy_schedules_from(self._segment_rows[segment].schedules)
             if stored_segment.last_index >= 0:  # a negative index marks an incomplete replica
@@ -200,7 +219,10 @@ class Tables:
         ):
             self._ended_id = max(self._ended_id, id_)
             if segment in segments and self.verify_row(crc, "outcomes", id_ ^ segment << 20 ^ forget_at_ms, body):
-                chunk = _unpack_chunk(body)
+                key = segment, "ended", forget_at_ms
+                chunk = self._unpack(body, key, reads_files=False)
+                if self.files.has_references(key) and any(item.job not in newest[segment] for item in chunk.results):
+                    chunk = self._unpack(body, key) or replace(chunk, results=[])
                 chunk.results = [result for result in chunk.results if result.job not in newest[segment]]
                 newest[segment].update([result.job for result in chunk.results])
                 chunks.append((segment, chunk))
@@ -228,9 +250,10 @@ class Tables:
             db, "SELECT shelf, number, body, crc FROM portions ORDER BY shelf, number DESC"
         ):
             if self.verify_row(crc, f"job chunk {number}", number ^ segment << 20, body) and segment in segments:
-                chunks[segment].append(_unpack_journal_chunk(body))
+                if (chunk := self._unpack(body, (segment, "portions", number))) is not None:
+                    chunks[segment].append(chunk)
                 segments[segment].next_chunk = max(segments[segment].next_chunk, number + 1)
-                segments[segment].chunks_bytes += len(body)
+                segments[segment].chunks_bytes += len(body) + self.files.size_of((segment, "portions", number))
         for segment, newest_first in chunks.items():
             segments[segment].contents = merge_chunks(newest_first, self._segment_rows[segment].dead)
 
@@ -265,7 +288,7 @@ class Tables:
     def ops(self, step: JournalOp) -> Iterable[Op]:
         """Return the SQL statements that apply a journal operation."""
         if isinstance(step, AppendToSegment):
-            body = _pack_entries(step.entries)
+            body = self._pack(step.entries, (step.segment, "log", 0))
             self._log_id += 1
             row = (self._log_id, step.segment, body, checksum(self._log_id ^ step.segment << 20, body))
             return [("INSERT INTO log VALUES (*)", [row])]
@@ -291,7 +314,11 @@ class Tables:
         )
         return [self.segment_op(step.segment)]
 
+    def _pack(self, value: object, key: RowKey) -> bytes:
+        return self.files.pack(_body_encoding(key[1]), value, key)
+
     def _clear(self, segment: int) -> list[Op]:
+        self.files.release(segment)
         tables = ("shelves", "headers", "portions", "ended", "log")
         return [(f"DELETE FROM {table} WHERE shelf = ?", [(segment,)]) for table in tables]
 
@@ -308,16 +335,19 @@ class Tables:
             dead=step.dead,
         )
         ops = [("DELETE FROM log WHERE shelf = ?", [(segment,)]), self.segment_op(segment)]
+        self.files.release(segment, "log")
         if step.headers:
             packed = [(number, _pack_header(header)) for number, header in enumerate(step.headers, step.first_header)]
             rows = [(segment, number, body, checksum(number ^ segment << 20, body)) for number, body in packed]
             ops.append(("INSERT OR REPLACE INTO headers VALUES (*)", rows))
         if step.chunks:
-            ops.append(chunks_op(segment, step.first_chunk, step.chunks))
+            ops.append(self.chunks_op(segment, step.first_chunk, step.chunks))
         ops.append(("DELETE FROM portions WHERE shelf = ? AND number < ?", [(segment, step.first_needed_chunk)]))
         ops.append(("DELETE FROM ended WHERE shelf = ? AND forget_at_ms <= ?", [(segment, step.now_ms)]))
+        self.files.release(segment, "portions", below=step.first_needed_chunk)
+        self.files.release(segment, "ended", below=step.now_ms + 1)
         if step.results is not None:
-            body = _pack_chunk(step.results)
+            body = self._pack(step.results, (segment, "ended", step.forget_at_ms))
             self._ended_id += 1
             crc = checksum(self._ended_id ^ segment << 20 ^ step.forget_at_ms, body)
             row = (self._ended_id, segment, step.forget_at_ms, body, crc)
@@ -332,12 +362,13 @@ class Tables:
         body = _pack_state(self._segment_rows[segment])
         return "INSERT OR REPLACE INTO shelves VALUES (*)", [(segment, body, checksum(segment, body))]
 
-
-def chunks_op(segment: int, first: int, chunks: list[JournalChunk]) -> Op:
-    """Return an SQL statement that inserts one row per chunk (group of jobs). `first` is the first row's number."""
-    packed = [(number, _pack_journal_chunk(chunk)) for number, chunk in enumerate(chunks, first)]
-    rows = [(segment, number, body, checksum(number ^ segment << 20, body)) for number, body in packed]
-    return "INSERT INTO portions VALUES (*)", rows
+    def chunks_op(self, segment: int, first: int, chunks: list[JournalChunk]) -> Op:
+        """Return an SQL statement that inserts one row per chunk (group of jobs). `first` is the first row's number."""
+        packed = [
+            (number, self._pack(chunk, (segment, "portions", number))) for number, chunk in enumerate(chunks, first)
+        ]
+        rows = [(segment, number, body, checksum(number ^ segment << 20, body)) for number, body in packed]
+        return "INSERT INTO portions VALUES (*)", rows
 
 
 def merge_ops(ops: Iterable[Op]) -> Iterator[Op]:
