@@ -13,7 +13,10 @@ step:
 
 The baseline is the event loop of a process without a node, measured at the same time.
 
+Further rounds run jobs with large arguments and results beside small jobs; see `large_payloads.py`.
+
     python -m bench.loop_blocking [--quick] [--json] [--jobs n]... [--million] [--repeats n] [--cpu] [--where]
+    python -m bench.loop_blocking --payload MIB [--repeats n] [--cpu] [--where]
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from typing import Any
 
 import zhero
 
-from . import jobs
+from . import jobs, large_payloads
 from .jobs import TO
 from .measure import Measure, Plan, Report, column, make_parser, plan_from_args, run
 from .memory import BATCH
@@ -40,6 +43,8 @@ from .stall_monitor import StallMonitor
 PLAN = Plan(jobs=100_000, repeats=3, seconds=600)
 QUICK = Plan(jobs=10_000, repeats=1, seconds=60)
 MILLION = 1_000_000
+PAYLOADS_MIB = (16, 128)
+QUICK_PAYLOAD_MIB = 4
 DAY_S = 86_400.0
 KINDS = ("ready", "delayed", "named")
 FILL_S = 30e-6
@@ -105,6 +110,9 @@ async def run_child(folder: Path, args: Any) -> None:
     loop, commands = asyncio.get_running_loop(), asyncio.Queue[list[str]]()
     loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline().split()))
     monitor = StallMonitor(cpu=args.cpu, where=args.where)
+    if args.role:
+        await large_payloads.run_child(folder, args.role, monitor)
+        return
     with monitor.watching():
         if args.bare:
             await serve(None, commands, monitor)
@@ -225,8 +233,10 @@ class Steps:
         self._report.count("jobs after stop", self._count, (await third.ask("count"))["found"])
 
 
-async def measure_all(plan: Plan, sizes: Sequence[int], options: Sequence[str], report: Report) -> None:
-    """Run the planned rounds for each queue size and kind of job."""
+async def measure_all(
+    plan: Plan, sizes: Sequence[int], payloads_mib: Sequence[int], options: Sequence[str], report: Report
+) -> None:
+    """Run the planned rounds for each queue size and kind of job, and for each payload size."""
     for count in sizes:
         for kind in (*KINDS, "due"):
             names = ("due",) if kind == "due" else ROWS
@@ -234,6 +244,8 @@ async def measure_all(plan: Plan, sizes: Sequence[int], options: Sequence[str], 
             report.measures += rows.values()
             for _ in range(plan.repeats):
                 await measure(kind, count, options, rows, report)
+    for size_mib in payloads_mib:
+        await large_payloads.measure_payloads(size_mib, plan.repeats, options, report)
 
 
 async def measure(kind: str, count: int, options: Sequence[str], rows: dict[str, Measure], report: Report) -> None:
@@ -263,10 +275,12 @@ def main(argv: Sequence[str] | None = None) -> int:
     arg_parser.add_argument(
         "--million", action="store_true", help="also measure a million jobs (takes minutes and 4 GB)"
     )
+    arg_parser.add_argument("--payload", type=int, metavar="MIB", help="measure only payloads of this size")
     arg_parser.add_argument("--cpu", action="store_true", help="measure the loop thread's CPU time; for a busy machine")
     arg_parser.add_argument("--where", action="store_true", help="also print the calls that blocked the loop")
     arg_parser.add_argument("--child", type=Path, metavar="FOLDER", help="internal: run as a monitored process")
     arg_parser.add_argument("--bare", action="store_true", help="internal: run that process without a node")
+    arg_parser.add_argument("--role", help="internal: run that process as a node with large payloads")
     args = arg_parser.parse_args(argv)
     logging.getLogger("zhero").setLevel(logging.ERROR)
     if args.child is not None:
@@ -275,11 +289,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     plan = plan_from_args(args)
     sizes = [plan.jobs] if args.jobs or args.quick else [QUICK.jobs, plan.jobs]
     sizes += [MILLION] if args.million else []
+    payloads_mib = [QUICK_PAYLOAD_MIB] if args.quick else [*PAYLOADS_MIB]
+    if args.payload:
+        sizes, payloads_mib = [], [args.payload]
     options = [f"--{name}" for name in ("cpu", "where") if getattr(args, name)]
     report = Report(
         "loop blocking: the longest stall of the event loop", {**asdict(plan), "sizes": sizes, "cpu": args.cpu}
     )
-    return run(measure_all(plan, sizes, options, report), report, args.json)
+    return run(measure_all(plan, sizes, payloads_mib, options, report), report, args.json)
 
 
 if __name__ == "__main__":

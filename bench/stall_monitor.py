@@ -49,6 +49,10 @@ class StallMonitor:
         self._worst_stacks: Counter[str] = Counter()
         self._before = self._clock()
 
+    def now_s(self) -> float:
+        """Read the clock with which stalls are measured."""
+        return self._clock()
+
     def snapshot(self) -> dict[str, Any]:
         """Return the longest stall and garbage collection since `begin`, in milliseconds, and the stall's stacks."""
         stacks = [f"{count}x {stack}" for stack, count in self._worst_stacks.most_common(3)]

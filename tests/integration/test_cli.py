@@ -349,7 +349,7 @@ def test_invalid_request_enqueues_nothing(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         assert "no_such_task" in zhero("enqueue", "no_such_task", code=2)
         assert "bogus" in zhero("enqueue", "add", "-p", "bogus=1", code=2)
-        assert "max_payload" in zhero("enqueue", "add", "--json", json.dumps({"a": "x" * 1024 * 1024}), code=2)
+        assert "max_payload" in zhero("enqueue", "add", "--json", json.dumps({"a": "x" * 17_000_000}), code=2)
         assert "32 hexadecimal digits" in zhero("cancel", "nonsense", code=1)
         assert "not known" in zhero("retry", "0" * 32, code=1)
         assert zhero.read("status")["queues"]["global"] == 0

@@ -60,7 +60,7 @@ def passed_on(background: BackgroundTasks):
 
 @inner.post("/{how}")
 def add(how: str, background: BackgroundTasks):
-    background.add_task(send, {"object": object(), "large": "x" * 2_000_000}.get(how, how))
+    background.add_task(send, {"object": object(), "large": "x" * 17_000_000}.get(how, how))
     if how == "raise":
         raise HTTPException(409)
     return Response(background=BackgroundTask(int)) if how == "response" else None

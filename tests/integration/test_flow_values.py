@@ -17,7 +17,8 @@ STORED: list[Any] = []
 
 @zhero.task(retries=3)
 async def download(kind: str) -> object:
-    return {"large": "x" * 1_100_000, "unsendable": object(), "medium": "x" * 1_100}.get(kind, kind)
+    sizes = {"large": 17_000_000, "medium": 17_000}
+    return "x" * sizes[kind] if kind in sizes else object() if kind == "unsendable" else kind
 
 
 @zhero.task
@@ -104,7 +105,7 @@ async def test_workflow_succeeds_if_only_its_own_list_of_results_is_too_large() 
 async def test_retried_step_that_could_not_start_does_not_run_without_its_arguments() -> None:
     async with TestNode(TASKS) as node:
         flow = zhero.Flow("too large")
-        flow.add(store, [flow.add(download, "x" * 600_000) for _ in range(2)])
+        flow.add(store, [flow.add(download, "x" * 9_000_000) for _ in range(2)])
         job = await flow.enqueue()
         for _ in range(2):
             with pytest.raises(zhero.JobFailed, match="max_payload"):

@@ -370,5 +370,5 @@ def test_arguments_are_copied_and_validated_before_the_transaction_commits(enque
         enqueue_after_commit(session, send, numbers)
         numbers.clear()
         with pytest.raises(zhero.ParamsInvalid, match="max_payload"):
-            enqueue_after_commit(session, send, "x" * 2_000_000)
+            enqueue_after_commit(session, send, "x" * 17_000_000)
     assert enqueued() == [[1]]

@@ -329,6 +329,7 @@ class Draining:
         """
         local = self._member_list.local
         members = [member for member in self._member_list.peers if member.incarnation not in self._handoffs.refused_by]
+        members = [member for member in members if not any(log.oversize.excludes(member) for log in self._shards)]
         successor = min(
             members,
             key=lambda member: (

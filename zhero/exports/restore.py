@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from ..codec.restores import encode_part
 from ..codec.schedules import decode_request
-from ..core.limits import PAUSES_MAX_COUNT, Limits
+from ..core.limits import LARGE_BYTES, PAUSES_MAX_COUNT, Limits
 from ..core.schema.exports import CommitRestore, ExportPage, FindRestore, RestorePart, RestoreState, StageRestore
 from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.payloads import NO_PARAMS
@@ -236,4 +236,5 @@ def _size(record: JobRecord) -> int:
 def _is_packable(record: JobRecord) -> bool:
     """Return whether the job can be stored as bytes, which takes a fraction of the memory of a record."""
     has_history = record.attempt or record.outcome or record.checkpoint or record.aliases or record.superseded_by
-    return record.state in (JobState.READY, JobState.DELAYED) and not (has_history or record.header.is_unshared)
+    needs_record = has_history or record.header.is_unshared or len(record.params) > LARGE_BYTES
+    return record.state in (JobState.READY, JobState.DELAYED) and not needs_record

@@ -22,6 +22,7 @@ from ..core.schema.effects import (
     Effect,
     Emit,
     Persist,
+    Preload,
     Probe,
     Reply,
     Send,
@@ -178,6 +179,8 @@ def _format_effect(effect: Effect, max_items: int) -> Iterator[str]:
         yield f"← stop {format_job_id(effect.job)}"
     elif isinstance(effect, Persist):
         yield f"← persist {effect.ticket}: {format_value(effect.ops, max_items)}"
+    elif isinstance(effect, Preload):
+        yield f"← preload {effect.ticket} to {format_value(effect.to)}"
     else:
         yield f"← reply {effect.ref}: {format_value(effect.answer, max_items)}"
 

@@ -497,7 +497,7 @@ INVALID_VALUES: list[tuple[str, object, str]] = [
     ("max_running", -1, "a whole number from 0"),
     ("max_jobs", 0, "a whole number from 1"),
     ("max_bytes", 0, "a whole number from 1"),
-    ("max_payload", 2**21, "a whole number from 1"),
+    ("max_payload", 2**28, "a whole number from 1"),
     ("crash_delay", 0, "a number of seconds from 0.1"),
     ("id_ttl", 0, "a number of seconds from 1"),
     ("runtime_dir", 7, "a path"),

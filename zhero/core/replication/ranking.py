@@ -32,6 +32,8 @@ STALLED_MS = 1_000
 """The time without an acknowledgement after which a backup counts as stalled."""
 SNAPSHOT_JOBS_PER_MS = 100
 """A backup of a large shard gets one more millisecond for this many jobs, because its replacement needs a snapshot."""
+SNAPSHOT_BYTES_PER_MS = 100_000
+"""Like `SNAPSHOT_JOBS_PER_MS`, for the size of the shard's arguments and results."""
 SLOW_ACK_MEMORY_MS = 30_000
 """How long a slow acknowledgement extends the time after which its sender counts as silent."""
 AVOID_MS = 5_000
@@ -130,19 +132,20 @@ class BackupRanking:
         if log.is_strict:  # A commit waits for every in-sync backup, so another backup would not speed it up.
             return STALLED_MS
         slow_ms, _ = self._slow_acks.get(member, (0, 0))
-        return min(STALLED_MS, max(SILENT_MS + len(log.shard) // SNAPSHOT_JOBS_PER_MS, 2 * slow_ms))
+        snapshot_ms = len(log.shard) // SNAPSHOT_JOBS_PER_MS + log.shard.total_bytes // SNAPSHOT_BYTES_PER_MS
+        return min(STALLED_MS, max(SILENT_MS + snapshot_ms, 2 * slow_ms))
 
     # --- choosing -----------------------------------------------------------------------------------------------------
 
-    def choose(self, log: ShardLog, count: int, now_ms: int) -> BackupChoice:
-        """Return the best `count` backups for a shard. A current backup is kept unless another member is better."""
+    def choose(self, log: ShardLog, peers: list[Member], count: int, now_ms: int) -> BackupChoice:
+        """Return the best `count` backups among `peers`. A current backup is kept unless another member is better."""
         choice = BackupChoice([], None, [], [])
         for incarnation, backup in log.backups.items():
             waited_ms = now_ms - backup.ack_due_since_ms if backup.ack_due_since_ms else 0
             if waited_ms >= SILENT_MS and waited_ms >= self.silence_ms(log, incarnation):
                 late = choice.stalled if waited_ms >= STALLED_MS else choice.silent
                 late.append(self._member_list.members[incarnation])
-        peers, copies = self._member_list.peers, [self._member_list.local]
+        copies = [self._member_list.local]
         for _ in range(count):
             candidates = [member for member in peers if not any(member is other for other in copies)]
             copies.append(self._best(log, candidates, copies, choice))

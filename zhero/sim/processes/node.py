@@ -29,6 +29,7 @@ from ...core.schema.effects import (
     Effect,
     Emit,
     Persist,
+    Preload,
     Probe,
     Reply,
     Send,
@@ -654,6 +655,9 @@ class SimNode:
             if self._journal_thread is None:
                 raise InvariantViolation("the engine requested a journal write, but the node has no journal")
             self._journal_thread.append(effect)
+        elif isinstance(effect, Preload):
+            ticket = effect.ticket
+            self._submit_input("preloaded", ticket, lambda now_ms: self.engine.handle_preloaded(ticket, now_ms))
         elif not self.executor.stop(effect.job, requeue=effect.requeue):
             job = effect.job
             self._run_step("cannot_stop", job, lambda now_ms: self.engine.handle_cannot_stop(job, now_ms))

@@ -197,8 +197,9 @@ def test_workflow_fails_before_its_dead_letters_fill_the_node_and_can_be_retried
     assert decode(result_of(peer, flow).result) == [1] * 200
 
 
-def test_results_that_cannot_fit_into_a_list_are_not_accumulated() -> None:
-    cluster = start_cluster("a", limits=Limits())
+def test_results_that_cannot_fit_into_a_list_are_not_accumulated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zhero.core.dispatch.step_results.PAYLOAD_MAX_BYTES", 2_000_000)
+    cluster = start_cluster("a", limits=Limits(payload_max_bytes=1_000_000))
     flow = enqueue_map(cluster, 400, step(3, 2, inputs=(StepInput("xs", (2,)),)))
     assert peak_bytes_until_finished(cluster, flow) < 3_000_000
     assert "max_payload" in result_of(owner_of(cluster), flow).failure.message

@@ -1,0 +1,223 @@
+"""Copying large payloads to the nodes and journals that will store them, before the engine sees them.
+
+A shard's log is replicated and journaled in order, so every job behind a large entry would wait for that entry's
+transfer. The preloader therefore holds back a large enqueue call, or the report of a large result, while the payload is
+copied in the background. The log entry then only refers to a payload that every replica already has.
+
+A preload can fail or reach the wrong nodes, for example during a failover. The entry then takes longer to commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from ..core.engine import Engine
+from ..core.lazy_dataclass import dataclass
+from ..core.limits import LARGE_BYTES
+from ..core.schema.effects import Preload
+from ..core.schema.members import ShardName
+from ..core.schema.old_releases import without_oversize_result
+from ..core.schema.requests import Call, Enqueue, Leave
+from ..core.schema.values import RunReport
+from .blocking import in_thread
+from .network.large_calls import large_params, shard_name_of
+from .network.network import Network
+
+WRITE_WAIT_S = 5.0
+"""How long a preload waits for the journal's disk. After that, the engine's own rules for a slow disk apply."""
+_REPLICA = "replica"
+
+
+@dataclass(slots=True)
+class _HeldCall:
+    call: Call
+    is_loading: bool
+
+
+class Preloader:
+    """The component that preloads the large payloads of one node.
+
+    Args:
+        write: Writes a payload to the journal's directory, and blocks. None if the node has no journal.
+        submit: Passes a call and its reference number to the engine.
+        report: Passes the results of finished jobs to the engine.
+        on_preloaded: Called with the ticket of a `Preload` effect that is complete.
+
+    Attributes:
+        calls: The calls that are held back, by reference number, in the order of submission.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        network: Network,
+        write: Callable[[bytes], None] | None,
+        submit: Callable[[int, Call], None],
+        report: Callable[[list[RunReport]], None],
+        on_preloaded: Callable[[int], None],
+    ) -> None:
+        self._engine = engine
+        self._network = network
+        self._write = write
+        self._submit = submit
+        self._report = report
+        self._on_preloaded = on_preloaded
+        self.calls: dict[int, _HeldCall] = {}
+        self._reports: dict[int, RunReport] = {}  # by `id()`
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._is_leaving = False
+        network.exchange.pass_on = self.store
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._tasks)
+
+    async def close(self) -> None:
+        """Drop everything that is held back, and wait until no thread writes to the journal's directory."""
+        self.calls.clear()
+        self._reports.clear()
+        self._write = None
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    # --- calls --------------------------------------------------------------------------------------------------------
+
+    def hold(self, ref: int, call: Call) -> bool:
+        """Return whether a call must wait for a preload. If so, the preloader submits the call later."""
+        values = large_params(call) if type(call) is Enqueue and not self._is_leaving else ()
+        if type(call) is Leave:
+            self._release_all()
+        if values or (self.calls and self._must_follow(call, [*self.calls.values()])):
+            self.calls[ref] = _HeldCall(call, bool(values))
+            if values and type(call) is Enqueue:
+                self._spawn(self._preload_call(ref, call, [*values]))
+            return True
+        return False
+
+    def abandon(self, ref: int) -> None:
+        """Drop a call that is held back, because its caller no longer waits. An enqueue call is still submitted."""
+        held = self.calls.get(ref)
+        if held is not None and type(held.call) is not Enqueue:
+            del self.calls[ref]
+
+    def _must_follow(self, call: Call, earlier: list[_HeldCall]) -> bool:
+        """Return whether the caller could notice if `call` overtook one of the `earlier` calls."""
+        enqueues = [held.call for held in earlier if isinstance(held.call, Enqueue)]
+        if isinstance(call, Enqueue):
+            # The order of the jobs of a limit, of a deduplication key or of a custom id is visible.
+            return self._is_coordinated(call) and any(
+                self._is_coordinated(other) and (other.task == call.task or self._have_limits(call, other))
+                for other in enqueues
+            )
+        job = getattr(call, "job", None)
+        return any(job == queued for other in enqueues for queued, _ in other.jobs)
+
+    def _is_coordinated(self, call: Enqueue) -> bool:
+        return shard_name_of(call) == "delayed" or self._engine.is_coordinated(call.task)
+
+    def _have_limits(self, *calls: Enqueue) -> bool:
+        return all(self._engine.is_coordinated(call.task) for call in calls)
+
+    async def _preload_call(self, ref: int, call: Enqueue, values: list[bytes]) -> None:
+        try:
+            for value in values:
+                await self.store(value, shard_name_of(call), call.task)
+        finally:
+            if ref in self.calls:
+                self.calls[ref].is_loading = False
+                self._release_calls()
+
+    def _release_calls(self) -> None:
+        waiting: list[_HeldCall] = []
+        for ref, held in [*self.calls.items()]:
+            if held.is_loading or self._must_follow(held.call, waiting):
+                waiting.append(held)
+            elif self.calls.pop(ref, None) is not None:
+                self._submit(ref, held.call)
+
+    def _release_all(self) -> None:
+        """Stop holding anything back, so that the engine knows all the work that a graceful shutdown must finish."""
+        self._is_leaving = True
+        for held in self.calls.values():
+            held.is_loading = False
+        self._release_calls()
+        reports, self._reports = self._reports, {}
+        if reports:
+            self._report([*map(self._deliverable, reports.values())])
+
+    # --- results ------------------------------------------------------------------------------------------------------
+
+    def filter_reports(self, reports: list[RunReport]) -> list[RunReport]:
+        """Return the reports that the engine can have now. Those with large results follow after their preload."""
+        for report in reports:  # This runs for every job, so it avoids function calls.
+            if report.outcome.result[LARGE_BYTES : LARGE_BYTES + 1]:
+                return self._hold_large(reports)
+        return reports
+
+    def _hold_large(self, reports: list[RunReport]) -> list[RunReport]:
+        large = [report for report in reports if len(report.outcome.result) > LARGE_BYTES]
+        self._network.exchange.expect_large()
+        if self._is_leaving:
+            return [*map(self._deliverable, reports)]
+        for report in map(self._deliverable, large):
+            self._reports[id(report)] = report
+            self._spawn(self._preload_result(report))
+        return [report for report in reports if len(report.outcome.result) <= LARGE_BYTES]
+
+    def _deliverable(self, report: RunReport) -> RunReport:
+        is_limited = self._engine.has_old_members
+        return replace(report, outcome=without_oversize_result(report.outcome)) if is_limited else report
+
+    async def _preload_result(self, report: RunReport) -> None:
+        shard_id, value = self._engine.shard_of_run(report.job), report.outcome.result
+        try:
+            if shard_id is None or len(value) <= LARGE_BYTES:
+                return
+            if shard_id.primary == self._engine.me.incarnation:
+                await self.store(value, shard_id.name, "")
+            else:
+                await self._network.preload(shard_id.primary, value, shard_id.name)
+        finally:
+            if self._reports.pop(id(report), None) is not None:
+                self._report([report])
+
+    # --- copying ------------------------------------------------------------------------------------------------------
+
+    def execute(self, effect: Preload) -> None:
+        """Copy a payload to the member that the engine is about to send it to."""
+
+        async def run() -> None:
+            await self._network.preload(effect.to, effect.value)
+            self._on_preloaded(effect.ticket)
+
+        self._spawn(run())
+
+    async def store(self, value: bytes, shard: str, task: str) -> None:
+        """Copy a payload to the journal and the backups of a shard. `codec.packets.Packet` describes the arguments."""
+        self._network.exchange.expect_large()
+        if not shard:
+            return
+        name: ShardName = "delayed" if shard == "delayed" or self._engine.is_coordinated(task) else "own"
+        backups = [] if shard == _REPLICA else self._engine.backups_of(name)
+        if backups is None:
+            # Only the node that receives a new job forwards it, so that two nodes never wait for each other.
+            if task and (owner := self._engine.owner) is not None:
+                await self._network.preload(owner, value, name)
+            return
+        written = None if self._write is None else self._spawn(in_thread("zhero-journal", partial(self._write, value)))
+        await asyncio.gather(*[self._network.preload(backup, value, _REPLICA) for backup in backups])
+        if written is not None:
+            await asyncio.wait([written], timeout=WRITE_WAIT_S)
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        # not `create_task`: an eager task factory would call the engine while the driver applies its effects
+        task = asyncio.Task(coroutine, name="zhero-preload")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
