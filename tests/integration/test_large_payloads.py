@@ -255,6 +255,20 @@ def test_listing_omits_large_arguments_and_a_lookup_has_them() -> None:
     run(scenario)
 
 
+def test_error_of_a_job_with_a_large_sensitive_argument_is_hidden() -> None:
+    @zhero.task(retries=0, sensitive=["data"])
+    async def leak(data: str) -> None:
+        raise ValueError(data)
+
+    async def scenario() -> None:
+        async with new_node(leak):
+            with pytest.raises(zhero.JobFailed, match=r"\(hidden\)") as raised:
+                await (await leak.enqueue(data=DATA.hex())).result()
+            assert DATA[:8].hex() not in str(raised.value)
+
+    run(scenario)
+
+
 def test_child_process_receives_and_returns_large_values() -> None:
     async def scenario() -> None:
         async with new_node(reverse_in_child):
