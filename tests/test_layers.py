@@ -29,8 +29,10 @@ core.components
 core.message_router
 core.engine
 cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox runtime.program_exit
+runtime.payload_registry
 views runtime.callers runtime.journal runtime.alarm runtime.lookups
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
+runtime.preloader
 exports queries tasks runtime.driver
 hub runtime.adoption runtime.lifecycle
 admin client node hosting.child_process

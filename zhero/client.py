@@ -40,6 +40,7 @@ from .core.api.flows import check_releases
 from .core.lazy_dataclass import dataclass
 from .core.schema.members import Incarnation
 from .core.schema.messages import Frame, Message, Rejected
+from .core.schema.old_releases import is_old_release
 from .core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -103,6 +104,7 @@ The value is long enough for a node to restart. If the client's `timeout` is lon
 """
 
 _IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs)
+_HELLO = Hello(can_fetch_payloads=True)
 _SEARCH_PAUSE_S = 0.2
 """The delay before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
@@ -122,7 +124,7 @@ class _InFlightCall:
     future: asyncio.Future[Answer]
     call: Call
     connection: ClientConnection
-    timer: asyncio.TimerHandle  # fires when the call is due to be resent
+    timer: asyncio.TimerHandle | None = None  # fires when the call is due to be resent
     listed_jobs: list[JobInfo] = field(default_factory=list[JobInfo])
 
 
@@ -491,7 +493,7 @@ class Client(Hub):
         connection = ClientConnection(self._context, endpoint, self._incarnation, tag, keyring, candidate.key)
         try:
             connection.open(handle_frame, reject)
-            connection.send([Hello()])
+            connection.send([_HELLO])
             async with asyncio.timeout(timeout_s):
                 await asyncio.wait([welcomed], timeout=PORT_PROBE_DELAY_S)
                 # Probe only after a delay, because a live node counts each probe as a rejected connection.
@@ -505,6 +507,7 @@ class Client(Hub):
         except BaseException:
             connection.close(0)
             raise
+        connection.is_old_peer = is_old_release(welcome.member)
         connection.open(self._handle_frame, lambda why: None, lambda: self._on_disconnect(connection, welcome))
         if is_leaving:
             self._suspect_connection = connection  # use a stopping node only if no other node replies
@@ -537,7 +540,7 @@ class Client(Hub):
                 self._fail_calls(NotReached(f"node {self._welcome.member.name} has stopped responding"))
             else:
                 self._unanswered_hellos += 1
-                self._send(self._require_connection(), [Hello()])
+                self._send(self._require_connection(), [_HELLO])
 
     def _fail_calls(self, error: Exception, connection: ClientConnection | None = None) -> None:
         """Fail the unanswered calls on `connection` with `error`. If `connection` is None, fail all calls."""
@@ -673,10 +676,14 @@ class Client(Hub):
         timeout_s = self._timeout_s
         if is_enqueue:
             timeout_s += self.settings.accept_timeout  # the node itself waits this long for replication
-        timer = self._schedule_resend(ref, call, self._loop.time() + timeout_s)
-        in_flight = self._in_flight[ref] = _InFlightCall(self._loop.create_future(), call, connection, timer)
+        in_flight = self._in_flight[ref] = _InFlightCall(self._loop.create_future(), call, connection)
         self._enqueues_in_flight += is_enqueue
         try:
+            if type(call) is Enqueue:
+                await connection.upload(call)
+            if in_flight.future.done():  # the connection has failed during the upload
+                return in_flight.future.result()
+            in_flight.timer = self._schedule_resend(ref, call, self._loop.time() + timeout_s)
             # Small enqueues share a frame. Queries do not, because a node replies to one frame with one frame, and
             # their replies might not fit.
             if self._enqueues_in_flight > 1 and type(call) is Enqueue and _is_small(call):
@@ -687,7 +694,8 @@ class Client(Hub):
         finally:
             self._enqueues_in_flight -= is_enqueue
             del self._in_flight[ref]
-            in_flight.timer.cancel()
+            if in_flight.timer is not None:
+                in_flight.timer.cancel()
             if self._connection is not None:
                 if in_flight.future.cancelled():
                     self._send(in_flight.connection, [AbandonRequest(ref)])

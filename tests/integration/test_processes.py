@@ -83,7 +83,7 @@ def unsendable():
 
 
 def large():
-    return "x" * 2_000_000
+    return "x" * 17_000_000
 
 
 def exits():

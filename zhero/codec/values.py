@@ -105,7 +105,11 @@ def encode(value: object, name: str) -> bytes:
         if reason:  # Drop the cause: it adds nothing, and may have a thousand stack frames.
             raise ParamsInvalid(reason) from None
         raise ParamsInvalid(f"{name} cannot be sent: {error}") from error
-    if data.translate(None, _BIN_AND_EXT_MARKERS) != data and not _is_supported(value):
+    is_long = data[_LONG_BYTES : _LONG_BYTES + 1]
+    has_markers = (
+        _has_any(data, _BIN_AND_EXT_MARKERS) if is_long else data.translate(None, _BIN_AND_EXT_MARKERS) != data
+    )
+    if has_markers and not _is_supported(value):
         raise ParamsInvalid(_explain(value, name))
     return data
 
@@ -148,9 +152,16 @@ def _decode_checked(data: bytes, extension_depth: int) -> Any:
     hook = _UNPACK[extension_depth]
     # Only extension types need a hash check. String and bytes hashes are randomized, and at most about 200 plain 64-bit
     # numbers can share a hash.
-    if len(data) <= _SMALL_BYTES or len(data.translate(None, _EXT_MARKERS)) == len(data):
+    if len(data) <= _SMALL_BYTES or not _has_any(data, _EXT_MARKERS):
         return unpackb(data, ext_hook=hook, strict_map_key=False, timestamp=3)
     return unpackb(data, ext_hook=hook, strict_map_key=False, timestamp=3, object_pairs_hook=_dict_of)
+
+
+def _has_any(data: bytes, markers: bytes) -> bool:
+    """Return whether one of the bytes in `markers` occurs in `data`."""
+    if len(data) <= _LONG_BYTES:
+        return len(data.translate(None, markers)) != len(data)
+    return any(map(data.__contains__, markers))  # Several searches are much faster than one copy of long data.
 
 
 def _dict_of(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
@@ -366,6 +377,7 @@ _UNPACK = [partial(_unpack_extended, extension_depth) for extension_depth in ran
 
 # --- unsupported values -----------------------------------------------------------------------------------------------
 
+_LONG_BYTES = 64 * 1024
 _EXT_MARKERS = bytes((*range(0xC7, 0xCA), *range(0xD4, 0xD9)))
 """The byte values that can start a msgpack extension type."""
 _BIN_AND_EXT_MARKERS = bytes(range(0xC4, 0xC7)) + _EXT_MARKERS

@@ -47,6 +47,7 @@ from .membership.pauses import never_matches as matches_never
 from .message_router import MessageRouter
 from .replication.backup import Replicas
 from .replication.log import LocalShards
+from .replication.oversize import find_old_member
 from .replication.roles import Role
 from .replication.summaries import summarize
 from .schema.definitions import parse_definition
@@ -55,7 +56,7 @@ from .schema.events import ReportIgnored
 from .schema.exports import DecodePart, decodes_no_part
 from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, JournalContents
-from .schema.members import Incarnation, MemberInfo, ProbeResult
+from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId, ShardName
 from .schema.messages import Frame
 from .schema.queues import ANY_QUEUE
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
@@ -220,6 +221,24 @@ class Engine:
         """The replicas that this node keeps of other shards; exposed for the simulator and the tests."""
         return self._replicas
 
+    @property
+    def has_old_members(self) -> bool:
+        """Whether a member runs a release that can receive only the payloads that fit into one frame."""
+        return find_old_member(self._member_list) is not None
+
+    def is_coordinated(self, task: str) -> bool:
+        """Return whether all jobs of a task are stored in the delayed shard."""
+        return task in self._shards.own.shard.coordinated_tasks
+
+    def backups_of(self, name: ShardName) -> list[Incarnation] | None:
+        """Return the backups of one of this node's shards, or None if another node is the primary."""
+        log = self._shards.of_kind(name)
+        return None if log is None else [*log.backups]
+
+    def shard_of_run(self, job: JobId) -> ShardId | None:
+        """Return the shard that waits for the result of a job that runs on this node, or None."""
+        return self._assignments.shard_of(job)
+
     def is_for_other_code(self, call: Enqueue) -> bool:
         """Return whether the enqueued arguments suit only another member's version of the task.
 
@@ -370,6 +389,12 @@ class Engine:
         self._detect_pause(now_ms)
         self._journal.handle_persisted(ticket)
         return self._defer_processing() if more else self.process_pending(now_ms)
+
+    def handle_preloaded(self, ticket: int, now_ms: int) -> list[Effect]:
+        """Record that the `Preload` effect with the given ticket is complete."""
+        self._detect_pause(now_ms)
+        self._outbox.preloads.pop(ticket)()
+        return self._process_all(now_ms)
 
     def handle_persist_failed(self, fault: DiskFault, reason: str, now_ms: int) -> list[Effect]:
         """Handle a failed journal write. If the disk was full, the write is retried. Any other fault is permanent."""

@@ -32,8 +32,8 @@ from ..codec.schedules import SCHEDULES
 from ..codec.splicing import VALUES
 from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import Limits, Profile
-from ..core.schema.effects import Effect, Emit, Persist, Reply, Send, Start, Stop
+from ..core.limits import LARGE_BYTES, Limits, Profile
+from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
 from ..core.schema.events import EngineEvent
 from ..core.schema.gossip import Heartbeat
 from ..core.schema.ids import NodeId
@@ -54,7 +54,7 @@ from ..core.schema.requests import (
     Refusal,
     Refused,
 )
-from ..core.schema.values import TaskSpec
+from ..core.schema.values import RunReport, TaskSpec
 from ..errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid
 from . import cron
 from .alarm import Alarm
@@ -68,6 +68,8 @@ from .log_limit import EventLogger
 from .lookups import LOOKUPS, HeldLookups
 from .network.heartbeat_thread import HeartbeatConfig, HeartbeatThread
 from .network.network import Network, NetworkConfig
+from .payload_registry import PayloadRegistry
+from .preloader import Preloader
 
 if TYPE_CHECKING:
     from .journal.journal import Journal
@@ -218,7 +220,8 @@ class Driver:
                 self._log.warning("! running without a journal node=%s: %s", config.name, error)
             else:
                 incarnation = Incarnation(journal.node, journal.boot, 0)
-        self._network = Network(config, incarnation, self, self._log, self._rng)
+        self._payloads = PayloadRegistry() if self._journal is None else self._journal.payloads
+        self._network = Network(config, incarnation, self, self._log, self._rng, self._payloads)
         member, seeds = await self._network.open(stack)
         self._engine = Engine(
             replace(member, zone=setup.zone, durable_disk=setup.durable_disk and self._journal is not None),
@@ -241,6 +244,10 @@ class Driver:
         )
         self._engine.set_duration_source(self._executor.run_times)
         self._engine.set_stack_source(self._executor.stack)
+        write = None if self._journal is None else self._journal.preload
+        submit = partial(self._submit, is_preloaded=True)
+        self._preloader = Preloader(self._engine, self._network, write, submit, self._report, self._on_preloaded)
+        stack.push_async_callback(self._preloader.close)
         stack.callback(self._log_dropped_frames)
         self._executor.open()
         stack.callback(self._callers.fail_pending)
@@ -314,6 +321,15 @@ class Driver:
             if not self._apply_effects(self._engine.handle_persisted(ticket, now_ms, more=more)):
                 self._alarm.check_soon(now_ms)
             self._is_idle = not more
+
+    def _on_preloaded(self, ticket: int) -> None:
+        if self._running:
+            self._apply_and_wake(self._engine.handle_preloaded(ticket, self.clock.now_ms()))
+
+    def _report(self, reports: list[RunReport]) -> None:
+        """Pass results to the engine that were held back while they were preloaded."""
+        if self._running:
+            self._apply_and_wake(self._engine.handle_finished(reports, self.clock.now_ms(), more=True))
 
     def _on_disk_fault(self, fault: DiskFault, reason: str) -> None:
         if self._running:
@@ -422,8 +438,17 @@ class Driver:
             raise self._not_running_error()
         return self._engine.foresee_refusal(call)
 
-    def _submit(self, ref: int, call: Call) -> None:
+    def _submit(self, ref: int, call: Call, *, is_preloaded: bool = False) -> None:
         """Pass a call from this process to the engine. `ref` is the number that identifies the engine's reply."""
+        if not is_preloaded:
+            # These cheap tests spare the most common calls the preloader's own check.
+            may_be_large = type(call) is Enqueue and (
+                call.steps or call.jobs[1:2] or (call.jobs and call.jobs[0][1][LARGE_BYTES : LARGE_BYTES + 1])
+            )
+            if (may_be_large or self._preloader.calls or type(call) is Leave) and self._preloader.hold(ref, call):
+                return
+        elif not self._running:
+            return
         engine, now_ms = self._engine, self.clock.now_ms()
         if (self.lookups.is_recovering is not None or self.lookups.expects_jobs) and type(call) in LOOKUPS:
             self.lookups.on_call(ref, call, partial(self._submit, ref, call))
@@ -441,6 +466,7 @@ class Driver:
             self.wake()
 
     def _abandon(self, ref: int) -> None:
+        self._preloader.abandon(ref)
         self.lookups.forget(ref)
         self._engine.abandon_call(ref)
 
@@ -461,6 +487,7 @@ class Driver:
             or self._callers.has_batches
             or self._engine.has_more
             or self._executor.is_busy
+            or self._preloader.is_busy
         )
         return None if is_busy else self._engine.deadline_ms() or 1 << 62
 
@@ -504,7 +531,9 @@ class Driver:
         if executor.has_progress:
             effects += engine.handle_progress(executor.take_progress(), now_ms, more=True)
         if executor.finished:
-            effects += engine.handle_finished(executor.take_finished(), now_ms, more=True)
+            effects += engine.handle_finished(
+                self._preloader.filter_reports(executor.take_finished()), now_ms, more=True
+            )
         capacities = executor.capacities()
         if capacities != self._capacities:
             self._capacities = capacities
@@ -536,6 +565,7 @@ class Driver:
             self._update_heartbeat()
 
     def _on_wall_timer(self) -> None:
+        self._payloads.sweep()
         self._sync_wall_clock(self.clock.now_ms())
         self._wall_timer = self._loop.call_later(WALL_CHECK_INTERVAL_S, self._on_wall_timer)
 
@@ -687,6 +717,8 @@ class Driver:
                 case Persist():
                     if self._journal is not None:
                         self._journal.append(effect)
+                case Preload():
+                    self._preloader.execute(effect)
                 case Emit():
                     self._emit(effect.event)
                 case Stop():

@@ -71,6 +71,8 @@ class JobView:
         queue_name: The name of the job's named queue.
         expires_at: The time by which a waiting job must start, or None if it does not expire.
         reason: Why the job has not started, or None if it is running or has finished.
+        omitted_params_bytes: The size of the arguments if they are too large for a listing, and otherwise 0. `params`
+            is then empty. Look the job up by its id to get them.
     """
 
     id: str
@@ -97,6 +99,7 @@ class JobView:
     reason: WaitReason | None = None
     queue_name: str = DEFAULT_QUEUE
     expires_at: datetime | None = None
+    omitted_params_bytes: int = 0
 
     @classmethod
     def of(cls, info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
@@ -145,6 +148,7 @@ class JobView:
             reason=reason_of(info),
             queue_name=info.queue,
             expires_at=_to_datetime(info.expires_at_ms),
+            omitted_params_bytes=info.omitted_params_bytes,
         )
 
     def to_dict(self) -> dict[str, Any]:

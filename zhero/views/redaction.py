@@ -30,6 +30,11 @@ LEAVES_MAX_COUNT = 1_000
 
 If the sensitive arguments contain more values, the whole text is hidden.
 """
+VALUES_MAX_LENGTH = 64 * 1024
+"""The maximum total length of the strings and bytes that a `Redactor` searches for in a text.
+
+If the sensitive arguments are longer, the whole text is hidden. Preparing a search for megabytes takes minutes.
+"""
 DATA_MAX_DEPTH = 10
 """The maximum depth to which nested data is searched for sensitive values. Anything deeper is hidden entirely."""
 
@@ -73,9 +78,10 @@ class Redactor:
 
     def __init__(self, params: Mapping[str, Any], names: Collection[str]) -> None:
         texts: set[str] = set()
-        self._hide_all = False
+        self._hide_all, length = False, 0
         for count, leaf in enumerate(_leaves([params[name] for name in names if name in params])):
-            if count >= LEAVES_MAX_COUNT:
+            length += len(leaf) if isinstance(leaf, str | bytes) else 0
+            if count >= LEAVES_MAX_COUNT or length > VALUES_MAX_LENGTH:
                 self._hide_all = True
                 break
             texts.update(_text_forms(leaf))

@@ -20,17 +20,27 @@ from ..dispatch.unique import KeyFunctions, UniqueUpkeep, append_successors
 from ..jobs.batches import split_batch
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
-from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX, Limits
+from ..limits import (
+    CARRIED_MAX_BYTES,
+    DURATION_MAX_MS,
+    FULL_PERCENT,
+    INLINE_MAX_BYTES,
+    KEY_MAX_LENGTH,
+    PRIORITY_MAX,
+    Limits,
+)
 from ..membership.lifecycle import Stage
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.oversize import find_old_member
 from ..schema.constraints import UniqueRule
 from ..schema.definitions import Definition, parse_definition
 from ..schema.effects import Outbox
 from ..schema.entries import DeadLetterRemoved, Put
 from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId
+from ..schema.old_releases import OLD_RELEASE_ADVICE
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
@@ -146,9 +156,20 @@ class Admission:
         for job, params in call.jobs:
             if job == NO_JOB:
                 return Refused(Refusal.PARAMS_INVALID, "0 is not a valid job id")
-            if len(params) > max_bytes:
-                return Refused(Refusal.TOO_LARGE, f"the arguments are {len(params)} bytes; the limit is {max_bytes}")
-        return None
+            size = len(params)
+            if size > max_bytes:
+                return Refused(Refusal.TOO_LARGE, f"the arguments are {size} bytes; the limit is {max_bytes}")
+            if size > INLINE_MAX_BYTES and (refused := self._check_oversize(call, size)):
+                return refused
+        return self._check_oversize(call, max([len(step.params) for step in call.steps])) if call.steps else None
+
+    def _check_oversize(self, call: Enqueue, size: int) -> Refused | None:
+        """Return a refusal if a member could not receive the call's arguments, which have `size` bytes."""
+        member = find_old_member(self._member_list) if size > INLINE_MAX_BYTES else None
+        if member is None or not self._new_jobs(call.jobs):
+            return None
+        text = f"the arguments are {size} bytes, but {member.info.name} runs an earlier release"
+        return Refused(Refusal.TOO_LARGE, f"{text}; {OLD_RELEASE_ADVICE}")
 
     def check_client(self, call: Enqueue) -> Refused | None:
         """Return a refusal if this node is shutting down and a client's enqueue call has new jobs. Otherwise return

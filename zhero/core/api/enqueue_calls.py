@@ -12,9 +12,10 @@ from __future__ import annotations
 from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
-from ..limits import Limits
+from ..limits import LARGE_BYTES, MIB, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.oversize import find_old_member
 from ..schema.effects import Caller
 from ..schema.payloads import NO_PARAMS
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
@@ -29,6 +30,8 @@ from .runtime_schedule_calls import RuntimeScheduleCalls
 RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
 _EXTRA = "For a job outside the schedule, use `options(extra=True)`"
+RELAYED_CHUNKED_MAX_BYTES = 1024 * MIB
+"""The maximum total size of the large arguments in such a call. They do not count towards `RELAYED_MAX_BYTES`."""
 
 
 class EnqueueCalls:
@@ -86,7 +89,7 @@ class EnqueueCalls:
             or (spec is not None and spec.is_periodic and not call.is_extra)
             or (spec is not None and call.task in self._shards.own.shard.coordinated_tasks)
         ):
-            size = _relayed_bytes(call)
+            size = _relayed_bytes(call) - self._chunked_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
             if not self._ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
                 text = (
@@ -118,6 +121,12 @@ class EnqueueCalls:
         # The owner may have the capacity that this node lacks, and a duplicate of a unique job needs none.
         needs_owner = call.delay_ms or call.unique or call.steps or call.task in own.shard.coordinated_tasks
         return None if needs_owner or self._admission.is_draining else refused
+
+    def _chunked_bytes(self, call: Enqueue) -> int:
+        """Return how many bytes of the call would be forwarded in chunks, so that they take no space in its frame."""
+        sizes = [len(params) for _, params in call.jobs] + [len(step.params) for step in call.steps]
+        total = sum([size for size in sizes if size > LARGE_BYTES])
+        return total if 0 < total <= RELAYED_CHUNKED_MAX_BYTES and find_old_member(self._member_list) is None else 0
 
     def _may_not_know_all_tasks(self) -> bool:
         """Return whether this node has just joined, so that the owner knows better which tasks the cluster has."""

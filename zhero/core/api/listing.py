@@ -12,6 +12,7 @@ from dataclasses import replace
 from heapq import nsmallest
 
 from ..jobs.shard import Shard
+from ..limits import INLINE_MAX_BYTES
 from ..schema.effects import Caller
 from ..schema.ids import JobId
 from ..schema.payloads import NO_PARAMS
@@ -161,7 +162,14 @@ def _describe(selection: Selection, shard: Shard, job: JobId, explain: ExplainWa
     info = shard.info(job, explain(shard, job))
     if info is None or not selection.includes(info):
         return None
-    return _brief(shard, info) if selection.call.is_brief else info
+    if selection.call.is_brief:
+        return _brief(shard, info)
+    # A listing of many jobs with large arguments would otherwise transfer and decode gigabytes.
+    if len(info.params) > INLINE_MAX_BYTES and info.task != SCHEDULE_TASK:
+        record = shard.dead.get(job) or shard.peek_record(job)
+        if record is not None and record.header.sensitive == info.sensitive:  # see `_brief`
+            return replace(info, params=NO_PARAMS, omitted_params_bytes=len(info.params))
+    return info
 
 
 def _narrow(

@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from ...errors import Bug
 from ..lazy_dataclass import dataclass
+from ..limits import LARGE_BYTES
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
 from ..membership.slot_pools import SlotPool
@@ -528,6 +529,11 @@ class Assignments:
 
     # --- changes of primary -------------------------------------------------------------------------------------------
 
+    def shard_of(self, job: JobId) -> ShardId | None:
+        """Return the shard of a job that the executor has, or None if no primary waits for the job."""
+        assignment = self._in_flight.get(job)
+        return None if assignment is None else assignment.shard_id
+
     def list_for_shard(self, shard_id: ShardId) -> list[ActiveAssignment]:
         """Return this worker's jobs that belong to the given shard.
 
@@ -549,13 +555,15 @@ class Assignments:
         self._fenced[shard_id] = to
         if len(self._fenced) > FENCED_MAX_COUNT:
             del self._fenced[next(iter(self._fenced))]
-        for first in range(0, max(1, len(assignments)), ASSIGNMENTS_PER_MESSAGE):
-            part = assignments[first : first + ASSIGNMENTS_PER_MESSAGE]
+        sizes = [len(item.run.params) + len(item.report.outcome.result if item.report else b"") for item in assignments]
+        count = max(1, min(ASSIGNMENTS_PER_MESSAGE, LARGE_BYTES // max([1, *sizes])))
+        for first in range(0, max(1, len(assignments)), count):
+            part = assignments[first : first + count]
             size = 100 + sum(
                 200 + len(assignment.run.params) + len(assignment.run.checkpoint) + assignment.run.header.carried_bytes
                 for assignment in part
             )
-            more = first + ASSIGNMENTS_PER_MESSAGE < len(assignments)
+            more = first + count < len(assignments)
             self._outbox.send_reliable(to, replace(reply, assignments=part, more=more), size)
 
     def fenced_by(self, shard_id: ShardId) -> Incarnation | None:

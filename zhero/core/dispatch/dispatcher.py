@@ -32,6 +32,7 @@ from functools import partial
 
 from ...errors import Bug
 from ..jobs.permits import ReadParam
+from ..limits import LARGE_BYTES
 from ..membership.lifecycle import SERVING_STAGES
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
@@ -41,6 +42,7 @@ from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.events import FunctionMissing
+from ..schema.gossip import PROTOCOL
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
@@ -454,6 +456,9 @@ class Dispatcher:
         return assigned_count
 
     def _assign_from_shard(self, log: ShardLog, pool: SlotPool, count: int, now_ms: int) -> int:
+        member = self._member_list.members[pool.incarnation]
+        if member.protocol != PROTOCOL and log.oversize.excludes_worker(member):
+            return 0
         shard, runnable = log.shard, pool.eligible_work
         if shard.host_limits and (limited := {work for work in shard.waiting_work() if work[0] in shard.host_limits}):
             runnable = self.host_limits.runnable_work(pool)
@@ -477,7 +482,8 @@ class Dispatcher:
         for job in jobs:
             worker = self.reruns.place(log.shard, records[job], pool, now_ms) if job in records else pool
             if worker is not None:
-                self._assign_jobs(log, worker, [job], now_ms)
+                is_excluded = log.oversize.excludes_worker(self._member_list.members[worker.incarnation])
+                self._assign_jobs(log, pool if is_excluded else worker, [job], now_ms)
 
     def _assign_jobs(self, log: ShardLog, pool: SlotPool, jobs: list[JobId], now_ms: int) -> None:
         shard, key = log.shard, pool.key
@@ -493,20 +499,24 @@ class Dispatcher:
             in_flight = in_flight_batches.get(job)
             if in_flight is None:
                 record = shard.record_of(job)
-                header, attempt = record.header, record.attempt
+                header, attempt, params = record.header, record.attempt, record.params
             elif in_flight is previous:
                 immediate.append(job)
                 continue
             else:
-                header, attempt = in_flight.header, 1
-            if attempt > 1 or header.once or limiter_states or self._majority.is_enabled:
+                header, attempt, params = in_flight.header, 1, b""
+            needs_preload = params and len(params) > LARGE_BYTES and key[0] != self._member_list.local.incarnation
+            if attempt > 1 or header.once or needs_preload or limiter_states or self._majority.is_enabled:
                 replica_count = shard.replica_count_of(header)
-                if replica_count or shard.is_journaled:
+                if replica_count or shard.is_journaled or needs_preload:
                     self._start(log, key, immediate)
                     immediate = []
                     self._uncommitted_counts[key] = self._uncommitted_counts.get(key, 0) + 1
                     self._unsent[job] = log.last_index
-                    log.when_committed(replica_count, partial(self._start_after_commit, log, job, key, log.last_index))
+                    start = partial(self._start_after_commit, log, job, key, log.last_index)
+                    if needs_preload:
+                        start = partial(self._outbox.after_preload, key[0], params, start)
+                    log.when_committed(replica_count, start)
                     continue
             previous = in_flight
             immediate.append(job)

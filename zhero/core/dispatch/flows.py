@@ -30,6 +30,7 @@ from ..jobs.batches import split_batch
 from ..limits import STEPS_MAX_COUNT, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
+from ..replication.oversize import payload_limit
 from ..replication.roles import Role
 from ..schema.entries import (
     Adopted,
@@ -120,12 +121,20 @@ class WorkflowRunner:
         self._shards = shards
         self._waiters = waiters
         self._limits = limits
-        self._inputs = StepInputs(codec, limits.payload_max_bytes)
+        self._codec = codec
         self._has_all_jobs = has_all_jobs
         self._cancel = cancel
         self._budget = STEPS_PER_ITERATION  # steps that may still be processed in this loop iteration
         self._budget_at_ms = 0  # when the budget was last renewed
         self.resume_at_ms: int | None = None  # when to continue with deferred work; None if there is none
+
+    @property
+    def _max_bytes(self) -> int:
+        return payload_limit(self._member_list, self._limits)
+
+    @property
+    def _inputs(self) -> StepInputs:
+        return StepInputs(self._codec, self._max_bytes)
 
     @property
     def has_changes(self) -> bool:
@@ -304,7 +313,7 @@ class WorkflowRunner:
         except InputTooLarge as error:
             reason = (
                 f"the step's arguments, including the results of earlier steps, are at least {error.size_bytes} bytes, "
-                f"more than the {self._limits.payload_max_bytes} allowed {_ADVICE}"
+                f"more than the {self._max_bytes} allowed {_ADVICE}"
             )
             self._reject_step(log, graph, number, reason, now_ms)
             return
@@ -322,7 +331,7 @@ class WorkflowRunner:
         self, log: ShardLog, graph: WorkflowGraph, step: StepSpec, params: bytes, now_ms: int
     ) -> None:
         """Start a step that runs once for each element of a list. `params` are the arguments that all jobs share."""
-        elements, max_bytes = self._inputs.elements(graph, step), self._limits.payload_max_bytes
+        elements, max_bytes = self._inputs.elements(graph, step), self._max_bytes
         if elements is None:
             problem = "is not a list"
         elif len(elements) > STEPS_MAX_COUNT:
@@ -380,7 +389,7 @@ class WorkflowRunner:
         except InputTooLarge as error:
             reason = (
                 f"the results of the step's jobs total at least {error.size_bytes} bytes, more than the "
-                f"{self._limits.payload_max_bytes} allowed {_ADVICE}"
+                f"{self._max_bytes} allowed {_ADVICE}"
             )
             if consumers != {0}:
                 self._reject_step(log, graph, number, reason, now_ms)

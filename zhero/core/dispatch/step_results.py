@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..jobs.shard import Shard
-from ..limits import FRAME_MAX_BYTES
+from ..limits import PAYLOAD_MAX_BYTES
 from ..schema.entries import DeadLettered, StepCompleted
 from ..schema.payloads import ENCODED_NONE
 from ..schema.records import JobRecord
@@ -35,7 +35,7 @@ def entry_for_success(shard: Shard, record: JobRecord, outcome: Outcome, now_ms:
     if step.is_result_used is False:
         return StepCompleted(job, not_kept("no step of the workflow uses this result"), now_ms)
     # No value of `max_payload` allows such a list, so not even a retry with other settings needs more of its elements.
-    if step.is_element and shard.steps.sizes[step.flow].element_bytes.get(step.number, 0) > FRAME_MAX_BYTES:
+    if step.is_element and shard.steps.sizes[step.flow].element_bytes.get(step.number, 0) > PAYLOAD_MAX_BYTES:
         return StepCompleted(job, not_kept("the results of the mapped step exceed max_payload"), now_ms)
     max_bytes = shard.limits.jobs_max_bytes
     if shard.live_bytes - record.size + len(outcome.result) > max_bytes + max_bytes * OVERDRAFT_PERCENT // 100:

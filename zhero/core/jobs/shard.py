@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from ..limits import Limits
+from ..limits import LARGE_BYTES, Limits
 from ..schema.entries import (
     Adopted,
     Assigned,
@@ -173,7 +173,8 @@ class Shard(JobQueue):
             self.lineage.known[entry.log_id] = self.last_index
             for job, _ in entry.jobs:
                 origins[job] = origin
-        if header.is_unshared:
+        # Packing would copy large arguments. A job that has them is the only job of its entry.
+        if header.is_unshared or (entry.jobs and entry.jobs[0][1][LARGE_BYTES : LARGE_BYTES + 1]):
             self._insert_records(entry)
             return
         prefix = self.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)

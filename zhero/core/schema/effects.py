@@ -7,16 +7,19 @@ itself.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
+from ..limits import LARGE_BYTES
 from .events import EngineEvent
 from .ids import JobId
 from .journal import JournalOp
 from .members import Incarnation, MemberInfo
 from .messages import Frame, Message
 from .pending_work import PendingWork
-from .requests import Answer, ClientResponse, PeerResponse, estimate_answer_bytes
+from .requests import Answer, ClientResponse, JobResult, PeerResponse, estimate_answer_bytes
 from .values import Run
 
 
@@ -117,7 +120,16 @@ class Emit:
     event: EngineEvent
 
 
-Effect = Send | SendToEndpoint | Connect | Disconnect | Probe | Start | Stop | Reply | Persist | Emit
+@dataclass(slots=True)
+class Preload:
+    """Copy a large payload to a member, and then call `Engine.handle_preloaded`, even if the copy has failed."""
+
+    ticket: int
+    to: Incarnation
+    value: bytes
+
+
+Effect = Send | SendToEndpoint | Connect | Disconnect | Probe | Preload | Start | Stop | Reply | Persist | Emit
 
 
 class PeerCaller(NamedTuple):
@@ -152,7 +164,7 @@ class Outbox:
             bytes.
     """
 
-    __slots__ = ("_effects", "_starts", "listening", "pending_work", "reliable", "unreliable")
+    __slots__ = ("_effects", "_starts", "_ticket", "listening", "pending_work", "preloads", "reliable", "unreliable")
 
     def __init__(self) -> None:
         self.pending_work = PendingWork()
@@ -161,6 +173,8 @@ class Outbox:
         self.reliable: dict[Incarnation, list[tuple[Message, int]]] = {}
         self._effects: list[Effect] = []
         self._starts: list[Run] = []
+        self._ticket = 0
+        self.preloads: dict[int, Callable[[], None]] = {}  # what to do when a `Preload` is complete, by ticket
 
     def send(self, to: Incarnation, message: Message) -> None:
         """Send a message to a member or a client. The message may be lost."""
@@ -172,6 +186,12 @@ class Outbox:
             self.reliable[to].append((message, estimated_bytes))
         else:
             self.reliable[to] = [(message, estimated_bytes)]
+
+    def after_preload(self, to: Incarnation, value: bytes, send: Callable[[], None]) -> None:
+        """Call `send` when a member has a large payload, so that other messages do not wait behind the transfer."""
+        self._ticket += 1
+        self.preloads[self._ticket] = send
+        self._effects.append(Preload(self._ticket, to, value))
 
     def start(self, runs: list[Run]) -> None:
         """Ask the executor to start these jobs in the given order."""
@@ -188,9 +208,15 @@ class Outbox:
         if isinstance(caller, int):
             self._effects.append(Reply(caller, answer))
         elif isinstance(caller, PeerCaller):
-            self.send_reliable(
-                caller.incarnation, PeerResponse(caller.ref, answer, more), estimate_answer_bytes(answer)
+            to, response, size = (
+                caller.incarnation,
+                PeerResponse(caller.ref, answer, more),
+                estimate_answer_bytes(answer),
             )
+            if size > LARGE_BYTES and isinstance(answer, JobResult) and len(answer.outcome.result) > LARGE_BYTES:
+                self.after_preload(to, answer.outcome.result, partial(self.send_reliable, to, response, size))
+            else:
+                self.send_reliable(to, response, size)
         else:
             self.send(caller[0], ClientResponse(caller[1], answer, more))
 

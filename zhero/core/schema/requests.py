@@ -605,7 +605,13 @@ class AbandonRequest:
 
 @dataclass(slots=True)
 class Hello:
-    """The first message from a client. The node replies with `Welcome`."""
+    """The first message from a client. The node replies with `Welcome`.
+
+    Attributes:
+        can_fetch_payloads: Whether the client can receive payloads in chunks. False for zhero 0.2.0.
+    """
+
+    can_fetch_payloads: bool = False
 
 
 @dataclass(slots=True)

@@ -434,6 +434,7 @@ class JobInfo:
         waits_for: The task names of the workflow steps that this job is waiting for. If the job represents a whole
             workflow, these are the workflow's active steps.
         carried: The name-value headers that were stored with the job, such as a trace context.
+        omitted_params_bytes: The size of the arguments if a listing has left them out, and otherwise 0.
         wait: Why the job has not started, unless its state and its due time show that.
         step: The job's position in its workflow. Set only in a listing of that workflow.
         queue: The name of the job's named queue.
@@ -466,6 +467,7 @@ class JobInfo:
     step: StepSpec | None = None
     queue: str = DEFAULT_QUEUE
     expires_at_ms: int = 0
+    omitted_params_bytes: int = 0
 
     @property
     def sort_key(self) -> SortKey:

@@ -18,6 +18,7 @@ from ...core.schema.journal import JournalContents, consistent_subset
 from ...errors import DataDirInvalid, DataDirLocked
 from .data_dir import DATABASE_FILE, LOCK_FILE, RENAMED_DATABASE_FILE
 from .journal import QUARANTINE_PREFIX, system_boot_id
+from .payload_files import PayloadFiles
 from .tables import VERSION, Tables, is_damage
 from .wal import find_wal_damage
 
@@ -78,7 +79,7 @@ def read_journal(folder: Path) -> StoredJournal:
                 shutil.copyfile(folder / (RENAMED_DATABASE_FILE if is_renamed else DATABASE_FILE), copy)
                 if (folder / wal).exists():
                     shutil.copyfile(folder / wal, copy.with_name(wal))
-            journal = _read_copy(folder, copy)
+                journal = _read_copy(folder, copy)
     except (sqlite3.Error, OSError) as error:
         raise DataDirInvalid(f"can't read the journal in {folder}: {error}") from error
     for segment in journal.contents.segments if journal.damage else ():
@@ -99,7 +100,8 @@ def _locked(folder: Path) -> Generator[None]:
 
 def _read_copy(folder: Path, file: Path) -> StoredJournal:
     journal = StoredJournal(folder, NodeId(b""), "", JournalContents(), [])
-    tables, wal = Tables(DATABASE_FILE, journal.damage), file.with_name(f"{DATABASE_FILE}-wal")
+    tables = Tables(DATABASE_FILE, journal.damage, PayloadFiles(folder))
+    wal = file.with_name(f"{DATABASE_FILE}-wal")
     if not file.stat().st_size and wal.exists() and wal.stat().st_size:
         journal.damage.append(f"{file.name} is empty, but {wal.name} is not")
     with contextlib.closing(sqlite3.connect(file, isolation_level=None)) as db:

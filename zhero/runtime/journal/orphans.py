@@ -6,6 +6,7 @@ The caller must first lock the journal's directory with `DataDir`. Inspection do
 from __future__ import annotations
 
 import contextlib
+import shutil
 import sqlite3
 from collections.abc import Collection
 from pathlib import Path
@@ -15,6 +16,7 @@ from ...core.limits import Limits
 from ...core.recovery import rebuild_shard
 from ...core.schema.ids import NodeId
 from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, sync_directory
+from .payload_files import PAYLOADS_DIR, PayloadFiles, payload_bytes
 from .tables import VERSION, Tables
 
 INSPECT_MAX_BYTES = 32 * 1024 * 1024
@@ -54,13 +56,13 @@ def inspect_journal(folder: Path) -> JournalSummary:
         if (folder / RENAMED_DATABASE_FILE).exists() and not file.exists():  # an earlier inspection was killed
             (folder / RENAMED_DATABASE_FILE).rename(file)
         size = sum(path.stat().st_size for path in (file, file.with_name(f"{DATABASE_FILE}-wal")) if path.exists())
-        if size > INSPECT_MAX_BYTES:
+        if size + payload_bytes(folder) > INSPECT_MAX_BYTES:
             return JournalSummary(None)
         db = sqlite3.connect(file, isolation_level=None)
     except (sqlite3.Error, OSError):
         return JournalSummary(None)
     damage: list[str] = []
-    tables = Tables(DATABASE_FILE, damage)
+    tables = Tables(DATABASE_FILE, damage, PayloadFiles(folder))
     try:
         db.execute("PRAGMA locking_mode = EXCLUSIVE")  # so that the WAL index needs no file
         (version,) = db.execute("PRAGMA user_version").fetchone()
@@ -113,3 +115,4 @@ def remove_journal(folder: Path) -> None:
     sync_directory(folder)
     for name in (f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm", DELETED_DATABASE_FILE):
         (folder / name).unlink(missing_ok=True)
+    shutil.rmtree(folder / PAYLOADS_DIR, ignore_errors=True)  # the next node removes what is left
