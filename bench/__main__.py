@@ -21,7 +21,7 @@ from .measure import format_number
 
 SCRIPTS = (
     *("throughput", "baseline", "local", "latency", "scale", "memory", "startup", "members", "journal", "delayed"),
-    *("enqueue_methods", "loop_blocking", "encryption", "web", "dashboard", "peers"),
+    *("history", "enqueue_methods", "loop_blocking", "encryption", "web", "dashboard", "peers"),
 )
 EXIT_UNAVAILABLE = 3
 """Exit code of a script that cannot run on this machine."""

@@ -33,6 +33,7 @@ runtime.payload_registry
 views runtime.callers runtime.journal runtime.alarm runtime.lookups
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 runtime.preloader
+history
 exports queries tasks runtime.driver
 hub runtime.adoption runtime.lifecycle
 admin client node hosting.child_process

@@ -57,6 +57,7 @@ from .errors import (
     TooMany,
     ZheroError,
 )
+from .history.views import DeployView, HistoryPage, LastRuns, Timeline, TimelinePoint
 from .hosting.serving import run, serve
 from .node import Node
 from .producer.default import enqueue_sync
@@ -73,6 +74,7 @@ from .tasks.middleware import Carry, EnqueueContext, Middleware
 from .tasks.schedule_api import Plan
 from .tasks.task import Task
 from .tasks.unique import Unique
+from .views.attempts import AttemptView, StepView
 from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
 from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView
@@ -84,11 +86,13 @@ from .views.queues import QueueView
 from .tasks.decorator import task, task_from
 
 __all__ = [
+    "AttemptView",
     "Backoff",
     "Carry",
     "Client",
     "ClusterView",
     "Context",
+    "DeployView",
     "Draft",
     "EnqueueContext",
     "Event",
@@ -96,6 +100,8 @@ __all__ = [
     "EventsDropped",
     "Flow",
     "FlowStep",
+    "HistoryPage",
+    "LastRuns",
     "StepFailure",
     "Job",
     "JobEvent",
@@ -118,8 +124,11 @@ __all__ = [
     "QueueLength",
     "StatsView",
     "QueueView",
+    "StepView",
     "Task",
     "TaskEvent",
+    "Timeline",
+    "TimelinePoint",
     "Unique",
     "current",
     "enqueue_sync",

@@ -38,6 +38,7 @@ from .cluster.secrets import PLAIN, Keyring
 from .codec import frames as wire
 from .core.api.flows import check_releases
 from .core.lazy_dataclass import dataclass
+from .core.schema.history import AskHistory, HistoryReplies
 from .core.schema.members import Incarnation
 from .core.schema.messages import Frame, Message, Rejected
 from .core.schema.old_releases import is_old_release
@@ -642,6 +643,8 @@ class Client(Hub):
                 continue
             if type(call) is Enqueue and call.steps and (refused := check_releases(call, [self._welcome.member])):
                 return refused  # An older node would drop the workflow's options without an error.
+            if type(call) is AskHistory and self._welcome.member.version.startswith(("0.1.", "0.2.")):
+                return HistoryReplies([], [self._welcome.member.name])  # That node could not decode the call.
             try:
                 answer = await self._ask(connection, call)
             except NotReached:

@@ -314,7 +314,7 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
 async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
     """Return a job's state as a dict for an HTTP response. Omit arguments and errors, which can be confidential."""
     try:
-        job = await node.job(job_id)
+        job = await node.queued_job(job_id)
         return {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}
     except JobNotFound:  # the job has finished, or never existed
         pass

@@ -44,8 +44,10 @@ from .core.schema.search import Stage
 from .core.schema.values import JobInfo, Queue, SortKey
 from .diagnostics.spelling import closest_match
 from .errors import Bug, JobNotFound, NotReached, ParamsInvalid, TaskInvalid
+from .history import queries as history_queries
 from .queries.failures import FailureGroups, apply_to_all, group_failures, has_error
 from .queries.filters import check_text, has_stage, parse_stage
+from .tasks.history_api import HistoryApi
 from .tasks.internals import internals
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_event_loop
 from .tasks.options import time_left_ms
@@ -82,7 +84,7 @@ def _make_sync(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> C
     return wait
 
 
-class Hub(ScheduleApi):
+class Hub(HistoryApi):
     """The common base class of `Node` and `Client`.
 
     Each async operation has a blocking version whose name ends in `_sync`, such as `result_sync`. Use it in threads
@@ -304,10 +306,61 @@ class Hub(ScheduleApi):
         return await self._change_failed(ListJobs(name, dead=True, text=text), error, DiscardDeadLetter)
 
     async def job(self, job_id: str) -> JobView:
-        """Return a snapshot of an unfinished job or a dead letter.
+        """Return a snapshot of a job, with its attempts. A finished job comes from the history.
 
         Args:
             job_id: The id of the job.
+
+        Raises:
+            JobNotFound: The job is unknown, or has finished and is no longer in the history.
+        """
+        try:
+            view = await self.queued_job(job_id)
+        except JobNotFound as error:
+            return (await self._find_finished(job_id, error))[0]
+        return await history_queries.with_attempts(self.ask, view)
+
+    async def run_again(self, job_id: str) -> Job[Any]:
+        """Enqueue a new job with the task, the arguments and the queue of a finished job from the history.
+
+        Args:
+            job_id: The id of the finished job.
+
+        Returns:
+            A handle to the new job, which has a new id.
+
+        Raises:
+            JobNotFound: The job is unknown, or is no longer in the history.
+            ParamsInvalid: The job has not finished, or the history does not have its complete arguments.
+            ZheroError: Any other error that `enqueue` raises.
+        """
+        try:
+            view, queue = await self._find_finished(job_id, JobNotFound(f"job {job_id!r} is not in the history"))
+        except JobNotFound:
+            if (await self.queued_job(job_id)).state == "dead":
+                raise
+            raise ParamsInvalid(f"job {job_id} has not finished, so it cannot run again yet") from None
+        if not view.can_run_again:
+            raise ParamsInvalid(f"job {job_id} cannot run again: {history_queries.why_not_again(view)}")
+        options = self._default_options(view.name).routed(queue=queue, extra=True if view.number else None)
+        (job,) = await self._enqueue(view.name, [view.params], options)
+        return job
+
+    async def _find_finished(self, job_id: str, not_found: JobNotFound) -> tuple[JobView, str | None]:
+        """Return a job from the history and the queue that was chosen for it, or raise `not_found`."""
+        if not isinstance(job_id, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
+            raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
+        found = await history_queries.find(self.ask, parse_job_id(job_id), job_id)
+        # The history does not have a custom id that is very long or contains a sensitive value.
+        if not found.rows and (job := await self._find_by_key(job_id)) is not None:
+            found = await history_queries.find(self.ask, job)
+        view = found.finished_view()
+        if view is None:
+            raise JobNotFound(f"{not_found} (no history from {', '.join(found.silent)})") if found.silent else not_found
+        return view, found.own_queue()
+
+    async def queued_job(self, job_id: str) -> JobView:
+        """Return a snapshot of an unfinished job or a dead letter, without reading the history. For internal use.
 
         Raises:
             JobNotFound: The job is unknown, or has finished and is not a dead letter.
@@ -520,7 +573,7 @@ class Hub(ScheduleApi):
     # --- the cluster ----------------------------------------------------------------------------------------------
 
     async def stats(self) -> StatsView:
-        """Return the job counters of the cluster, which each member keeps from the time it starts.
+        """Return the job counters of the cluster, which continue through a rolling restart.
 
         The attribute `silent` of the result names the members that did not reply.
         """
@@ -586,6 +639,11 @@ class Hub(ScheduleApi):
     retry_failed_sync = _make_sync(retry_failed)
     discard_failed_sync = _make_sync(discard_failed)
     job_sync = _make_sync(job)
+    queued_job_sync = _make_sync(queued_job)
+    run_again_sync = _make_sync(run_again)
+    history_sync = _make_sync(HistoryApi.history)
+    last_runs_sync = _make_sync(HistoryApi.last_runs)
+    timeline_sync = _make_sync(HistoryApi.timeline)
     stack_sync = _make_sync(stack)
     queue_length_sync = _make_sync(queue_length)
     cancel_sync = _make_sync(cancel)

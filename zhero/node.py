@@ -33,11 +33,12 @@ from .core.schema.values import TaskSpec
 from .core.schema.workflows import WORKFLOW_TASK
 from .diagnostics.logger import LOG
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
+from .history.service import HistoryConfig
 from .hub import Hub
 from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
 from .runtime.clock import Clock
 from .runtime.driver import Driver, DriverSetup, open_journal_in
-from .runtime.execution.context import RUNNING, redact_current
+from .runtime.execution.context import RUNNING, current_notes, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.handlers import Handler
@@ -145,6 +146,9 @@ class Node(Hub):
             process. "power" also covers a power loss, at the cost of a disk sync. "memory" writes nothing to disk.
         durable_disk: Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the
             leader and as backups. Defaults to True if the node has a journal and `join` is not set.
+        history: How long finished jobs stay in the history file beside the journal, in seconds or as a `timedelta`.
+            Defaults to seven days. With False, they are kept only in memory, for their `result_ttl`.
+        history_bytes: The size limit of that file, in bytes or as a text. Defaults to "256MiB".
         runtime_dir: The directory in which processes on this host discover one another. Defaults to a private directory
             of this user.
         secret: The shared secret that every member and client must have; see `zhero keygen`. To rotate it, pass several
@@ -196,6 +200,8 @@ class Node(Hub):
         data_dir: str | Path | None = None,
         durability: str | None = None,
         durable_disk: bool | None = None,
+        history: bool | float | timedelta | None = None,
+        history_bytes: int | str | None = None,
         runtime_dir: str | Path | None = None,
         secret: str | Iterable[str] | None = None,
         secret_file: str | Path | None = None,
@@ -236,6 +242,8 @@ class Node(Hub):
             data_dir=data_dir,
             durability=durability,
             durable_disk=durable_disk,
+            history=history,
+            history_bytes=history_bytes,
             runtime_dir=runtime_dir,
             secret=secret if secret is None or isinstance(secret, str) else list(secret),
             secret_file=secret_file,
@@ -373,7 +381,10 @@ class Node(Hub):
         if severity not in SEVERITIES and severity not in COLOURS:
             known = ", ".join([*SEVERITIES, *COLOURS])
             raise ParamsInvalid(f"log: unknown severity or colour {severity!r}; expected one of {known}")
-        self._log.log_task_message(SEVERITIES.get(severity, logging.INFO), redact_current(str(message)), severity)
+        level, text = SEVERITIES.get(severity, logging.INFO), redact_current(str(message))
+        self._log.log_task_message(level, text, severity)
+        if (notes := current_notes()) is not None:
+            notes.add_line(logging.getLevelName(level), text)
 
     # --- starting and stopping ----------------------------------------------------------------------------------------
 
@@ -435,6 +446,7 @@ class Node(Hub):
             zone=config.zone or "",
             durable_disk=config.durable_disk,
             clock=self._clock(),
+            history=HistoryConfig(config.data_dir, config.history, config.history_bytes) if config.history else None,
         )
         driver = Driver(setup, self._handlers, self._log)
         stack.callback(self._unregister)
@@ -711,6 +723,8 @@ class Node(Hub):
         if self._driver is None and (parent := parent_node()) is not None:
             return await parent.ask(call)
         driver = self._running()
+        if driver.running_jobs and type(call) is Enqueue:
+            _note_children(call)
         if asyncio.get_running_loop() is driver.loop:
             return await driver.ask(call)
         return await asyncio.wrap_future(driver.ask_soon(call))
@@ -719,7 +733,10 @@ class Node(Hub):
         """Send a call to the engine from any thread, and return a future of its reply."""
         if self._driver is None and (parent := parent_node()) is not None:
             return parent.ask_soon(call)
-        return self._running().ask_soon(call)
+        driver = self._running()
+        if driver.running_jobs and type(call) is Enqueue:
+            _note_children(call)
+        return driver.ask_soon(call)
 
     def check_enqueue(self, call: Enqueue) -> None:
         """Raise the error with which this node would refuse an enqueue call now. Safe to call from any thread."""
@@ -768,6 +785,12 @@ def _with_failure_tasks(tasks: Iterable[Task]) -> list[Task]:
         if handler is not None and all(other.name != handler.name for other in found):
             found.append(handler)
     return found
+
+
+def _note_children(call: Enqueue) -> None:
+    """Record in the history that the current job, if there is one, has enqueued these jobs."""
+    if (notes := current_notes()) is not None:
+        notes.add_children(call.jobs)
 
 
 def _parse_drain_timeout(timeout: object) -> float:

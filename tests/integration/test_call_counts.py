@@ -23,7 +23,7 @@ BASELINE = {
         "accept": 82,
         "pending work": 26,
         "assign": 30,
-        "run": 34,
+        "run": 40,
         "finish": 38,
     },
     "start, journal": {

@@ -120,8 +120,8 @@ def test_custom_id_identifies_the_job_in_every_call(job_id: str, task: str, id_h
     assert job.result_sync(TIMEOUT_S) == id_hub.result_sync(job_id, TIMEOUT_S) == job_id
     again = id_hub.enqueue_sync(task, id=job_id)
     assert (again.id, again.existed, again.result_sync(TIMEOUT_S)) == (job_id, True, job_id)
-    with pytest.raises(zhero.JobNotFound):
-        id_hub.job_sync(job_id)  # the job has finished
+    finished = id_hub.job_sync(job_id)
+    assert (finished.state, finished.result) == ("succeeded", job_id)
 
 
 def test_job_operations_accept_a_custom_id(

@@ -40,9 +40,11 @@ class Expectations:
         warnings: Patterns of the log warnings that are justified in this scenario.
         prompt: A pattern of the tasks whose enqueues must not wait for the failure detection.
         loss: Whether the scenario destroys every copy of some jobs, which zhero must then report.
+        keeps_history: Whether nodes only stop gracefully while others stay, so that the job history must be complete.
     """
 
     gap_s: float = 20.0
     warnings: tuple[str, ...] = ()
     prompt: str = ""
     loss: bool = False
+    keeps_history: bool = False

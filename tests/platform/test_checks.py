@@ -59,6 +59,7 @@ SAVED = run(outcome=None, resumed_from=0) + event("saved", 3, task="job", key="1
 SLOW_ENQUEUE = event("accepted", 8, task="job", key="1", expect="anything", sent=1, due=1)
 
 FAULTY = {
+    "history lists a run twice": ("history", run(task="step") + event("job_history", 99, asked_at=99, keys=["1", "1"])),
     "job never runs": ("lost", accepted()),
     "job is killed and not restarted": ("lost", accepted() + run(outcome=None) + fault(3)),
     "stored job disappears": ("lost", accepted(expect="stored")),
@@ -98,6 +99,7 @@ FAULTY = {
 }
 
 SOUND = {
+    "history lists a run once": run(task="step") + event("job_history", 99, asked_at=99, keys=["1"]),
     "job runs once": accepted() + run(),
     "planned failure is retried": accepted() + run(outcome="planned") + run(at=4),
     "killed run restarts": accepted() + run(outcome=None) + fault(2.2) + run(at=5, process="b"),

@@ -52,7 +52,9 @@ def judge(title, scenario, logs):
     output = {file.stem: file.read_text(errors="replace") for file in logs.glob("*.out")}
     history = History(EventReader(logs / "events.jsonl").read(), output)
     began = history.time_of("begin", history.time_of("aborted", 0.0))
-    findings = check(history, Expectations(scenario.gap_s, scenario.warnings, scenario.prompt, scenario.loss))
+    findings = check(
+        history, Expectations(scenario.gap_s, scenario.warnings, scenario.prompt, scenario.loss, scenario.keeps_history)
+    )
     if not (history["aborted"] or (history["state"] and history.accepted)):
         findings.append(Finding("aborted", "the run accepted no jobs or did not reach its end", began))
     groups = defaultdict(list)

@@ -294,8 +294,16 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
     yield from ((f"param {key}", safe_repr(value)) for key, value in job.params.items())
     if job.parent is not None:
         yield "part of", job.parent
+    if job.enqueued_by is not None:
+        yield "enqueued by", job.enqueued_by
+    if job.state == "succeeded":
+        yield "result", job.result if isinstance(job.result, str) else safe_repr(job.result)
     if job.error is not None:
         yield "error", job.error
+    for attempt in job.attempts:
+        outcome = attempt.status if attempt.error is None else f"{attempt.status}: {attempt.error}"
+        yield f"attempt {attempt.number}", f"on {attempt.node}, {attempt.duration_ms:,.1f} ms, {outcome}"
+        yield from ((f"log {attempt.number}", line) for line in attempt.log)
 
 
 def _describe_state(job: JobView) -> Iterator[str]:

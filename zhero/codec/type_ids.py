@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..core.schema import entries, exports, gossip, messages, requests
+from ..core.schema import entries, exports, gossip, history, messages, requests
 
 TYPE_IDS: dict[type, int] = {
     requests.ClientRequest: 1,
@@ -80,6 +80,8 @@ TYPE_IDS: dict[type, int] = {
     exports.StageRestore: 53,
     exports.CommitRestore: 54,
     exports.FindRestore: 55,
+    history.AskHistory: 62,
+    history.HistoryReplies: 63,
     # answers
     requests.Refused: 64,
     requests.Accepted: 65,

@@ -246,6 +246,8 @@ class Draining:
             if not (busy or self._has_reported_wait):
                 self._report_wait(now_ms)
             return
+        if is_draining and self._calls.history.delays_leaving():
+            return
         if now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._shards.has_role(Role.VERIFYING):
             return
         if self._stop_by_ms is None:

@@ -34,6 +34,7 @@ from functools import partial
 from random import Random
 
 from ..errors import Bug
+from .api.history_port import HistoryPort
 from .components import Components
 from .dispatch.calendar import NextCronTime, no_cron_times
 from .dispatch.step_inputs import NO_VALUE_CODEC, ValueCodec
@@ -54,6 +55,7 @@ from .schema.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.events import ReportIgnored
 from .schema.exports import DecodePart, decodes_no_part
+from .schema.history import HistoryHooks
 from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId, ShardName
@@ -159,6 +161,9 @@ class Engine:
         self._journal = components.journal
         self._recovery = components.recovery
         self._draining = components.draining
+        self.history = HistoryPort(
+            self._member_list, self._calls.history, self._inspection.counters, self._inspection.waits
+        )
         self.has_more = False  # A call of `process_pending` must follow.
         self._pause_checked_at_ms = -1
         self._seeds, self._has_older_local_node = seeds, has_older_local_node
@@ -265,6 +270,10 @@ class Engine:
     def set_drop_counts(self, counts: dict[str, int]) -> None:
         """Set the runtime's counts of rejected connections and dropped frames, by reason, for the statistics."""
         self._inspection.dropped = counts
+
+    def set_history_hooks(self, hooks: HistoryHooks) -> None:
+        """Connect the engine to the node's job history."""
+        self._calls.history.hooks, self._reports.record_ending = hooks, hooks.record_ending
 
     def set_stack_source(self, stack_of: Callable[[JobId], str]) -> None:
         """Set the function that returns the stack trace of a running job, or "" if the job does not run here."""
@@ -460,6 +469,17 @@ class Engine:
         self._detect_pause(now_ms)
         if self._assignments.handle_cannot_stop(job):
             self._waiters.handle_cannot_cancel(job)
+        return self._process_all(now_ms)
+
+    def handle_history_reply(self, ticket: int, data: bytes, now_ms: int) -> list[Effect]:
+        """Handle the reply of this node's history to a request from `HistoryHooks.serve`."""
+        self._detect_pause(now_ms)
+        self._calls.history.handle_local_reply(ticket, data)
+        return self._process_all(now_ms)
+
+    def handle_history_handed_over(self, now_ms: int) -> list[Effect]:
+        """Continue the graceful shutdown, which `HistoryHooks.may_leave` has delayed."""
+        self._detect_pause(now_ms)
         return self._process_all(now_ms)
 
     def set_wall_clock_offset(self, offset_ms: int, now_ms: int) -> list[Effect]:

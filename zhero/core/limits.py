@@ -257,5 +257,7 @@ BOUNDS: dict[str, tuple[float, float]] = {
     "max_bytes": (1, 1024 * 1024 * MIB),
     "id_ttl": (1, 10 * 365 * 24 * 3600),
     "max_payload": (1, PAYLOAD_MAX_BYTES),
+    "history": (0, 10 * 365 * 24 * 3600),
+    "history_bytes": (MIB, 1024 * 1024 * MIB),
 }
 """The minimum and maximum of each numeric setting. Times are in seconds."""

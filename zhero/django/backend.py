@@ -89,6 +89,7 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
     child_memory: Any = None
     result_ttl: Any = None
     reenqueue_on_error: Any = None
+    history: Any = None
     sensitive: Any = field(default=None, hash=False)
     middleware: Any = field(default=None, hash=False)
     version: Any = None
@@ -413,7 +414,7 @@ async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
 
     Return `(view, None)` if the job is unfinished or has failed, and `(None, result)` if the job succeeded.
     """
-    view = asyncio.ensure_future(hub.job(job_id))
+    view = asyncio.ensure_future(hub.queued_job(job_id))
     lookups: list[asyncio.Future[Any]] = [view]
     try:
         await asyncio.wait(lookups, timeout=LOOKUP_HEAD_START_S)

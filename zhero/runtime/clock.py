@@ -96,6 +96,10 @@ class Clock:
         """Return the wall clock time in milliseconds since the epoch. A job's `run_at` is compared with this time."""
         return self._wall_ns() / NS_PER_MS
 
+    def time_of_day_s(self) -> float:
+        """Return the wall clock time in seconds since the epoch, including the time that a test has skipped."""
+        return (self._wall_ns() + self._skipped_ns) / 1e9
+
     def seconds_until(self, at_ms: int) -> float:
         """Return how many seconds to sleep until `now_ms() >= at_ms`, rounded up by at most one microsecond."""
         remaining_ns = at_ms * NS_PER_MS - (self._origin_ns + self._steady_ns())

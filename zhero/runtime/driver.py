@@ -56,6 +56,7 @@ from ..core.schema.requests import (
 )
 from ..core.schema.values import RunReport, TaskSpec
 from ..errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid
+from ..history.service import HistoryConfig, HistoryService
 from . import cron
 from .alarm import Alarm
 from .blocking import in_thread
@@ -116,6 +117,7 @@ class DriverSetup:
             the user did not explicitly ask for a journal.
         zone: The node's failure domain, or an empty string.
         durable_disk: Whether the journal outlives the node. It is ignored if the journal cannot be opened.
+        history: Where and how long finished jobs are kept.
         clock: The clock to use, or None for a clock that starts at the current wall time.
     """
 
@@ -134,6 +136,7 @@ class DriverSetup:
     zone: str = ""
     durable_disk: bool = False
     clock: Clock | None = None
+    history: HistoryConfig | None = None
 
 
 def open_journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> Journal:
@@ -190,6 +193,8 @@ class Driver:
             logger=logger,
             result_max_bytes=setup.limits.payload_max_bytes,
         )
+        self.running_jobs = self._executor.running_jobs
+        """A live view of the ids of the jobs that run on this node."""
 
     # --- start and stop -----------------------------------------------------------------------------------------------
 
@@ -242,6 +247,12 @@ class Driver:
             decode_part=decode_part,
             pools=[*setup.pools],
         )
+        history = setup.history or HistoryConfig()
+        self._history = HistoryService(
+            history._replace(folder=None) if self._journal is None else history,
+            *(self._engine, self.clock, self.ask, self._apply_and_wake),
+        )
+        stack.push_async_callback(self._history.close)
         self._engine.set_duration_source(self._executor.run_times)
         self._engine.set_stack_source(self._executor.stack)
         write = None if self._journal is None else self._journal.preload
@@ -275,10 +286,15 @@ class Driver:
         The temporary node notifies its peers that it will leave the cluster soon.
         """
         self._engine.become_recovery_node()
-        self.start([])
+        self._start([])
 
     def start(self, specs: list[TaskSpec]) -> None:
         """Start the node with these task definitions. Call this in the same loop iteration in which `open` returned."""
+        self._history.start()
+        self._executor.record_attempt = self._history.recorder.record_attempt
+        self._start(specs)
+
+    def _start(self, specs: list[TaskSpec]) -> None:
         self._running = True
         self._callers.open()
         self._network.listen()
@@ -344,6 +360,7 @@ class Driver:
         self.update_listening()
         self._executor.restart_children()
         self._callers.define(specs)
+        self._history.sample()
         self._apply_effects(self._engine.set_tasks(specs, self.clock.now_ms()))
         self.wake()
 
@@ -356,6 +373,7 @@ class Driver:
             A future that resolves to a `LeaveResult` once the node has left the cluster.
         """
         self.before_leaving()
+        self._history.begin_leaving()
         self._executor.stop_children_within(drain_s)
         if self._journal is not None:
             self._executor.finish_within(drain_s)
@@ -364,6 +382,7 @@ class Driver:
     def _stop_stepping(self) -> None:
         self._running = False
         self._callers.close()
+        self._history.stop()
         self.lookups.pending.clear()
         self._alarm.close()
         for handle in (self._step_handle, self._heartbeat_timer, self._wall_timer):
@@ -497,7 +516,9 @@ class Driver:
 
     def skip(self, ms: int) -> None:
         """Move the clock forward by `ms` milliseconds and process what has become due."""
+        self._history.sample()
         self.clock.skip(ms)
+        self._history.sample()
         self._alarm.set(None, 0)  # the timer was set before the clock jumped
         self._step(check_deadline=True)
 

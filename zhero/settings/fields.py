@@ -22,6 +22,7 @@ from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, unmet_requirement
 from ..core.limits import BOUNDS, CLUSTER_PATTERN, NAME_MAX_LENGTH, PROFILES
 from ..core.schema.queues import QUEUES_MAX_COUNT
 from .queues import parse_queues
+from .sizes import parse_size
 
 AUTO, NO_DATA = "auto", "none"
 """The special values of the `data_dir` setting.
@@ -33,6 +34,8 @@ JOURNAL_ROOT = ".zhero"
 PARTITIONS = ("available", "majority")
 DURABILITIES = ("memory", "process", "power")
 JOIN_MAX_COUNT = 100
+HISTORY_S = 7 * 24 * 3600.0
+"""The default retention period of the job history."""
 STUCK_AFTER_BOUNDS_S = (2, 24 * 3600)
 """The minimum and maximum of the setting `stuck_after`, in seconds.
 
@@ -81,6 +84,22 @@ def _queues(name: str, raw: object, base: Path) -> dict[str, int]:
             f'1 to {QUEUES_MAX_COUNT} different queue names with at least one slot each, such as "default:8,video:1"'
         )
     return queues
+
+
+def _history(name: str, raw: object, base: Path) -> float:
+    if isinstance(raw, bool):
+        return HISTORY_S if raw else 0.0
+    try:
+        return _seconds(name, raw, base)
+    except InvalidSetting as error:
+        raise InvalidSetting(f"true, false, or {error}") from None
+
+
+def _size(name: str, raw: object, base: Path) -> int:
+    (minimum, maximum), size = BOUNDS[name], parse_size(raw)
+    if size is not None and minimum <= size <= maximum:
+        return size
+    raise InvalidSetting(f'a size such as "256MiB", or a number of bytes, from {minimum} to {maximum}')
 
 
 def _flag(name: str, raw: object, base: Path) -> bool:
@@ -250,6 +269,8 @@ VALIDATORS: dict[str, Callable[[str, object, Path], object]] = {
     "data_dir": _data_dir,
     "durability": _durability,
     "durable_disk": _flag,
+    "history": _history,
+    "history_bytes": _size,
     "runtime_dir": _path,
     "secret": _secret,
     "secret_file": _path,
@@ -263,6 +284,8 @@ ENV_PARSERS: dict[Callable[[str, object, Path], object], Callable[[str], object]
     _paths: _split_paths,
     _integer: parse_number,
     _seconds: parse_number,
+    _size: parse_number,
+    _history: lambda text: flag if isinstance(flag := _parse_flag(text), bool) else parse_number(text),
     _endpoints: _split_commas,
     _secret: _split_commas,
     _allow: _split_commas,

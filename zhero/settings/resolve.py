@@ -31,6 +31,7 @@ from ..cluster.text_files import decode_text
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import (
     JOIN_TIMEOUT_MS,
+    MIB,
     NAME_MAX_LENGTH,
     PORT_COUNT,
     SOLO_AFTER_MS,
@@ -41,7 +42,7 @@ from ..core.limits import (
 from ..diagnostics.spelling import closest_match
 from ..errors import ConfigError
 from ..views.redaction import redact_keys
-from .fields import ENV_PARSERS, JOURNAL_ROOT, VALIDATORS, InvalidSetting, is_service_link
+from .fields import ENV_PARSERS, HISTORY_S, JOURNAL_ROOT, VALIDATORS, InvalidSetting, is_service_link
 from .process_kind import id_of_test_run, is_gunicorn, is_reloader, is_test
 
 PREFIX = "ZHERO_"
@@ -110,6 +111,9 @@ class Settings:
             process. With "power", it also survives a power loss. With "memory", only its replicas protect it.
         durable_disk: Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the
             leader and as backups. The default is true for a node that has a journal and no `join` setting.
+        history: The time in seconds for which finished jobs stay in the history file. With 0 or false, the node keeps
+            them only in memory, for their `result_ttl`.
+        history_bytes: The size limit of the history file, in bytes or as a text such as "256MiB".
         runtime_dir: The directory through which nodes on one host discover each other. The default is private to the
             user.
         secret: The shared secret that peers and clients must have. If several are given, the node listens with the
@@ -155,6 +159,8 @@ class Settings:
     data_dir: Path | None
     durability: str
     durable_disk: bool
+    history: float
+    history_bytes: int
     runtime_dir: Path | None
     secret: Secret | None
     secret_file: Path | None
@@ -291,6 +297,7 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
         values["solo_after"] = JOIN_TIMEOUT_MS / 1000
     _choose_security(values, origins, sources)
     _require_journal_for_durable_disk(values, origins)
+    _require_journal_for_history(values, origins)
     wants_journal = origins["durability"] != "default" and values["durability"] != "memory"
     # The journal is on by default, except in a test run or when the project cannot be identified reliably.
     is_optional = origins["data_dir"] == origins["durability"] == "default" and (
@@ -344,6 +351,19 @@ def _choose_slots(values: dict[str, Any], origins: dict[str, str], sources: list
 
 def _has_journal(values: Mapping[str, Any]) -> bool:
     return values["data_dir"] is not None and values["durability"] != "memory"
+
+
+def _require_journal_for_history(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
+    """Raise `ConfigError` if a history file is configured while another setting disables the journal."""
+    given = next((name for name in ("history", "history_bytes") if origins[name] != "default"), None)
+    for name, disabling_value in (("data_dir", None), ("durability", "memory")):
+        is_disabled = origins[name] != "default" and values[name] == disabling_value
+        # The auto-reloader's own node has no journal, whatever the settings are.
+        if given and values["history"] and is_disabled and not is_reloader():
+            raise ConfigError(
+                f"{given} ({origins[given]}): the history is stored beside the journal, but {name} ({origins[name]}) "
+                "disables the journal: remove one of the two settings, or set history = false"
+            )
 
 
 def _require_journal_for_durable_disk(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
@@ -434,6 +454,8 @@ def _defaults(config: _ProjectConfig) -> dict[str, Any]:
         "data_dir": None,
         "durability": "process",
         "durable_disk": False,
+        "history": HISTORY_S,
+        "history_bytes": 256 * MIB,
         "runtime_dir": None,
         "secret": None,
         "secret_file": None,

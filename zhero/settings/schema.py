@@ -20,6 +20,7 @@ _CHOICES: Mapping[str, tuple[str, ...]] = {
     "partition": PARTITIONS,
     "durability": DURABILITIES,
 }
+_SECOND_TYPES = {"history": "boolean", "history_bytes": "string"}
 _STRING: dict[str, Any] = {"type": "string"}
 _STRING_OR_LIST: dict[str, Any] = {"anyOf": [_STRING, {"type": "array", "items": _STRING}]}
 _TYPES: Mapping[object, dict[str, Any]] = {
@@ -60,6 +61,8 @@ def _schema_for(name: str, hint: Any) -> dict[str, Any]:
         result["pattern"] = f"^{CLUSTER_PATTERN}$"
     if value_type in (int, float):
         result["minimum"], result["maximum"] = BOUNDS.get(name, STUCK_AFTER_BOUNDS_S)
+    if name in _SECOND_TYPES:
+        result["type"] = [result["type"], _SECOND_TYPES[name]]
     return result
 
 

@@ -97,6 +97,7 @@ class TaskOptions(TypedDict, total=False):
     child_memory: int | str | None
     result_ttl: float | timedelta
     reenqueue_on_error: bool
+    history: bool
     sensitive: Collection[str]
     middleware: Iterable[MiddlewareLike]
     version: int

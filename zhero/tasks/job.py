@@ -41,6 +41,7 @@ from ..core.schema.requests import (
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import Bug, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, TaskInvalid, ZheroError
+from ..history import queries as history_queries
 from ..runtime.execution.context import RUNNING
 from ..views.finished import finished_view
 from ..views.models import JobView
@@ -57,6 +58,8 @@ R_co = TypeVar("R_co", covariant=True)
 BATCH_MAX_COUNT = Limits().batch_max_count
 FOLLOW_POLL_S = 0.3
 """The interval at which `Job.follow` polls the job."""
+STORED_OUTCOME_WAIT_S = 1.0
+"""How long `Job.view` waits for the stored outcome of a job that is neither queued nor in the history."""
 _SMALL_TYPES = frozenset((type(None), bool, int, float))
 
 
@@ -576,11 +579,24 @@ class Job(Generic[R_co]):
         return answer.done
 
     async def view(self) -> JobView:
-        """Return a snapshot of the job's current state.
+        """Return a snapshot of the job's current state, with its attempts. A finished job comes from the history.
 
         Raises:
-            JobNotFound: The cluster no longer has the job, because it has finished.
+            JobNotFound: The job has finished, is no longer in the history, and its result has expired (`result_ttl`).
         """
+        try:
+            view = await self._queued_view()
+        except JobNotFound:
+            if (finished := (await history_queries.find(self._channel.ask, self._id)).finished_view()) is not None:
+                return finished
+            # The history has dropped the job, or its worker runs a release without a history.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(STORED_OUTCOME_WAIT_S):
+                    return finished_view(self.id, self.task, (await self._request_outcome()).outcome, None)
+            raise
+        return await history_queries.with_attempts(self._channel.ask, view)
+
+    async def _queued_view(self) -> JobView:
         await self._wait_submitted()
         answer = await self._channel.ask(FindJob(self._id))
         if not isinstance(answer, JobList) or not answer.jobs:
@@ -610,7 +626,7 @@ class Job(Generic[R_co]):
             while not ended.done():
                 current: JobView | None = previous
                 try:
-                    current = await self.view()
+                    current = await self._queued_view()
                 except (JobNotFound, NotReached):
                     pass  # the job is just finishing, or is moving to another node
                 if current != previous and current is not None and current.state != "dead" and not ended.done():
@@ -625,7 +641,7 @@ class Job(Generic[R_co]):
     async def _final_view(self, previous: JobView | None, outcome: Outcome) -> JobView:
         if outcome.status is not Status.SUCCEEDED:
             with suppress(JobNotFound, NotReached):
-                if (view := await self.view()).state == "dead":
+                if (view := await self._queued_view()).state == "dead":
                     return view
         return finished_view(self.id, self.task, outcome, previous)
 

@@ -62,7 +62,7 @@ _SPECIAL_SPELLINGS = {"to_announce": "announce"}
 # These entries override the search for the most similar name, which would suggest the wrong option.
 _PREFERRED_SUGGESTIONS = {"retry": "retries"}
 """A map from a common misspelling of an option to the option name that the error message suggests instead."""
-NEWER_THAN_TASK_CLASSES = ("queue", "expires", "on_failure")
+NEWER_THAN_TASK_CLASSES = ("history", "queue", "expires", "on_failure")
 """The options whose names a task class of zhero 0.2.0 could use for its own attributes and methods."""
 # Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
 _NEVER_SUGGESTED = frozenset(
@@ -400,6 +400,7 @@ _PARSERS: dict[str, Callable[[object], Any]] = {
     "child_memory": child_options.parse_memory,
     "result_ttl": duration_ms,
     "reenqueue_on_error": flag,
+    "history": flag,
     "sensitive": _names,
     "middleware": middleware.parse_middleware,
     "version": _version,
@@ -419,6 +420,7 @@ _SPEC_FIELDS = {
     "expires": "expires_ms",
     "unique": "unique",
     "reenqueue_on_error": "reenqueue_on_error",
+    "history": "history",
     "sensitive": "sensitive",
     "frequency": "frequency_ms",
     "result_ttl": "result_ttl_ms",

@@ -108,6 +108,7 @@ class Task(TaskInternals):
             as a size such as "1GiB". None means no limit.
         result_ttl: How long the result of a finished job stays available.
         reenqueue_on_error: Whether a periodic task stays scheduled after a failed run.
+        history: Whether finished jobs are written to the history file. If not, they are known for `result_ttl`.
         sensitive: Names of parameters whose values are redacted from job lists, dead letters, logs, events and errors.
         unique: Which jobs count as duplicates. With True, jobs are duplicates if all their arguments are equal. With a
             parameter name or a tuple of names, only those arguments are compared. Enqueueing a duplicate returns the
@@ -153,6 +154,7 @@ class Task(TaskInternals):
     child_memory: int | str | None = None
     result_ttl: float | timedelta = 60
     reenqueue_on_error: bool = True
+    history: bool = True
     sensitive: Collection[str] = ()
     middleware: Iterable[MiddlewareLike] = ()
     version: int = 0

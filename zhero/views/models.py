@@ -23,6 +23,7 @@ from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Sco
 from ..core.schema.workflows import is_never
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.cron import in_zone, split_zone
+from .attempts import AttemptView, StepView
 from .limits import LimitView
 from .losses import LossView
 from .pauses import PauseView
@@ -64,7 +65,7 @@ class JobView:
         status: The outcome of the last finished run, such as "failed" or "timed_out", or None if there is none.
         error: The error type and message of the last finished run.
         traceback: The traceback of that error, from the process that ran the job.
-        ended_at: The time at which the last run finished. Set only if the job has failed permanently.
+        ended_at: The time at which the last run finished. Set only if the job has finished.
         progress: The progress that the current run reported with `zhero.current().progress(...)`, or None.
         waits_for: The task names of the workflow steps that this job waits for. If the job is a step, up to three of
             its dependencies are listed. If the job represents a whole workflow, its running or ready steps are listed.
@@ -73,6 +74,13 @@ class JobView:
         reason: Why the job has not started, or None if it is running or has finished.
         omitted_params_bytes: The size of the arguments if they are too large for a listing, and otherwise 0. `params`
             is then empty. Look the job up by its id to get them.
+        step: The job's position in its workflow, if it is known.
+        attempts: The finished attempts that the history has recorded, oldest first. Empty in lists of jobs.
+        enqueued_by: The id of the job that enqueued this job, if the history has recorded one. None in lists of jobs.
+        schedule: For a finished job, the name of its periodic task, or "plan:" and the name of its dynamic schedule.
+        result: The return value of a finished job, with "(hidden)" in place of `sensitive` values.
+        is_truncated: Whether the history has shortened the arguments or the result of a finished job.
+        can_run_again: Whether the job has finished, and the history has the arguments that `run_again` needs.
     """
 
     id: str
@@ -100,6 +108,13 @@ class JobView:
     queue_name: str = DEFAULT_QUEUE
     expires_at: datetime | None = None
     omitted_params_bytes: int = 0
+    step: StepView | None = None
+    attempts: tuple[AttemptView, ...] = ()
+    enqueued_by: str | None = None
+    schedule: str | None = None
+    result: Any = None
+    is_truncated: bool = False
+    can_run_again: bool = False
 
     @classmethod
     def of(cls, info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
@@ -146,6 +161,7 @@ class JobView:
             progress=progress,
             waits_for=info.waits_for,
             reason=reason_of(info),
+            step=None if info.step is None else StepView.of(info.step),
             queue_name=info.queue,
             expires_at=_to_datetime(info.expires_at_ms),
             omitted_params_bytes=info.omitted_params_bytes,
@@ -400,7 +416,7 @@ class ClusterView:
 
 @dataclass(frozen=True, slots=True)
 class StatsView:
-    """The job counters of the cluster. Each member counts from the time at which it started.
+    """The job counters of the cluster. A member that stops gracefully hands its counters to one that stays.
 
     The counters are "enqueued", "started", "succeeded", "retried", "dead", "cancelled" and "expired".
 
@@ -443,6 +459,8 @@ View = (
     | MemberView
     | PlanView
     | PauseView
+    | AttemptView
+    | StepView
     | LossView
     | LimitView
     | QueueView

@@ -1,6 +1,6 @@
 """The checker. A check is a function of a `History` and `Expectations` that yields findings."""
 
-from . import alarms, delivery, limits, losses, requests, schedules
+from . import alarms, delivery, job_history, limits, losses, requests, schedules
 
 CHECKS = (
     delivery.lost_jobs,
@@ -9,6 +9,7 @@ CHECKS = (
     delivery.forbidden_runs,
     delivery.lost_checkpoints,
     losses.loss_reports,
+    job_history.job_history,
     limits.concurrency,
     limits.rates,
     limits.order,

@@ -19,7 +19,7 @@ def steady(cluster):
     time.sleep(3)
 
 
-@scenario("rolling", web(3))
+@scenario("rolling", web(3), keeps_history=True)
 @scenario("rolling-latency", web(3), platforms=("pods",), round_trip_ms=30)
 @scenario("rolling-ipv6", web(3), platforms=("pods",), server="uvicorn", ipv6=True, unavailable=ipv6_unavailable)
 def rolling(cluster):
@@ -42,7 +42,7 @@ def rolling_surge(cluster):
     roll(cluster, surge=3, unavailable=0)
 
 
-@scenario("blue-green", web(2), server="uvicorn")
+@scenario("blue-green", web(2), server="uvicorn", keeps_history=True)
 def blue_green(cluster):
     """A second set of instances starts, then all old ones stop at once."""
     old = cluster.live()

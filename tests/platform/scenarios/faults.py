@@ -66,7 +66,7 @@ def fill(cluster, volume):
     time.sleep(2)
 
 
-@on_pods("full-disk", small_disk, warnings=(r"^! journal disk full",))
+@on_pods("full-disk", small_disk, warnings=(r"^! journal disk full", r"^! history is incomplete"))
 def full_disk(cluster):
     """Another program fills the volume of one pod for eight seconds, and takes any space that becomes free."""
     fill(cluster, "shop-0")
@@ -79,7 +79,12 @@ def before_the_handoff(finding, history):
 FULL_STORE = Known("error", "jobs are refused until the nodes have left the full disk", "QueueFull", before_the_handoff)
 
 
-@on_pods("full-disk-stores", small_stores, warnings=(r"^! journal disk full",), known=(FULL_STORE,))
+@on_pods(
+    "full-disk-stores",
+    small_stores,
+    warnings=(r"^! journal disk full", r"^! history is incomplete"),
+    known=(FULL_STORE,),
+)
 def full_disk_stores(cluster):
     """The volume of the owner, whose journal is required, is full for eight seconds. The other store takes over."""
     owner = cluster.owner()

@@ -25,7 +25,7 @@ class Scenario:
         without: requests that the load leaves out.
         env: variables for all instances.
         unavailable: returns a reason to skip the scenario, or an empty string.
-        gap_s, warnings, prompt, loss: see `Expectations`.
+        gap_s, warnings, prompt, loss, keeps_history: see `Expectations`.
     """
 
     name: str
@@ -44,6 +44,7 @@ class Scenario:
     warnings: tuple[str, ...] = ()
     prompt: str = ""
     loss: bool = False
+    keeps_history: bool = False
     known: tuple[Known, ...] = ()
     unavailable: Callable = str
 

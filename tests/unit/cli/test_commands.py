@@ -18,6 +18,7 @@ from zhero.cli.main import main
 from zhero.cli.parser import build_parser
 from zhero.client import Client
 from zhero.codec import values as codec
+from zhero.core.schema.history import AskHistory, HistoryReplies
 from zhero.core.schema.ids import NO_JOB, IdSource, JobId, NodeId, format_job_id
 from zhero.core.schema.members import Incarnation, MemberInfo, MemberState
 from zhero.core.schema.requests import (
@@ -67,6 +68,8 @@ class FakeClient(Client):
         self.ids = iter(IdSource(1).take, None)
 
     async def ask(self, call: Call) -> Answer:
+        if isinstance(call, AskHistory):  # The fake cluster keeps no history.
+            return HistoryReplies([])
         self.calls.append(call)
         return self._answer_to(call)
 

@@ -79,6 +79,7 @@ from zhero.core.schema.gossip import (
     SyncMembers,
     TaskTable,
 )
+from zhero.core.schema.history import AskHistory, HistoryReplies, HistoryReply
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.losses import ShardLoss
 from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardId, ShardSummary
@@ -320,6 +321,7 @@ CALLS: list[Call] = [
     StageRestore(JOB, JobId(13), 2, b"\x91\x90", 500),
     CommitRestore(JOB, JobId(13), 3, 500),
     FindRestore(JOB),
+    AskHistory(b"request", MEMBER.incarnation),
     PauseJobs("send_email", b"\x81\xa1n\x07", 60_000, True, {"n": "7"}),
 ]
 LOSS = ShardLoss(ShardId("delayed", PEER, 2), PEER, "web-2", 12, 1_800_000_000_000, awaits_journal=True)
@@ -355,6 +357,7 @@ ANSWERS: list[Answer] = [
     ExportState([MemberSnapshot(ME, "web-1", True, [ME, PEER], ["own", "delayed"], 500)], ["web-2"]),
     ExportPage(CHUNK, "delayed", True, [PAUSE], ["web-2"]),
     RestoreState(JobId(13), 2),
+    HistoryReplies([HistoryReply(MEMBER, b"reply")], ["web-2"]),
 ]
 MESSAGES: list[Message] = [
     AbandonRequest(3),

@@ -233,6 +233,8 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         "DATA_DIR": "data",
         "DURABILITY": "power",
         "DURABLE_DISK": "true",
+        "HISTORY": "3600",
+        "HISTORY_BYTES": "2MiB",
         "RUNTIME_DIR": "run",
         "SECRET": "the first passphrase, the second passphrase",
         "SECRET_FILE": "",
@@ -271,6 +273,8 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         ("data_dir", project / "data"),
         ("durability", "power"),
         ("durable_disk", True),
+        ("history", 3600.0),
+        ("history_bytes", 2 * 1024 * 1024),
         ("runtime_dir", project / "run"),
         ("secret", Secret(("the first passphrase", "the second passphrase"))),
         ("secret_file", None),
@@ -301,6 +305,8 @@ def test_paths_in_a_settings_file_are_relative_to_that_file(project: Path, monke
         stuck_after = 30
         zone = "rack-7"
         durable_disk = true
+        history = false
+        history_bytes = "1GiB"
         partition = "majority"
         quorum = 3
         drain_timeout = 2

@@ -16,6 +16,7 @@ import pytest
 
 from zhero.codec.values import decode, encode
 from zhero.core.limits import DURATION_MAX_MS, Limits
+from zhero.core.schema.history import AskHistory, HistoryReplies
 from zhero.core.schema.ids import JobId, NodeId, format_job_id, keyed_id
 from zhero.core.schema.members import Incarnation, MemberInfo
 from zhero.core.schema.payloads import ENCODED_NONE
@@ -399,7 +400,7 @@ def test_view_method_returns_the_current_job_state(hub: FakeHub) -> None:
 @pytest.mark.parametrize("ask", [Job.cancel, Job.view, Job.result], ids=str)
 def test_unknown_job_raises_jobnotfound(ask: Callable[[Job[Any]], Awaitable[Any]], hub: FakeHub) -> None:
     refused = Refused(Refusal.UNKNOWN_JOB, format_job_id(JobId(7)))
-    hub.answers |= {CancelJob: refused, FindJob: refused, AwaitResult: refused}
+    hub.answers |= {CancelJob: refused, FindJob: refused, AwaitResult: refused, AskHistory: HistoryReplies([])}
 
     async def main() -> None:
         await ask(make_job(hub))

@@ -23,6 +23,7 @@ from ..replication.primary import Replicator
 from ..replication.roles import Role
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.exports import CommitRestore, DecodePart, FindRestore, StageRestore
+from ..schema.history import AskHistory
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.requests import (
@@ -48,6 +49,7 @@ from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls
 from .exports import Exports, refuse_old_members
 from .gather import CLUSTER_QUERIES, EXPORT_QUERIES, Gather
+from .history_calls import HistoryCalls
 from .inspection import Inspection
 from .job_calls import JobCalls
 from .listing import PagedAnswers
@@ -143,6 +145,7 @@ class Calls:
             outbox,
             on_paused,
         )
+        self.history = HistoryCalls(member_list, replies, profile, outbox)
         self._restores = Restores(
             member_list, shards, admission, replies, decode_part, has_all_jobs, cluster.set_pauses
         )
@@ -157,6 +160,7 @@ class Calls:
             StopTask: schedules.route,
             StartTask: schedules.route,
             PauseJobs: cluster.pause,
+            AskHistory: self.history.ask,
             **dict.fromkeys(CLUSTER_QUERIES, cluster.query),
             **dict.fromkeys(EXPORT_QUERIES, cluster.query_export),
             **dict.fromkeys(_RESTORE_CALLS, self._route_restore),
@@ -211,7 +215,7 @@ class Calls:
             or majority.is_awaiting_first_lease
             or (self._shards.own.role is not Role.SERVING and not will_refuse and not _is_scheduled_run(call))
         )
-        return is_not_ready and not isinstance(call, CLUSTER_QUERIES)
+        return is_not_ready and not isinstance(call, (*CLUSTER_QUERIES, AskHistory))
 
     def _defer(self, caller: Caller, call: Call) -> None:
         """Store a call until the node is ready to handle it. Refuse the call if too many calls are already waiting."""
@@ -237,6 +241,8 @@ class Calls:
             self._outbox.pending_work.cluster = True
         if isinstance(message.call, CLUSTER_QUERIES):
             self._cluster.answer_member(sender, message, now_ms)
+        elif isinstance(message.call, AskHistory):
+            self.history.ask(PeerCaller(sender, message.ref), message.call, now_ms)
         else:
             self._handle_forwarded(PeerCaller(sender, message.ref), message.call, now_ms)
 
@@ -246,6 +252,7 @@ class Calls:
         """
         if not self.routing.handle_response(sender, message, now_ms):
             self._gather.handle_response(sender, message, now_ms)
+            self.history.handle_response(sender, message)
             self._outbox.pending_work.cluster = True
 
     def _handle_forwarded(self, caller: PeerCaller, call: Call, now_ms: int) -> None:
@@ -326,6 +333,7 @@ class Calls:
     def process_pending(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""
         self._cluster.process_pending(now_ms)
+        self.history.process_pending(now_ms)
 
     def tick(self, now_ms: int) -> None:
         """Time out the enqueue calls that wait for replication, and continue job listings and restores."""
@@ -339,6 +347,8 @@ class Calls:
         delayed = self._shards.delayed
         if self._exports.by_id or (delayed is not None and delayed.shard.restores.indexed):
             others += [self._exports.deadline_ms(), self._restores.deadline_ms()]
+        if self.history.queries:
+            others.append(self.history.deadline_ms())
         return earliest(self.routing.deadline_ms(), self._gather.deadline_ms(), self._pages.deadline_ms(), *others)
 
     @property

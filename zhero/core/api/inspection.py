@@ -42,6 +42,7 @@ from ..schema.requests import (
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.search import BytesSearch, ParamsSearch
 from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Pause, Queue
+from .history_port import ClusterCounters
 from .listing import Pages, list_pages
 from .minutes import MinuteHistory
 from .selection import Selection
@@ -80,7 +81,7 @@ class Inspection:
         self._member_list = member_list
         self._reachability = reachability
         self._shards = shards
-        self._counters = counters
+        self.counters = ClusterCounters(counters)
         self._since_ms = now_ms
         self._orphans = orphaned_shards
         self._search_params = search_params
@@ -182,7 +183,7 @@ class Inspection:
         return JobCounts(queues)
 
     def stats(self, call: GetStats, now_ms: int) -> Stats:
-        counters, durations = self._counters, self.durations
+        counters, durations = self.counters.current(), self.durations
         totals = {name: sum(counts[name] for counts in counters.values()) for name in COUNTERS}
         if call.task is not None:
             counters = {task: counts for task, counts in counters.items() if task == call.task}
@@ -197,8 +198,9 @@ class Inspection:
             backlog = self._backlog(now_ms) if call.task is None else None
             waits = {task: list(cells) for task, cells in self.waits.items() if task in tasks}
             lag_ms = max(self.loop_lags_ms, default=0)
+            own = {task: dict(counts) for task, counts in self.counters.own.items() if task in tasks}
             members.append(
-                MemberStats(self._member_list.local.info, tasks, durations_ms, backlog, waits, lag_ms, *reported)
+                MemberStats(self._member_list.local.info, own, durations_ms, backlog, waits, lag_ms, *reported)
             )
         minutes = [] if call.task is None else self.minutes.counts_for(call.task, now_ms)
         return Stats(totals, tasks, [], dict(self.dropped), members, minutes, *reported)

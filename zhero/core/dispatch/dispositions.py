@@ -81,6 +81,7 @@ class Dispositions:
                 in_flight is not None
                 and report.attempt == 1
                 and report.disposition is succeeded
+                and report.outcome.failure is None  # the history needs the record of a skipped job
                 and (in_flight.worker is worker or in_flight.worker == worker)
                 and job not in done
             ):

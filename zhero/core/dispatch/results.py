@@ -10,7 +10,7 @@ wait for the job, and the components for broadcast jobs and periodic tasks.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -23,7 +23,7 @@ from ..schema.events import DeadLetterDropped, JobFinished, JobQueued
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
-from ..schema.records import FinishedBatch
+from ..schema.records import FinishedBatch, JobRecord
 from ..schema.validation import is_valid_progress
 from ..schema.values import Header, Outcome, Progress, RunReport, Status
 from .dispatcher import Dispatcher
@@ -68,6 +68,7 @@ class ReportRouter:
         self._scheduler = scheduler
         self._outbox = outbox
         self._backups = backups
+        self.record_ending: Callable[[JobRecord, Outcome, int], None] | None = None  # see `HistoryHooks`
         self._early: list[tuple[Incarnation, RunsFinished]] = []
         self._early_until_ms: int | None = None  # None if there are no early reports
 
@@ -223,6 +224,10 @@ class ReportRouter:
                     finished_job.outcome,
                     finished_job.at_ms,
                 )
+            # The worker records its own successes, except those of a broadcast.
+            has_run = record.worker is not None and not is_gathered and record.header.scope == "any"
+            if self.record_ending is not None and not (has_run and finished_job.outcome.status is Status.SUCCEEDED):
+                self.record_ending(record, finished_job.outcome, finished_job.number)
             if finished_job.evicted is not None:
                 displaced = finished_job.evicted
                 self._outbox.emit(DeadLetterDropped(displaced.job, displaced.header.task))
@@ -248,6 +253,9 @@ class ReportRouter:
             return
         status = outcomes[0].status
         self._waiters.count_finished(header.task, outcomes[0], len(jobs))
+        if status is not Status.SUCCEEDED and self.record_ending is not None:
+            for record, outcome in zip(batch.records, outcomes, strict=False):
+                self.record_ending(record, outcome, 0)
         if self._outbox.listening or status is not Status.SUCCEEDED:
             runs = [(record.attempt, record.started_at_ms) for record in batch.records] or [(1, 0)] * len(jobs)
             for job, outcome, (attempt, started_at_ms) in zip(jobs, outcomes, runs, strict=True):

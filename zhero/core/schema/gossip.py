@@ -27,6 +27,8 @@ LINEAGE_PROTOCOL = 3
 """The first protocol version in which members report which logs their shards include."""
 PLACEMENT_PROTOCOL = 3
 """The first protocol version in which members hand shards off to members with durable disks."""
+HISTORY_PROTOCOL = 3
+"""The first protocol version in which members keep a job history."""
 OLDEST_PROTOCOL = 2
 """The oldest protocol version that this node supports, which is the version of the previous release.
 

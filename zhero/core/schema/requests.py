@@ -26,6 +26,7 @@ from .exports import (
     RestoreState,
     StageRestore,
 )
+from .history import AskHistory, HistoryReplies
 from .ids import NO_JOB, JobId
 from .losses import ShardLoss
 from .members import MemberInfo, MemberState
@@ -285,6 +286,7 @@ Call = (
     | StageRestore
     | CommitRestore
     | FindRestore
+    | AskHistory
 )
 
 # --- answers ------------------------------------------------------------------------------------------------------
@@ -563,6 +565,7 @@ Answer = (
     | ExportState
     | ExportPage
     | RestoreState
+    | HistoryReplies
 )
 
 # --- messages that carry calls and answers ----------------------------------------------------------------------------
@@ -659,6 +662,8 @@ def estimate_answer_bytes(answer: Answer) -> int:
         return 100 * len(answer.tasks) + 200 + sum(250 * len(member.tasks) + 200 for member in answer.members)
     if isinstance(answer, JobResult):
         return len(answer.outcome.result) + 500
+    if isinstance(answer, HistoryReplies):
+        return sum(len(reply.data) + 500 for reply in answer.replies) + 200
     if isinstance(answer, ExportPage):
         return LINK_FRAME_BYTES  # A page has a frame of its own.
     return 1_000

@@ -137,6 +137,7 @@ class TaskSpec:
         queue: The name of the queue of the task's jobs.
         expires_ms: How long after its due time a job may still start; 0 means no limit.
         on_failure: The task that is enqueued when a job has failed for good, or None.
+        history: Whether finished jobs are written to the history file.
     """
 
     # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
@@ -165,6 +166,7 @@ class TaskSpec:
     queue: str = DEFAULT_QUEUE
     expires_ms: int = 0
     on_failure: FailureHandler | None = None
+    history: bool = True
 
     @property
     def is_periodic(self) -> bool:

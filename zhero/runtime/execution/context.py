@@ -24,6 +24,7 @@ from ...core.schema.values import Progress, Run, Status
 from ...errors import Interrupted, NotRunning, ParamsInvalid
 from ...views.redaction import Redactor
 from ..cron import in_zone
+from .attempt_notes import AttemptNotes
 from .progress import parse_progress
 from .results import Raised, decode_params
 
@@ -35,12 +36,24 @@ class RunningJob:
         stop: The reason why the job must stop early, or None.
         interrupted: Whether the job must stop because the node is stopping. The job's outcome is then ignored.
         zone: The time zone of the task's cron expression, or "".
+        notes: The log lines and enqueued jobs for the history, or None if there are none.
         sensitive: The names of the parameters whose values are redacted.
         reported: Whether middleware has sent the job's error to an error tracker.
         result: The task's return value, for middleware. The attribute is missing until the task has returned.
     """
 
-    __slots__ = ("_is_last_attempt", "interrupted", "node", "reported", "result", "run", "sensitive", "stop", "zone")
+    __slots__ = (
+        "_is_last_attempt",
+        "interrupted",
+        "node",
+        "notes",
+        "reported",
+        "result",
+        "run",
+        "sensitive",
+        "stop",
+        "zone",
+    )
 
     result: Any
 
@@ -54,6 +67,7 @@ class RunningJob:
         self.sensitive = sensitive
         self.reported = self.interrupted = False
         self.stop: Status | None = None
+        self.notes: AttemptNotes | None = None
 
     @property
     def is_last_attempt(self) -> bool:
@@ -310,6 +324,16 @@ def pending_save() -> concurrent.futures.Future[str]:
 def _raise_if_not_saved(error: str) -> None:
     if error:
         raise NotRunning(error)
+
+
+def current_notes() -> AttemptNotes | None:
+    """Return the history notes of the current job, or None outside a job."""
+    running = RUNNING.get(None)
+    if running is None:
+        return None
+    if running.notes is None:
+        running.notes = AttemptNotes()
+    return running.notes
 
 
 def redact_current(text: str) -> str:

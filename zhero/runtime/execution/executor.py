@@ -110,7 +110,7 @@ class _ActiveRun(SlotHolder):
         self.zone = handler.zone
         self.sensitive = handler.sensitive_in(run) if run.header.sensitive else handler.sensitive
         self.reported = self.interrupted = False
-        self.stop = None
+        self.stop = self.notes = None
         self.slots = slots
         self.has_slot = True
         self.wait_count = 0
@@ -167,6 +167,8 @@ class Executor:
         )
         self.started: list[JobId] = []
         self.finished: list[RunReport] = []
+        self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] = lambda *attempt: None
+        """Receives each run that has started and finished, with its report, end time and duration."""
         self.run_times: dict[str, list[float]] = {}  # task -> run time histogram, as in `MemberStats` but in seconds
         self._pool_sizes = pools
         self._handlers = handlers
@@ -177,6 +179,7 @@ class Executor:
         self._result_max_bytes = result_max_bytes
         self._start_by: dict[JobId, float] = {}  # the `time.monotonic` deadlines of the queued jobs that expire
         self._active: dict[JobId, _ActiveRun] = {}
+        self.running_jobs = self._active.keys()
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_wake_pending = False
         self._progress: dict[JobId, tuple[RunningJob, Progress]] = {}  # updates not yet taken; written by any thread
@@ -624,6 +627,7 @@ class Executor:
                         self._wake_once()
                 else:
                     self._report_finished(active, result)
+                self.record_attempt(active, self.finished[-1], now, elapsed_s)
                 # After any cancellation, even by the job itself, a new worker takes over. Python 3.11 cannot withdraw
                 # an undelivered cancellation, which would hit the next job.
                 if not has_slot or worker.cancelling() or not worker.is_untouched():

@@ -1,5 +1,7 @@
 """Requests with which the rig looks at the cluster."""
 
+import time
+
 from ..recording import record
 from ..routes import route
 
@@ -19,6 +21,8 @@ async def record_state(node, key):
     """Record what the cluster still holds. A job that must not run leaves no other evidence that it exists."""
     stored = [job for task in ("distant", "paused") for job in (await node.all_jobs(task, limit=1000)).values()]
     dead = (await node.failed_jobs(limit=1000)).values()
+    if hasattr(node, "history"):  # The previous release has no history.
+        await record_job_history(node)
     record(
         "state",
         stored=[[job.name, job.params.get("key")] for job in stored],
@@ -28,3 +32,13 @@ async def record_state(node, key):
         lost_shards=getattr(await node.stats(), "lost_shards", 0),
     )
     return True
+
+
+async def record_job_history(node):
+    asked_at, keys, after = time.monotonic(), [], None
+    while True:
+        page = await node.history("step", status="succeeded", limit=1000, after=after)
+        keys += [job.params["key"] for job in page]
+        if (after := page.more) is None:
+            break
+    record("job_history", asked_at=asked_at, keys=keys)

@@ -1,0 +1,79 @@
+"""The state of the engine that the job history reads, and the job counters that a stopping node hands over."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from ..dispatch.waiters import COUNTERS
+from ..limits import NUMBER_MAX
+from ..membership.member_list import MemberList
+from ..schema.members import Incarnation
+from .history_calls import HistoryCalls
+
+INHERITED_MAX_COUNT = 10_000
+"""The number of tasks whose counters a node takes over from stopping members."""
+
+Counters = Mapping[str, Mapping[str, int]]
+"""The job counters of each task, by task name and counter name."""
+
+
+class ClusterCounters:
+    """This node's share of the cluster's job counters: its own, plus those taken over, minus those handed over.
+
+    Attributes:
+        own: The counters of this process.
+    """
+
+    def __init__(self, own: Counters) -> None:
+        self.own = own
+        self._moved: dict[str, dict[str, int]] = {}
+
+    def current(self) -> dict[str, dict[str, int]]:
+        """Return this node's share."""
+        shares = {task: dict(counts) for task, counts in self.own.items()}
+        for task, moved in self._moved.items():
+            counts = shares.setdefault(task, dict.fromkeys(COUNTERS, 0))
+            for name, count in moved.items():
+                counts[name] += count
+        return shares
+
+    def take(self) -> dict[str, dict[str, int]]:
+        """Return this node's share, and set it to zero."""
+        shares = {task: counts for task, counts in self.current().items() if any(counts.values())}
+        self._moved = {task: {name: -count for name, count in counts.items()} for task, counts in self.own.items()}
+        return shares
+
+    def add(self, counters: Counters) -> None:
+        """Take over the counters of a stopping member."""
+        for task, counts in counters.items():
+            if task in self._moved or len(self._moved) < INHERITED_MAX_COUNT:
+                moved = self._moved.setdefault(task, dict.fromkeys(COUNTERS, 0))
+                for name in COUNTERS:
+                    moved[name] = min(moved[name] + max(0, counts.get(name, 0)), NUMBER_MAX)
+
+
+class HistoryPort:
+    """The parts of the engine that the history may use directly, because they cause no effects.
+
+    Attributes:
+        task_specs: The cluster's definition of each task.
+        wait_times: The wait time histogram of each task; see `WaitTimes`.
+    """
+
+    def __init__(
+        self,
+        member_list: MemberList,
+        calls: HistoryCalls,
+        counters: ClusterCounters,
+        wait_times: Mapping[str, Sequence[int]],
+    ) -> None:
+        self._member_list = member_list
+        self.calls = calls
+        self.counters = counters
+        self.task_specs = member_list.specs
+        self.wait_times = wait_times
+
+    def name_of(self, incarnation: Incarnation) -> str:
+        """Return the name of a current or departed member, or a prefix of its id if the name is unknown."""
+        member = self._member_list.get(incarnation) or self._member_list.departed.get(incarnation)
+        return incarnation.node.hex()[:8] if member is None else member.info.name

@@ -1,0 +1,233 @@
+"""Query the history of the whole cluster.
+
+A query has two rounds. First every member writes its buffers and lists its stores. Then each store is read once,
+through one of the members that share it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+from ..core.schema.ids import JobId, format_job_id, parse_job_id
+from ..core.schema.members import MemberInfo
+from ..core.schema.workflows import WORKFLOW_TASK
+from ..errors import ParamsInvalid
+from ..runtime.blocking import in_thread
+from ..runtime.execution.failures import escape_surrogates
+from ..views.models import JobView
+from ..views.redaction import HIDDEN
+from . import records
+from .records import Find, Reply, Request, Row, Search, Series
+from .transport import Ask, ask_member, ask_members
+from .views import HistoryPage, LastRuns, Timeline, attempt_views, job_view, timeline_view
+
+FIND_MAX_COUNT = 1_000
+"""The number of rows of one job after which a lookup stops reading a store. The newest rows are read first."""
+VIEWS_PER_ITERATION = 100
+"""The number of views that a query builds before it lets other coroutines run."""
+
+_Continuation = Callable[[list[Reply]], Request | None]
+"""Takes the replies of a store so far, and returns the request for the rest, or None if they are enough."""
+
+
+class Stores:
+    """The stores of the cluster at the start of one query.
+
+    Attributes:
+        silent: The names of the members that have not replied, or whose store has failed.
+        on_disk: Whether any store is a file.
+    """
+
+    def __init__(self, ask: Ask) -> None:
+        self._ask = ask
+        self._readers: dict[str, list[MemberInfo]] = {}
+        self.silent: set[str] = set()
+        self.on_disk = False
+
+    @classmethod
+    async def of_cluster(cls, ask: Ask) -> Stores:
+        stores = cls(ask)
+        replies, silent = await ask_members(ask, Request())
+        stores.silent.update(silent, [member.name for member, reply in replies if reply.error])
+        for member, reply in sorted(replies, key=lambda item: item[1].is_leaving):
+            for store in reply.stores:
+                stores.on_disk |= store.on_disk
+                if store.on_disk or not store.is_empty:
+                    stores._readers.setdefault(store.id, []).append(member)
+        return stores
+
+    async def read(self, request: Request, continuation: _Continuation) -> list[Reply]:
+        """Send a request to every store, and return all replies."""
+        reads = [self._read_store(replace(request, store=store), continuation) for store in self._readers]
+        results = await asyncio.gather(*reads, return_exceptions=True)
+        replies: list[Reply] = []
+        for result in results:
+            if isinstance(result, BaseException):
+                raise result
+            replies += result
+        return replies
+
+    async def _read_store(self, request: Request, continuation: _Continuation) -> list[Reply]:
+        replies: list[Reply] = []
+        readers = self._readers[request.store]
+        for member in readers[:2]:  # A second member helps if the first one has just stopped.
+            while (reply := await ask_member(self._ask, request, member)) is not None and not reply.error:
+                replies.append(reply)
+                rest = continuation(replies) if reply.has_more else None
+                if rest is None:
+                    return replies
+                request = replace(rest, store=request.store)
+        self.silent.update(member.name for member in readers[:2])
+        return replies
+
+
+def _newest_first(replies: Iterable[Reply]) -> list[Row]:
+    """Return the rows of the replies. A row that is being handed over can be in two stores, but is returned once."""
+    rows = {row.position: row for reply in replies for row in reply.batch.rows}
+    return [rows[position] for position in sorted(rows, reverse=True)]
+
+
+async def _build_views(rows: list[Row]) -> list[JobView]:
+    views: list[JobView] = []
+    for row in rows:
+        views.append(job_view(row))
+        if not len(views) % VIEWS_PER_ITERATION:
+            await asyncio.sleep(0)
+    return views
+
+
+async def search(ask: Ask, query: Search, parent: str | None) -> HistoryPage:
+    """Return one page of finished jobs. `parent` is the id of the job that they belong to or were enqueued by."""
+    stores = await Stores.of_cluster(ask)
+    if parent is not None:
+        found = await _find(stores, parse_job_id(parent), parent)
+        children = dict.fromkeys(
+            row.children[start : start + 16] for row in found.rows for start in range(0, len(row.children), 16)
+        )
+        job = found.rows[0].job if found.rows else (parse_job_id(parent) or 0).to_bytes(16)
+        query = replace(query, parent=job, children=[*children][: 10 * FIND_MAX_COUNT])
+    wanted = query.limit + 1  # one more, to learn whether there is another page
+
+    def continuation(replies: list[Reply]) -> Request:
+        remaining = wanted - sum(len(reply.batch.rows) for reply in replies)
+        replies[-1].dropped = 0  # The next reply repeats this count.
+        return Request(search=replace(query, limit=remaining, before=replies[-1].batch.rows[-1].position))
+
+    replies = await stores.read(Request(search=replace(query, limit=wanted)), continuation)
+    rows = _newest_first(replies)
+    more = str(rows[query.limit - 1].position) if len(rows) > query.limit else None
+    dropped = sum(reply.dropped for reply in replies)
+    return HistoryPage(await _build_views(rows[: query.limit]), more, sorted(stores.silent), dropped, stores.on_disk)
+
+
+class Found(NamedTuple):
+    """What the history has of one job: its rows, newest first, and the id of the job that has enqueued it."""
+
+    rows: list[Row]
+    enqueued_by: str | None
+    silent: list[str]
+
+    def finished_view(self) -> JobView | None:
+        """Return the view of the job when it last finished, or None if it has no stored ending."""
+        ending = next((row for row in self.rows if row.status), None)
+        if ending is None:
+            return None
+        view = self.complete(job_view(ending))
+        last = view.attempts[-1] if view.attempts and view.attempts[-1].number == view.attempt else None
+        return view if last is None else replace(view, started_at=last.started_at, node=last.node)
+
+    def own_queue(self) -> str | None:
+        """Return the queue that was chosen for the finished job itself, or None if the job followed its task."""
+        ending = next(row for row in self.rows if row.status)
+        return ending.queue if records.unpack_details(ending.details).has_own_queue else None
+
+    def complete(self, view: JobView) -> JobView:
+        """Return the view with the job's attempts and origin."""
+        return replace(view, attempts=attempt_views(self.rows, view.attempt), enqueued_by=self.enqueued_by)
+
+
+async def find(ask: Ask, job: JobId | None, key: str = "") -> Found:
+    """Look up a job by its internal id, or else by the id that the application chose.
+
+    Raises:
+        ParamsInvalid: Jobs of several tasks have the id `key`.
+    """
+    return await _find(await Stores.of_cluster(ask), job, key)
+
+
+async def _find(stores: Stores, job: JobId | None, key: str, task: str | None = None) -> Found:
+    request = Find(b"" if job is None else job.to_bytes(16), escape_surrogates(key[:1_000]))
+
+    def continuation(replies: list[Reply]) -> Request | None:
+        if sum(len(reply.batch.rows) for reply in replies) >= FIND_MAX_COUNT:
+            return None
+        return Request(find=replace(request, before=replies[-1].batch.rows[-1].position))
+
+    replies = await stores.read(Request(find=request), continuation)
+    rows = [row for row in _newest_first(replies) if task in (None, row.task)]
+    tasks = {row.job: row.task for row in rows}
+    if len(tasks) == 1 and request.job not in tasks:  # The job that has enqueued it knows only its internal id.
+        return await _find(stores, JobId(int.from_bytes(rows[0].job)), "")
+    if tasks and request.job not in tasks:
+        candidates = ", ".join(f"{format_job_id(JobId(int.from_bytes(job)))} ({task})" for job, task in tasks.items())
+        raise ParamsInvalid(
+            f"jobs of several tasks have the id {key!r}; use one of these generated ids instead: {candidates}"
+        )
+    enqueued_by = next((reply.enqueued_by for reply in replies if reply.enqueued_by), None)
+    return Found([row for row in rows if row.job == request.job], enqueued_by, sorted(stores.silent))
+
+
+async def last_runs(ask: Ask) -> LastRuns:
+    """Return the last finished job of each schedule."""
+    stores = await Stores.of_cluster(ask)
+    replies = await stores.read(
+        Request(last_runs=records.LastRuns()),
+        lambda replies: Request(last_runs=records.LastRuns(replies[-1].batch.rows[-1].schedule)),
+    )
+    newest = {row.schedule: row for row in reversed(_newest_first(replies))}
+    views = await _build_views([newest[name] for name in sorted(newest)])
+    return LastRuns(dict(zip(sorted(newest), views, strict=True)), sorted(stores.silent))
+
+
+async def timeline(ask: Ask, series: Series) -> Timeline:
+    """Return the counts and percentiles of each period."""
+    stores = await Stores.of_cluster(ask)
+    replies = await stores.read(
+        Request(series=series),
+        lambda replies: Request(series=replace(series, first_s=replies[-1].batch.periods[-1].at_s + series.step_s)),
+    )
+    build = partial(
+        timeline_view,
+        range(series.first_s, series.last_s + 1, series.step_s),
+        [period for reply in replies for period in reply.batch.periods],
+        [start for reply in replies for start in reply.batch.starts],
+        sorted(stores.silent),
+        stores.on_disk,
+    )
+    return await in_thread("zhero-history", build)
+
+
+async def with_attempts(ask: Ask, view: JobView) -> JobView:
+    """Return the view of an unfinished job or a dead letter, with what the history has recorded of it."""
+    if view.status is None and view.attempt <= 1:  # No attempt has finished yet, so the history is not needed.
+        return view
+    found = await _find(await Stores.of_cluster(ask), parse_job_id(view.id), view.id, view.name)
+    finished = found.finished_view() if view.state == "dead" else None
+    return replace(found.complete(view), can_run_again=finished is not None and finished.can_run_again)
+
+
+def why_not_again(view: JobView) -> str:
+    """Explain why `view.can_run_again` is false for a finished job."""
+    if view.name == WORKFLOW_TASK or (view.step is not None and view.step.each):
+        return "it stands for several jobs of a workflow; enqueue the workflow again"
+    if view.step is not None and not view.attempt:
+        return "it never received the results of the earlier steps of its workflow"
+    if view.scope == "all" and view.parent is not None:
+        return f"it is a part of a broadcast; run the broadcast {view.parent} again"
+    if HIDDEN in view.params.values() or not view.is_truncated:
+        return "its sensitive arguments were not stored; enqueue it with these arguments"
+    return "its arguments were too large to store in full; enqueue it with these arguments"

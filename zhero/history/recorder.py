@@ -1,0 +1,133 @@
+"""Record attempts, endings and counts on the event loop. The work for each job is one tuple and one histogram cell."""
+
+from __future__ import annotations
+
+import time
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from ..core.api.history_port import HistoryPort
+from ..core.schema.constraints import TAKE_TASK_PREFIX
+from ..core.schema.exports import RESTORE_TASK
+from ..core.schema.ids import JobId
+from ..core.schema.records import JobRecord
+from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.values import Outcome, RunReport, Status
+from ..runtime.clock import Clock
+from ..runtime.execution.context import RunningJob
+from . import counts
+from .archive import MinuteCells
+from .buffer import ROUTINE_MAX_BYTES, ROUTINE_MAX_COUNT, Buffer, Ending
+
+_SUCCEEDED = Status.SUCCEEDED
+_RUN_BOUNDS_S = counts.RUN_BOUNDS_S
+
+
+def is_internal(task: str) -> bool:
+    """Return whether the jobs of a task are zhero's own bookkeeping, which the history leaves out."""
+    return task in (SCHEDULE_TASK, RESTORE_TASK) or task.startswith(TAKE_TASK_PREFIX)
+
+
+class Recorder:
+    """Collects the history of one node until the history's thread takes it.
+
+    Args:
+        kept: The buffer for the jobs of most tasks.
+        transient: The buffer for tasks with `history=False`, whose jobs are kept only in memory.
+    """
+
+    def __init__(self, port: HistoryPort, clock: Clock, kept: Buffer, transient: Buffer) -> None:
+        self._port = port
+        self._clock = clock
+        self._kept = kept
+        self._transient = transient
+        self._tasks: dict[str, tuple[Buffer | None, defaultdict[int, int]]] = {}  # each with its run time histogram
+        self._totals: dict[str, tuple[int, ...]] = {}  # the engine's totals at the last sample, to detect a change
+        self._sampled: dict[str, counts.Cells] = {}  # the same totals as cells
+        self._last_ending_us = 0
+        self._sampled_at_s = clock.time_of_day_s()
+        self._offset_s = self._sampled_at_s - time.monotonic()
+
+    def _buffer_of(self, task: str) -> Buffer | None:
+        if is_internal(task):
+            return None
+        spec = self._port.task_specs.get(task)
+        return self._kept if spec is None or spec.history else self._transient
+
+    def record_attempt(self, running: RunningJob, report: RunReport, ended_at: float, duration_s: float) -> None:
+        """Record a finished run. `ended_at` is a reading of `time.monotonic`."""
+        run, outcome = running.run, report.outcome
+        header = run.header
+        try:
+            buffer, histogram = self._tasks[header.task]
+        except KeyError:
+            buffer, histogram = self._tasks[header.task] = self._buffer_of(header.task), defaultdict(int)
+        if buffer is None:
+            return
+        histogram[bisect_left(_RUN_BOUNDS_S, duration_s)] += 1
+        size_bytes, is_success = len(run.params) + len(outcome.result), outcome.status is _SUCCEEDED
+        lines: Sequence[str] = ()
+        children: Sequence[JobId] = ()
+        if (notes := running.notes) is not None:
+            lines, children = notes.close(), notes.children
+            size_bytes += sum(map(len, lines)) + 16 * len(children)
+        # A scheduled run must not be lost among the other jobs of a flood, because it is the schedule's last run.
+        is_routine = (
+            is_success and size_bytes <= ROUTINE_MAX_BYTES and not (run.number or (header.key and header.carried))
+        )
+        if is_routine and not buffer.routine_allowance:
+            buffer.dropped_count += 1
+            return
+        attempt = run, report, running.sensitive, ended_at + self._offset_s, duration_s, lines, children
+        if is_routine:
+            buffer.routine_allowance -= 1
+            if len(buffer.routine) == ROUTINE_MAX_COUNT:
+                buffer.dropped_count += 1
+            buffer.routine.append(attempt)
+        else:
+            buffer.add_notable(attempt, size_bytes + outcome.size - len(outcome.result), is_success=is_success)
+
+    def record_ending(self, record: JobRecord, outcome: Outcome, number: int) -> None:
+        """Record the end of a job of this node's shards. See `HistoryHooks.record_ending`."""
+        header = record.header
+        buffer = self._buffer_of(header.task)
+        if buffer is None:
+            return
+        # The time identifies the row, so jobs that end together get different times.
+        now_us = int(self._clock.time_of_day_s() * 1e6)
+        self._last_ending_us = at_us = self._last_ending_us + 1 if 0 <= self._last_ending_us - now_us < 1e6 else now_us
+        spec = self._port.task_specs.get(header.task)
+        sensitive = header.sensitive if spec is None else tuple({*header.sensitive, *spec.sensitive})
+        duration_us = 1000 * max(0, self._clock.now_ms() - record.started_at_ms) if record.started_at_ms else -1
+        node = "" if record.worker is None else self._port.name_of(record.worker)
+        ending = Ending(replace(record), outcome, number, sensitive, at_us, duration_us, node)
+        buffer.add_notable(ending, len(record.params) + outcome.size, is_success=outcome.status is _SUCCEEDED)
+
+    def sample(self, into: MinuteCells) -> None:
+        """Add the counts since the last call to `into`. Call this at least once a second, and after the clock jumps."""
+        minute_s = int(self._sampled_at_s) // counts.MINUTE_S * counts.MINUTE_S
+        self._sampled_at_s = self._clock.time_of_day_s()
+        self._offset_s = self._sampled_at_s - time.monotonic()
+        tasks, self._tasks = self._tasks, {}
+        for task, (_, histogram) in tasks.items():
+            if histogram:
+                into[minute_s, task].update({counts.FIRST_RUN_CELL + cell: size for cell, size in histogram.items()})
+        waits = self._port.wait_times
+        for task, counters in self._port.counters.own.items():
+            totals = (*counters.values(), *waits.get(task, ()))
+            if totals != self._totals.get(task) and not is_internal(task):
+                self._totals[task] = totals
+                cells = _cells_of(counters, waits.get(task, ()))
+                if added := cells - self._sampled.get(task, Counter()):
+                    into[minute_s, task].update(added)
+                self._sampled[task] = cells
+
+
+def _cells_of(counters: Mapping[str, int], waits: Sequence[int]) -> counts.Cells:
+    """Return the cells for the engine's counters and its histogram of wait times, which starts with their sum."""
+    cells = Counter(dict(enumerate(waits[1:], counts.FIRST_WAIT_CELL)))
+    for name, cell in counts.CELL_OF_COUNTER.items():
+        cells[cell] += counters.get(name, 0)
+    return cells

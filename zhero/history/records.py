@@ -1,0 +1,223 @@
+"""The records that the history stores and sends. The order of the fields defines the file format and the wire format.
+
+Add a new field at the end of its record, with a default. Any other change needs a new `store.VERSION`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import field
+
+from ..codec.records import packer
+from ..core.lazy_dataclass import dataclass
+from ..core.schema.values import Failure, Scope
+from ..core.schema.workflows import StepSpec
+
+POSITION_SHIFT = 10
+"""The number of low bits in a position. They distinguish the rows that end in the same microsecond."""
+LAST_POSITION = (1 << 63) - 1
+REPLY_MAX_BYTES = 256 * 1024
+"""The size at which a store ends a reply or a handover batch. The remaining rows follow in further requests."""
+
+
+def position_at(at_us: int) -> int:
+    """Return the lowest position of a row that ends at this time."""
+    return min(max(0, at_us) << POSITION_SHIFT, LAST_POSITION)
+
+
+@dataclass(slots=True)
+class Row:
+    """An attempt, the ending of a job, or both. Text fields are empty if they do not apply.
+
+    Attributes:
+        position: The end time in microseconds since the epoch, followed by `POSITION_SHIFT` bits of a hash. It orders
+            and identifies the rows of all nodes.
+        job: The job's id, in 16 bytes.
+        key: The id that the application chose.
+        status: The job's final status. Empty if the row describes only an attempt.
+        parent: The id of the job's workflow or broadcast.
+        schedule: The name of the periodic task, or "plan:" and the name of the runtime schedule.
+        expires_at_ms: In a store in memory, when the row is deleted.
+        words: The case-folded text that a search looks at.
+        fields: For each argument, 8 bytes of a hash of its name and value.
+        children: The ids of the jobs that the attempt has enqueued.
+        details: The encoded `Details`.
+    """
+
+    position: int
+    job: bytes
+    key: str
+    task: str
+    queue: str
+    status: str
+    parent: bytes
+    schedule: str
+    expires_at_ms: int
+    words: str
+    fields: bytes
+    children: bytes
+    details: bytes
+
+    @property
+    def size(self) -> int:
+        """The approximate size of the encoded row, in bytes."""
+        return 500 + 4 * len(self.words) + len(self.fields) + len(self.children) + len(self.details)
+
+
+@dataclass(slots=True)
+class Details:
+    """The part of a row that no search looks at. Sensitive values are redacted.
+
+    Attributes:
+        attempt_status: The outcome of the attempt. Empty if the primary has written the row.
+        duration_us: The run time, or -1 if it is unknown.
+        is_cut: Whether the arguments or the result are shortened.
+        is_exact: Whether `params` are the job's real arguments, neither shortened nor redacted.
+        number: The number of the scheduled run of a periodic task.
+    """
+
+    attempt: int
+    tries: int
+    attempt_status: str
+    node: str
+    enqueued_at_ms: int
+    duration_us: int
+    scope: Scope
+    priority: int
+    number: int
+    params: bytes
+    result: bytes
+    is_cut: bool
+    is_exact: bool
+    failure: Failure | None
+    log: list[str]
+    step: StepSpec | None
+    has_own_queue: bool
+
+
+@dataclass(slots=True)
+class Period:
+    """The counts of one task in the `step_s` seconds from `at_s`. `cells` is described in `counts.py`."""
+
+    step_s: int
+    at_s: int
+    task: str
+    cells: bytes
+
+
+@dataclass(slots=True)
+class Batch:
+    """Data for a store, or from it. `starts` lists when nodes have started, in ms since the epoch, with their names."""
+
+    rows: list[Row] = field(default_factory=list[Row])
+    periods: list[Period] = field(default_factory=list[Period])
+    starts: list[tuple[int, str]] = field(default_factory=list[tuple[int, str]])
+
+    def __bool__(self) -> bool:
+        return bool(self.rows or self.periods or self.starts)
+
+
+@dataclass(slots=True)
+class Search:
+    """A request for finished jobs, newest first. Empty fields match every job.
+
+    Attributes:
+        first: The lowest position to return.
+        before: The position above the highest one to return.
+        text: Case-folded text that must occur in the row's words or id.
+        fields: The hashes of the required arguments.
+        parent: The id of the workflow or broadcast. The jobs in `children` match as well.
+    """
+
+    limit: int
+    first: int = 0
+    before: int = LAST_POSITION
+    task: str = ""
+    queue: str = ""
+    schedule: str = ""
+    statuses: list[str] = field(default_factory=list[str])
+    text: str = ""
+    fields: list[bytes] = field(default_factory=list[bytes])
+    parent: bytes = b""
+    children: list[bytes] = field(default_factory=list[bytes])
+
+
+@dataclass(slots=True)
+class Find:
+    """A request for all rows of the jobs with this id or this application-chosen id, newest first."""
+
+    job: bytes
+    key: str
+    before: int = LAST_POSITION
+
+
+@dataclass(slots=True)
+class LastRuns:
+    """A request for the newest job of each schedule whose name sorts after `after`."""
+
+    after: str = ""
+
+
+@dataclass(slots=True)
+class Series:
+    """A request for the counts of a task, or of all tasks, from `first_s` to `last_s`, oldest first."""
+
+    step_s: int
+    first_s: int
+    last_s: int
+    task: str = ""
+
+
+@dataclass(slots=True)
+class Request:
+    """A request to the history of a node. At most one of the fields after `store` is set.
+
+    Without any of them, the node writes its buffers and lists its stores.
+
+    Attributes:
+        store: The id of the store to use.
+        batch: Data that a stopping node hands over.
+        counters: The job counters that a stopping node hands over, by task and name.
+    """
+
+    store: str = ""
+    search: Search | None = None
+    find: Find | None = None
+    last_runs: LastRuns | None = None
+    series: Series | None = None
+    batch: Batch | None = None
+    counters: dict[str, dict[str, int]] | None = None
+
+
+@dataclass(slots=True)
+class StoreInfo:
+    """A store that a node can read. Nodes that share a file report the same `id`."""
+
+    id: str
+    on_disk: bool
+    is_empty: bool = False
+
+
+@dataclass(slots=True)
+class Reply:
+    """The reply to a `Request`.
+
+    Attributes:
+        has_more: Whether the store has further matches, which did not fit.
+        dropped: For a `Search`, the number of rows from the searched hours that were not stored.
+        enqueued_by: For a `Find`, the id of the job that has enqueued the job.
+        is_leaving: Whether the node is stopping, and therefore takes no data from other nodes.
+        error: Why the request has failed.
+    """
+
+    batch: Batch = field(default_factory=Batch)
+    has_more: bool = False
+    dropped: int = 0
+    enqueued_by: str = ""
+    stores: list[StoreInfo] = field(default_factory=list[StoreInfo])
+    is_leaving: bool = False
+    error: str = ""
+
+
+pack_details, unpack_details = packer(Details, "Details")
+pack_request, unpack_request = packer(Request, "Request")
+pack_reply, unpack_reply = packer(Reply, "Reply")

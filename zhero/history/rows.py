@@ -1,0 +1,252 @@
+"""Convert attempts and endings to rows: redact sensitive values, shorten large ones, and derive the search terms.
+
+This code runs in the history's thread. Values are redacted before they are shortened, so that no cut leaves a part of a
+sensitive value behind.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, cast
+
+from ..codec.sizes import is_larger_than
+from ..codec.values import decode, encode
+from ..core.schema.ids import JobId
+from ..core.schema.payloads import ENCODED_NONE
+from ..core.schema.scheduled_runs import scheduled_run_of
+from ..core.schema.values import Disposition, Failure, Header, Outcome, Status
+from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
+from ..errors import ParamsInvalid
+from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH
+from ..runtime.execution.failures import escape_surrogates
+from ..runtime.execution.redaction import redact_failure
+from ..views.redaction import HIDDEN, Redactor, redact_keys
+from .buffer import Attempt, Ending
+from .large_arguments import DECODED_MAX_BYTES, large_placeholder, outline_arguments
+from .records import POSITION_SHIFT, Details, Row, pack_details, position_at
+from .terms import field_hash, text_of, words_of
+
+PARAMS_MAX_BYTES = 16 * 1024
+"""The size up to which a job's encoded arguments are stored in full."""
+RESULT_MAX_BYTES = 4 * 1024
+"""The size up to which a job's encoded result is stored in full."""
+VALUE_MAX_LENGTH = 500
+"""The number of characters that are kept of a large argument or result."""
+SHORTENED_MAX_COUNT = 30
+"""The number of arguments that are kept if a job's arguments are too large, and of the items of a large container."""
+SCHEDULE_PREFIX = "plan:"
+"""Distinguishes the name of a runtime schedule from the name of a periodic task."""
+
+
+def row_of(entry: Attempt | Ending, node: str) -> Row:
+    """Return the row for a buffer entry. `node` is the name of this node."""
+    if isinstance(entry, Ending):
+        record = entry.record
+        job, header, params, sensitive, outcome = (
+            record.job,
+            record.header,
+            record.params,
+            entry.sensitive,
+            entry.outcome,
+        )
+        counts, enqueued_at_ms = (record.attempt, record.tries), record.enqueued_at_ms
+        number, at_us, duration_us, node, parent = (
+            entry.number,
+            entry.at_us,
+            entry.duration_us,
+            entry.node,
+            record.parent,
+        )
+        lines: Sequence[str] = ()
+        children: Sequence[JobId] = ()
+        is_ending, attempt_status = True, ""
+    else:
+        run, report, sensitive, ended_s, duration_s, lines, children = entry
+        job, header, params, outcome = run.job, run.header, run.params, report.outcome
+        counts, enqueued_at_ms = (run.attempt, run.tries), run.enqueued_at_ms
+        number, at_us, duration_us, parent = run.number, int(ended_s * 1e6), int(duration_s * 1e6), JobId(0)
+        # The primary records the jobs of a broadcast, because only it knows their parent.
+        is_ending, attempt_status = outcome.status is Status.SUCCEEDED and header.scope == "any", outcome.status_name
+        if report.disposition is Disposition.SNOOZE:
+            attempt_status = "interrupted" if outcome.status is Status.CANCELLED else "snoozed"
+    step = header.step
+    lacks_inputs = step is not None and bool(step.inputs) and not counts[0]  # A step gets them when it starts.
+    if step is not None:
+        parent = step.flow if step.flow != job else parent
+        step = StepSpec(step.flow, step.number, step.needs, (), step.each, step.is_element, step.is_cleanup)
+    shown = _Shown(params, sensitive) if is_ending or sensitive else _Shown(b"\x80", ())
+    failure, key, words, fields = shown.failure(outcome.failure), shown.text(header.key), "", b""
+    stored_params = result = b""
+    if is_ending:
+        stored_params, values, fields = shown.arguments()
+        result = shown.result(header, outcome)
+        error = "" if failure is None else f"{failure.kind}: {failure.message}"
+        words = words_of((header.task, key, error), values)
+    details = Details(
+        *counts,
+        attempt_status,
+        node,
+        enqueued_at_ms,
+        duration_us,
+        header.scope,
+        header.priority,
+        number,
+        stored_params,
+        result,
+        shown.is_cut,
+        stored_params is params and not lacks_inputs,
+        failure,
+        [shown.log_line(line) for line in lines],
+        step,
+        header.has_own_queue,
+    )
+    return Row(
+        position_at(at_us) | hash((job, counts[0], is_ending)) % (1 << POSITION_SHIFT),
+        job.to_bytes(16),
+        key,
+        header.task,
+        header.queue,
+        outcome.status_name if is_ending else "",
+        parent.to_bytes(16) if parent else b"",
+        _schedule_of(header, number) if is_ending and (header.scope == "any" or not parent) else "",
+        at_us // 1000 + header.result_ttl_ms,
+        words,
+        fields,
+        b"".join([child.to_bytes(16) for child in children]),
+        pack_details(details),
+    )
+
+
+def _schedule_of(header: Header, number: int) -> str:
+    if number:
+        return header.task
+    if header.key and scheduled_run_of(header.carried) is not None:
+        return SCHEDULE_PREFIX + header.key.rpartition(" ")[0]  # the id is the schedule's name and the due time
+    return ""
+
+
+class _Shown:
+    """Produces the stored form of one job's values.
+
+    Attributes:
+        is_cut: Whether a value has been shortened so far.
+    """
+
+    def __init__(self, params: bytes, sensitive: tuple[str, ...]) -> None:
+        self.is_cut = False
+        self._params = params
+        self._sensitive = sensitive
+        if len(params) <= DECODED_MAX_BYTES:
+            self._values = _decode_arguments(params)
+        else:  # An outline may lack a part of a sensitive value.
+            self._values = None if sensitive else outline_arguments(params, SHORTENED_MAX_COUNT)
+        has_secrets = bool(sensitive) and (self._values is None or any(name in self._values for name in sensitive))
+        self._redactor = Redactor(self._values or {}, sensitive) if has_secrets else None
+        # Without the arguments, their values cannot be recognized in other texts.
+        self._hides_all = has_secrets and self._values is None
+
+    def text(self, text: str) -> str:
+        if self._redactor is None or not text:
+            return text
+        return HIDDEN if self._hides_all else self._redactor.redact(text)
+
+    def log_line(self, line: str) -> str:
+        if self._hides_all:
+            return HIDDEN
+        if self._redactor is not None:
+            line = self._redactor.redact(line, "end" if len(line) >= LOG_LINE_MAX_LENGTH else "")
+        return escape_surrogates(redact_keys(line[:LOG_LINE_MAX_LENGTH]))
+
+    def failure(self, failure: Failure | None) -> Failure | None:
+        # The worker has not redacted the failure if a deploy has marked the argument as sensitive since then.
+        if failure is None or self._redactor is None:
+            return failure
+        return (
+            Failure(failure.kind, HIDDEN) if self._hides_all else redact_failure(failure, self._params, self._sensitive)
+        )
+
+    def arguments(self) -> tuple[bytes, list[object], bytes]:
+        """Return the encoded arguments to store, the values to search, and the hashes for exact filters."""
+        if self._values is None:
+            self.is_cut = True
+            return b"", [], b""
+        values, is_large = self._values, len(self._params) > PARAMS_MAX_BYTES
+        if is_large:
+            self.is_cut = True
+            values = dict([*values.items()][:SHORTENED_MAX_COUNT])
+        if is_large or self._redactor is not None:
+            values = {
+                name: HIDDEN if name in self._sensitive else self._value(value, is_large and _is_long(value))
+                for name, value in values.items()
+            }
+        public = {name: value for name, value in values.items() if name not in self._sensitive}
+        fields = b"".join([field_hash(name, value) for name, value in public.items()])
+        return self._params if values is self._values else _encode(values), [*public.values()], fields
+
+    def result(self, header: Header, outcome: Outcome) -> bytes:
+        """Return the encoded result to store, or nothing if the job has none."""
+        # A workflow's result comes from its steps, and only they know which values in it are sensitive.
+        if outcome.result in (b"", ENCODED_NONE) or self._hides_all or header.task == WORKFLOW_TASK:
+            return b""
+        is_large = len(outcome.result) > RESULT_MAX_BYTES
+        if not is_large and self._redactor is None:
+            return outcome.result
+        self.is_cut |= is_large
+        if len(outcome.result) > DECODED_MAX_BYTES:
+            return _encode(large_placeholder(len(outcome.result)))
+        try:
+            return _encode(self._value(decode(outcome.result), is_large))
+        except ParamsInvalid:
+            return b""
+
+    def _value(self, value: object, must_shorten: bool) -> object:
+        if not must_shorten:
+            if self._redactor is None:
+                return value
+            text = text_of(value)
+            # `redact_data` converts keys and containers, so keep a value that contains nothing sensitive as it is.
+            return value if self._redactor.redact(text) == text else self._redactor.redact_data(value)
+        parts: list[str] = []
+        self._append_start(value, parts)
+        return "".join(parts)[:VALUE_MAX_LENGTH] + "..."
+
+    def _append_start(self, value: object, parts: list[str]) -> None:
+        """Append the start of a value's text to `parts`, without converting the rest of a large value."""
+        if len(parts) > VALUE_MAX_LENGTH:
+            return
+        if isinstance(value, dict | list | tuple | set | frozenset):
+            is_dict = isinstance(value, dict)
+            items = cast("Any", value).items() if is_dict else cast("Any", value)
+            parts.append("{" if is_dict else "[")
+            for index, item in zip(range(SHORTENED_MAX_COUNT), items, strict=False):
+                parts.append(", " if index else "")
+                if is_dict:
+                    self._append_start(item[0], parts)
+                    parts.append(": ")
+                self._append_start(item[1] if is_dict else item, parts)
+            parts.append("}" if is_dict else "]")
+            return
+        is_long = isinstance(value, str | bytes) and len(value) > VALUE_MAX_LENGTH
+        text = text_of(cast("Any", value)[:VALUE_MAX_LENGTH] if is_long else value)
+        parts.append(text if self._redactor is None else self._redactor.redact(text, "end" if is_long else ""))
+
+
+def _is_long(value: object) -> bool:
+    return is_larger_than({"": value}, VALUE_MAX_LENGTH) or len(text_of(value)) > VALUE_MAX_LENGTH
+
+
+def _decode_arguments(params: bytes) -> dict[str, Any] | None:
+    try:
+        values = decode(params)
+    except ParamsInvalid:
+        return None
+    return cast("dict[str, Any]", values) if isinstance(values, dict) else None
+
+
+def _encode(value: object) -> bytes:
+    try:
+        data = encode(value, "value")
+    except ParamsInvalid:
+        return b""
+    # The placeholder can be longer than the value that it hides.
+    return data if len(data) <= 4 * PARAMS_MAX_BYTES else b""

@@ -1,0 +1,255 @@
+"""The history of one node: schedule the writes, serve the requests of other nodes, and hand the history over at a stop.
+
+All SQLite work happens in one thread, which starts when it is first needed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+from ..codec.encodings import WireInvalid
+from ..core.engine import Engine
+from ..core.limits import MIB
+from ..core.schema.effects import Effect
+from ..core.schema.history import HistoryHooks
+from ..core.schema.requests import Answer, Call
+from ..runtime.blocking import WorkerThread, in_thread
+from ..runtime.clock import Clock
+from ..runtime.execution.attempt_notes import observe_log_records
+from ..runtime.execution.context import current_notes
+from . import counts
+from .archive import Archive, ArchiveUnavailable, MinuteCells
+from .handover import Handover
+from .recorder import Recorder
+from .records import Reply, Request, pack_reply, unpack_request
+
+T = TypeVar("T")
+
+HISTORY_FILE = "history.sqlite"
+WRITE_INTERVAL_S = 1.0
+WRITE_MAX_COUNT = 1_500
+"""The number of rows that a node writes per interval. It bounds the processor time that the history takes from jobs."""
+FLUSH_MAX_S = 1.0
+"""How long a node writes its buffers before it answers a query, and before it closes."""
+MEMORY_MAX_BYTES = 32 * MIB
+"""The size limit of a node's store in memory."""
+_MEMORY_WRITE_SHARE = 0.05
+"""How much of the space for notable entries, or of 20,000 counts, is used before they go to the store in memory."""
+
+
+class HistoryConfig(NamedTuple):
+    """Where and how long a node keeps its history. Without a `folder`, it keeps jobs in memory for `result_ttl`."""
+
+    folder: Path | None = None
+    retention_s: float = 7 * counts.DAY_S
+    max_bytes: int = 256 * MIB
+
+
+class HistoryService:
+    """The history of a running node. Use it only on the node's event loop.
+
+    Args:
+        ask: Submits a call to the engine.
+        apply: Performs effects of the engine.
+    """
+
+    def __init__(
+        self,
+        config: HistoryConfig,
+        engine: Engine,
+        clock: Clock,
+        ask: Callable[[Call], Awaitable[Answer]],
+        apply: Callable[[list[Effect]], None],
+    ) -> None:
+        self._engine = engine
+        self._clock = clock
+        self._apply = apply
+        self._loop = asyncio.get_running_loop()
+        name, now_s = engine.me.name, clock.time_of_day_s
+        self._memory = self._main = Archive(name, None, config.retention_s, MEMORY_MAX_BYTES, now_s)
+        self._archives = [self._memory]
+        if config.folder is not None:
+            self._main = Archive(name, config.folder / HISTORY_FILE, config.retention_s, config.max_bytes, now_s)
+            self._archives.insert(0, self._main)
+        self.recorder = Recorder(engine.history, clock, self._main.buffer, self._memory.buffer)
+        self._handover = Handover(engine, ask, self._archives, self._run, self._flush)
+        self._cells: MinuteCells = defaultdict(Counter)
+        self._starts = [(int(now_s() * 1000), name)]
+        self._thread: WorkerThread | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_writing = self._is_leaving = self._is_closed = False
+        self._early_handover: asyncio.Task[None] | None = None
+        self._final_handover: asyncio.Task[None] | None = None
+        self._is_handed_over = False
+
+    def start(self) -> None:
+        """Connect the history to the engine, and start writing."""
+        observe_log_records(current_notes)
+        self._engine.set_history_hooks(HistoryHooks(self._serve, self.recorder.record_ending, self._may_leave))
+        self._timer = self._loop.call_later(WRITE_INTERVAL_S, self._on_timer)
+
+    def sample(self) -> None:
+        """Collect the latest counts. Call this after the node's clock has jumped or its tasks have changed."""
+        self.recorder.sample(self._cells)
+
+    def stop(self) -> None:
+        """Stop calling the engine, because the node is closing."""
+        self._is_closed = True
+
+    async def close(self) -> None:
+        """Write the remaining entries to the file, and close the stores."""
+        self.stop()
+        if self._timer is None:
+            return
+        self._timer.cancel()
+        if not self._loop.is_closed() and self._tasks:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait(self._tasks)
+        self.sample()
+        finish = partial(self._write_and_close, self._take_counts())
+        if self._thread is not None:
+            await in_thread("zhero-history", partial(self._thread.stop, finish))
+        elif self._main.file is not None:
+            await in_thread("zhero-history", finish)
+
+    def _write_and_close(self, add_counts: Callable[[], None]) -> None:
+        if self._main.file is not None:
+            add_counts()
+            self._main.write(math.inf, 2 * FLUSH_MAX_S)
+        for archive in self._archives:
+            archive.close()
+
+    def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        # not `create_task`: an eager task factory would run it inside a call of the engine
+        task = asyncio.Task(work, loop=self._loop, name="zhero-history")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _run(self, function: Callable[[], T]) -> T:
+        """Call a function in the history's thread.
+
+        Raises:
+            ArchiveUnavailable: The thread cannot be started.
+        """
+        try:
+            self._thread = self._thread or WorkerThread("zhero-history")
+        except RuntimeError as error:
+            raise ArchiveUnavailable(str(error)) from None
+        return await self._thread.run(function)
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def _take_counts(self) -> Callable[[], None]:
+        """Return a function that passes the collected counts to their archive. Call it in the history's thread."""
+        cells, starts = self._cells, self._starts
+        self._cells, self._starts = defaultdict(Counter), []
+        return partial(self._main.add_counts, cells, starts)
+
+    def _on_timer(self) -> None:
+        self._timer = self._loop.call_later(WRITE_INTERVAL_S, self._on_timer)
+        self.sample()
+        for archive in self._archives:
+            archive.buffer.allow_routine(WRITE_MAX_COUNT)
+        due = [archive for archive in self._archives if self._is_write_due(archive)]
+        if due and not self._is_writing:  # While the disk is slow, the buffers fill up and drop entries.
+            self._is_writing = True
+            self._start_task(self._write(due))
+
+    def _is_write_due(self, archive: Archive) -> bool:
+        if archive.file is not None:
+            return bool(self._cells or self._starts) or archive.has_unwritten or archive.is_prune_due
+        # Routine entries for the store in memory are converted only for a query, which most nodes never get.
+        counts_share = len(self._cells) / 20_000 if archive is self._main else 0
+        return max(archive.buffer.notable_share, counts_share) >= _MEMORY_WRITE_SHARE
+
+    async def _write(self, archives: list[Archive]) -> None:
+        try:
+            with contextlib.suppress(ArchiveUnavailable):
+                if self._main in archives:
+                    await self._run(self._take_counts())
+                for archive in archives:
+                    is_file = archive.file is not None
+                    await self._run(partial(archive.write, WRITE_MAX_COUNT, WRITE_INTERVAL_S, with_routine=is_file))
+        finally:
+            self._is_writing = False
+
+    async def _flush(self) -> Reply:
+        """Write what the node has recorded so far, and describe its stores."""
+        self.sample()
+        add_counts = self._take_counts()
+
+        def flush() -> Reply:
+            add_counts()
+            reply = Reply()
+            for archive in self._archives:
+                archive.write(math.inf, FLUSH_MAX_S / len(self._archives))
+                try:
+                    reply.stores.append(archive.describe())
+                except ArchiveUnavailable as error:
+                    reply.error = str(error)
+            return reply
+
+        return await self._run(flush)
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def _serve(self, ticket: int, data: bytes) -> None:
+        if not self._is_closed:
+            self._start_task(self._reply(ticket, data))
+
+    async def _reply(self, ticket: int, data: bytes) -> None:
+        try:
+            reply = await self._handle(unpack_request(data))
+        except (WireInvalid, ArchiveUnavailable) as error:
+            reply = Reply(error=str(error))
+        reply.is_leaving = self._is_leaving
+        if not self._is_closed:
+            self._apply(self._engine.handle_history_reply(ticket, pack_reply(reply), self._clock.now_ms()))
+
+    async def _handle(self, request: Request) -> Reply:
+        if self._is_leaving and (request.counters is not None or request.batch is not None):
+            return Reply(error="the node is stopping")
+        if request.counters is not None:
+            self._engine.history.counters.add(request.counters)
+            return Reply()
+        if not request.store:
+            return await self._flush()
+        archive = next((archive for archive in self._archives if archive.id == request.store), None)
+        if archive is None:
+            return Reply(error="the node no longer has this store")
+        return await self._run(
+            partial(archive.use, lambda store: store.serve(request), writes=request.batch is not None)
+        )
+
+    # --- stopping -----------------------------------------------------------------------------------------------------
+
+    def begin_leaving(self) -> None:
+        """Start the handover while the last jobs still run, because they may use up the time until the deadline."""
+        if self._timer is not None and not (self._is_leaving or self._is_closed):
+            self._is_leaving = True
+            self._early_handover = self._start_task(self._handover.run())
+
+    def _may_leave(self) -> bool:
+        if self._final_handover is None:
+            self._final_handover = self._start_task(self._hand_over_the_rest())
+        return self._is_handed_over
+
+    async def _hand_over_the_rest(self) -> None:
+        try:
+            if self._early_handover is not None:
+                await self._early_handover
+            await self._handover.run()
+        finally:
+            self._is_handed_over = True
+            if not self._is_closed:
+                self._apply(self._engine.handle_history_handed_over(self._clock.now_ms()))

@@ -1,0 +1,327 @@
+"""A history store: one SQLite database, in a file or in memory. Only the history's thread uses it.
+
+Several processes can share a file. SQLite's write-ahead log lets them read while one of them writes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Generator, Iterable, Sequence
+from dataclasses import fields
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+from ..core.limits import MIB
+from ..core.schema.ids import JobId, display_id
+from . import counts
+from .records import (
+    POSITION_SHIFT,
+    REPLY_MAX_BYTES,
+    Batch,
+    Find,
+    LastRuns,
+    Period,
+    Reply,
+    Request,
+    Row,
+    Search,
+    Series,
+    position_at,
+)
+
+VERSION = 1
+"""The version of the file format. It is independent of the journal's version."""
+BUSY_TIMEOUT_S = 0.5
+"""How long a write waits while another process writes to the same file."""
+WAL_MAX_BYTES = 2 * MIB
+"""The size at which the write-ahead log is merged into the file. A smaller history has a smaller log."""
+PRUNE_COUNT = 500
+"""The number of rows that are deleted in one transaction, so that other processes can write in between."""
+ID_MIN_LENGTH = 8
+"""The length from which a search text is also looked for in generated ids. A shorter number would match by chance."""
+
+_PAGE_BYTES = 4096
+_COLUMNS = [item.name for item in fields(Row)]
+_VALUES_OF = attrgetter(*_COLUMNS)
+_SCHEMA = (
+    """CREATE TABLE jobs (position INTEGER PRIMARY KEY, job BLOB, key TEXT, task TEXT, queue TEXT, status TEXT,
+        parent BLOB, schedule TEXT, expires_at_ms INTEGER, words TEXT, fields BLOB, children BLOB, details BLOB)""",
+    "CREATE INDEX by_job ON jobs (job)",
+    "CREATE INDEX by_key ON jobs (key) WHERE key != ''",
+    "CREATE INDEX by_parent ON jobs (parent) WHERE parent != x''",
+    "CREATE INDEX by_schedule ON jobs (schedule) WHERE schedule != ''",
+    "CREATE TABLE links (position INTEGER, child BLOB, PRIMARY KEY (position, child)) WITHOUT ROWID",
+    "CREATE INDEX by_child ON links (child)",
+    """CREATE TRIGGER unlink AFTER DELETE ON jobs WHEN old.children != x''
+        BEGIN DELETE FROM links WHERE position = old.position; END""",
+    """CREATE TABLE periods (step_s INTEGER, at_s INTEGER, task TEXT, cells BLOB, PRIMARY KEY (step_s, at_s, task))
+        WITHOUT ROWID""",
+    "CREATE TABLE starts (at_ms INTEGER, node TEXT, PRIMARY KEY (at_ms, node)) WITHOUT ROWID",
+    "CREATE TABLE meta AS SELECT lower(hex(randomblob(16))) AS id",
+    f"PRAGMA user_version = {VERSION}",
+)
+
+
+class NewerFormat(Exception):
+    """An error for a history file that a later release of zhero has written."""
+
+
+class Store:
+    """An open history database.
+
+    Args:
+        file: The database file, or None for a store in memory.
+        retention_s: How long rows and hourly counts are kept. In memory, rows are kept only until they expire.
+        max_bytes: The size limit, including the write-ahead log.
+
+    Attributes:
+        id: A random text that identifies the database.
+
+    Raises:
+        NewerFormat: The file has a later format. It is not changed.
+        sqlite3.Error: The database cannot be opened.
+        OSError: The file cannot be created.
+    """
+
+    def __init__(self, file: Path | None, retention_s: float, max_bytes: int) -> None:
+        import sqlite3  # Imported late, because a node without a journal needs it only for a query.
+
+        self._file = file
+        self._retention_s = retention_s
+        wal_bytes = min(WAL_MAX_BYTES, max_bytes // 8)
+        self._max_pages = (max_bytes - 2 * wal_bytes) // _PAGE_BYTES
+        if file is not None:
+            # Never open an existing file here: closing it would release the locks of other nodes in this process.
+            with contextlib.suppress(FileExistsError):
+                os.close(os.open(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+        self._inode = None if file is None else file.stat().st_ino
+        self._db = db = sqlite3.connect(
+            file or ":memory:", BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+        )
+        self._variables_max = db.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
+        try:
+            if (version := self._value("PRAGMA user_version")) > VERSION:
+                raise NewerFormat(f"the file has format version {version}, but this release reads only {VERSION}")
+            if not version:
+                db.execute("PRAGMA auto_vacuum = INCREMENTAL")
+                db.execute("PRAGMA journal_mode = WAL")
+                with self._transaction():  # Another process may have created the tables meanwhile.
+                    for statement in () if self._value("PRAGMA user_version") else _SCHEMA:
+                        db.execute(statement)
+            db.execute("PRAGMA synchronous = NORMAL")
+            db.execute(f"PRAGMA wal_autocheckpoint = {wal_bytes // _PAGE_BYTES}")
+            db.execute(f"PRAGMA journal_size_limit = {wal_bytes}")
+            db.create_function("add_cells", 2, counts.add_packed_cells, deterministic=True)
+            self.id: str = self._value("SELECT id FROM meta")
+        except BaseException:
+            db.close()
+            raise
+
+    def close(self) -> None:
+        self._db.close()
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the file has been deleted or replaced since it was opened."""
+        try:
+            return self._file is not None and self._file.stat().st_ino != self._inode
+        except FileNotFoundError:
+            return True
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._value("SELECT EXISTS (SELECT 1 FROM jobs) OR EXISTS (SELECT 1 FROM periods)")
+
+    def _value(self, query: str, *arguments: object) -> Any:
+        return self._db.execute(query, arguments).fetchall()[0][0]
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Generator[None]:
+        self._db.execute("BEGIN IMMEDIATE")
+        with self._db:
+            yield
+
+    def serve(self, request: Request) -> Reply:
+        """Carry out a request that names this store."""
+        if request.search is not None:
+            return self.search(request.search)
+        if request.find is not None:
+            return self.find(request.find)
+        if request.last_runs is not None:
+            return self.last_runs(request.last_runs)
+        if request.series is not None:
+            return self.series(request.series)
+        if request.batch is None:
+            return Reply(error="this release does not know the request")
+        self.add(request.batch)
+        with contextlib.suppress(self._db.Error):  # After an error, the sender would keep what is already stored here.
+            self.prune_by_size()
+        return Reply()
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def add(self, batch: Batch) -> None:
+        """Store a batch atomically. Counts are added up, and a row that the store already has is ignored."""
+        links = [
+            (row.position, row.children[start : start + 16])
+            for row in batch.rows
+            for start in range(0, len(row.children), 16)
+        ]
+        periods = [(item.step_s, item.at_s, item.task, item.cells) for item in batch.periods]
+        with self._transaction():
+            self._insert("jobs", [*map(_VALUES_OF, batch.rows)])
+            self._insert("links", links)
+            self._insert("starts", batch.starts)
+            self._insert(
+                "periods", periods, "(step_s, at_s, task) DO UPDATE SET cells = add_cells(cells, excluded.cells)"
+            )
+
+    def _insert(self, table: str, rows: Sequence[tuple[object, ...]], on_conflict: str = "DO NOTHING") -> None:
+        # Each statement releases the GIL, and waits up to 5 ms to get it back from a busy event loop. `executemany`
+        # would wait once for each row.
+        if not rows:
+            return
+        marks = f"({','.join('?' * len(rows[0]))})"
+        size = min(PRUNE_COUNT, self._variables_max // len(rows[0]))
+        start = 0
+        while start < len(rows):
+            while size > len(rows) - start:  # Few distinct sizes keep the cache of compiled statements small.
+                size = size // 4 or 1
+            values = [value for row in rows[start : start + size] for value in row]
+            self._db.execute(f"INSERT INTO {table} VALUES {','.join([marks] * size)} ON CONFLICT {on_conflict}", values)
+            start += size
+
+    def take(self) -> Batch:
+        """Remove and return the next part of the store's contents: the counts first, and then the newest rows."""
+        with self._transaction():
+            found = self._db.execute("SELECT * FROM periods ORDER BY step_s DESC, at_s DESC LIMIT ?", [PRUNE_COUNT])
+            periods = [Period(*values) for values in found]
+            starts = self._db.execute("SELECT * FROM starts LIMIT ?", [PRUNE_COUNT]).fetchall()
+            keys = [(item.step_s, item.at_s, item.task) for item in periods]
+            self._db.executemany("DELETE FROM periods WHERE step_s = ? AND at_s = ? AND task = ?", keys)
+            self._db.executemany("DELETE FROM starts WHERE at_ms = ? AND node = ?", starts)
+            rows = self._read("1 ORDER BY position DESC", []).batch.rows
+            if rows:
+                self._db.execute("DELETE FROM jobs WHERE position >= ?", [rows[-1].position])
+        return Batch(rows, periods, starts)
+
+    def prune_by_age(self, now_s: float) -> None:
+        """Delete the rows and counts that are older than their retention period."""
+        oldest_s = now_s - self._retention_s
+        if self._file is None:
+            self._db.execute("DELETE FROM jobs WHERE expires_at_ms <= ?", [now_s * 1000])
+        while self._file is not None and self._delete_oldest("position < ?", position_at(int(oldest_s * 1e6))):
+            pass
+        for step_s, first_s in ((counts.HOUR_S, oldest_s), (counts.MINUTE_S, max(oldest_s, now_s - counts.DAY_S))):
+            self._db.execute("DELETE FROM periods WHERE step_s = ? AND at_s < ?", [step_s, first_s - step_s])
+        self._db.execute("DELETE FROM starts WHERE at_ms < ?", [oldest_s * 1000])
+
+    def prune_by_size(self) -> None:
+        """Delete the oldest successes, then the oldest other rows, then the oldest counts, until the store fits."""
+        if self._value("PRAGMA page_count") <= self._max_pages:
+            return
+        while (excess := self._used_pages() - self._max_pages) > 0:
+            # A row takes up to a few dozen pages, so a small excess must not delete many rows.
+            count = min(PRUNE_COUNT, 10 + 4 * excess)
+            if not (self._delete_oldest("status = 'succeeded'", count=count) or self._delete_oldest("1", count=count)):
+                oldest = "SELECT step_s, at_s FROM periods ORDER BY step_s, at_s LIMIT 1"
+                if not self._db.execute(f"DELETE FROM periods WHERE (step_s, at_s) IN ({oldest})").rowcount:
+                    break
+        self._db.executescript("PRAGMA incremental_vacuum")
+
+    def _used_pages(self) -> int:
+        return int(self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count"))
+
+    def _delete_oldest(self, condition: str, *arguments: object, count: int = PRUNE_COUNT) -> bool:
+        oldest = f"SELECT position FROM jobs WHERE {condition} ORDER BY position LIMIT {count}"
+        return self._db.execute(f"DELETE FROM jobs WHERE position IN ({oldest})", arguments).rowcount > 0
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    def search(self, search: Search) -> Reply:
+        """Return the newest finished jobs that match."""
+        conditions: list[str] = ["position >= ?", "position < ?"]
+        arguments: list[object] = [search.first, search.before]
+
+        def require(condition: str, *values: object) -> None:
+            conditions.append(condition)
+            arguments.extend(values)
+
+        for field in search.fields:
+            require("instr(fields, ?)", field)
+        if len(search.text) >= ID_MIN_LENGTH and not search.text.strip("0123456789abcdef"):
+            require("(instr(words, ?) OR instr(hex(job), ?))", search.text, search.text.upper())
+        elif search.text:
+            require("instr(words, ?)", search.text)
+        if search.task:
+            require("task = ?", search.task)
+        if search.queue:
+            require("queue = ?", search.queue)
+        if search.schedule:
+            require("schedule != '' AND schedule = ?", search.schedule)
+        if search.parent:
+            children = ",".join(f"x'{child.hex()}'" for child in search.children)
+            steps = "SELECT position FROM jobs WHERE parent != x'' AND parent = ?"
+            require(f"position IN ({steps} UNION SELECT position FROM jobs WHERE job IN ({children}))", search.parent)
+        require(
+            f"status IN ({','.join('?' * len(search.statuses))})" if search.statuses else "status != ''",
+            *search.statuses,
+        )
+        reply = self._read(f"{' AND '.join(conditions)} ORDER BY position DESC", arguments, search.limit)
+        first_s, last_s = ((position >> POSITION_SHIFT) // 1_000_000 for position in (search.first, search.before))
+        hours = "SELECT cells FROM periods WHERE step_s = ? AND at_s > ? AND at_s <= ? AND task = ''"
+        found = self._db.execute(hours, [counts.HOUR_S, first_s - counts.HOUR_S, last_s])
+        reply.dropped = sum(counts.unpack_cells(cells)[counts.DROPPED] for (cells,) in found)
+        return reply
+
+    def find(self, find: Find) -> Reply:
+        """Return the attempts and endings of a job, and the job that has enqueued it."""
+        positions = (
+            "SELECT position FROM jobs WHERE job = ? UNION SELECT position FROM jobs WHERE key != '' AND key = ?"
+        )
+        condition = f"position IN ({positions}) AND position < ? ORDER BY position DESC"
+        reply = self._read(condition, [find.job, find.key, find.before])
+        origin = "SELECT job, key FROM links JOIN jobs USING (position) WHERE child = ? ORDER BY position LIMIT 1"
+        for job, key in self._db.execute(origin, [find.job]).fetchall():
+            reply.enqueued_by = display_id(JobId(int.from_bytes(job)), key)
+        return reply
+
+    def last_runs(self, request: LastRuns) -> Reply:
+        """Return the newest job of each schedule."""
+        newest = "SELECT max(position) FROM jobs WHERE schedule != '' AND schedule > ? GROUP BY schedule"
+        return self._read(f"position IN ({newest}) ORDER BY schedule", [request.after])
+
+    def series(self, series: Series) -> Reply:
+        """Return counts and node starts. A reply that does not fit ends with all tasks of a period."""
+        query = "SELECT * FROM periods WHERE step_s = ? AND at_s BETWEEN ? AND ? AND task != '' AND ? IN ('', task)"
+        reply, size_bytes = Reply(), 0
+        periods = reply.batch.periods
+        arguments = [series.step_s, series.first_s, series.last_s, series.task]
+        with contextlib.closing(self._db.execute(f"{query} ORDER BY at_s", arguments)) as found:
+            for period in (Period(*values) for values in found):
+                if size_bytes >= REPLY_MAX_BYTES and period.at_s != periods[-1].at_s:
+                    reply.has_more = True
+                    break
+                size_bytes += 20 + len(period.task) + len(period.cells)
+                periods.append(period)
+        times_ms = [series.first_s * 1000, (series.last_s + series.step_s) * 1000, PRUNE_COUNT]
+        starts = "SELECT * FROM starts WHERE at_ms >= ? AND at_ms < ? ORDER BY at_ms DESC LIMIT ?"
+        reply.batch.starts = self._db.execute(starts, times_ms).fetchall()
+        return reply
+
+    def _read(self, condition: str, arguments: Iterable[object], limit: int = -1) -> Reply:
+        """Return the rows that match, up to `limit` and `REPLY_MAX_BYTES`."""
+        reply, size_bytes = Reply(), 0
+        with contextlib.closing(
+            self._db.execute(f"SELECT * FROM jobs WHERE {condition} LIMIT {limit}", [*arguments])
+        ) as found:
+            for values in found:
+                if size_bytes >= REPLY_MAX_BYTES:
+                    reply.has_more = True
+                    break
+                row = Row(*values)
+                size_bytes += row.size
+                reply.batch.rows.append(row)
+        return reply
