@@ -46,7 +46,7 @@ from .diagnostics.spelling import closest_match
 from .errors import Bug, JobNotFound, NotReached, ParamsInvalid, TaskInvalid
 from .history import queries as history_queries
 from .queries.failures import FailureGroups, apply_to_all, group_failures, has_error
-from .queries.filters import check_text, has_stage, parse_stage
+from .queries.filters import check_text, has_stage_and_queue, parse_stage
 from .tasks.history_api import HistoryApi
 from .tasks.internals import internals
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_event_loop
@@ -233,7 +233,7 @@ class Hub(HistoryApi):
 
         Args:
             name: List only jobs of this task.
-            queue: List only jobs in this queue: "global", "local", "delayed" or "processing".
+            queue: List only jobs in this named queue, or in the built-in "global", "local", "delayed" or "processing".
             stage: List only jobs that are "waiting" to start, "scheduled" for later, "retrying" or "running". Workflows
                 and dynamic schedules are then left out, but the steps of workflows are listed.
             text: List only jobs that contain this text in an argument or in their last error, ignoring case. A number
@@ -250,8 +250,13 @@ class Hub(HistoryApi):
             ParamsInvalid: `stage`, `text`, `limit` or `after` is invalid.
             ValueError: `queue` is not the name of a queue.
         """
-        call = ListJobs(name, queue="" if queue is None else _parse_queue(queue).value, text=text)
-        return await self._list_jobs(replace(call, stage=parse_stage(stage)), limit, after)
+        call = ListJobs(name, text=text, stage=parse_stage(stage))
+        if queue in [*Queue, *[built_in.value for built_in in Queue]]:
+            call.queue = Queue(queue).value
+        elif queue is not None:
+            await self.queue_length(queue)  # This raises if the name seems to be a mistake.
+            call.queue_name = str(queue)
+        return await self._list_jobs(call, limit, after)
 
     async def failed_jobs(
         self,
@@ -735,8 +740,7 @@ class Hub(HistoryApi):
         views = JobViews(
             (), listed.unreachable, listed.total, None if job == NO_JOB else f"{at_ms}.{format_job_id(job)}"
         )
-        # A member with zhero 0.2.0 ignores the stage.
-        await self._build_views(jobs, views, lambda info: has_stage(info, call) and has_error(info, error))
+        await self._build_views(jobs, views, lambda info: has_stage_and_queue(info, call) and has_error(info, error))
         views.total = max(views.total, len(views))
         return views
 
@@ -794,15 +798,6 @@ def _check_unused_queue(name: object) -> None:
     built_in = [queue.value for queue in Queue]
     if not (isinstance(name, str) and is_queue_name(name)) or closest_match(name.lower(), built_in, 0.75):
         raise ValueError(f"there is no queue {name!r}; expected a named queue or one of {', '.join(built_in)}")
-
-
-def _parse_queue(name: Queue | str) -> Queue:
-    """Return the queue with this name, or raise a `ValueError` that lists the valid names."""
-    try:
-        return Queue(name)
-    except ValueError:
-        known = ", ".join(known.value for known in Queue)
-        raise ValueError(f"there is no queue {name!r}; expected one of {known}") from None
 
 
 def _parse_cursor(more: str) -> SortKey:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -109,11 +111,36 @@ def test_failures_are_grouped_and_then_retried_or_discarded(node: zhero.Node, cl
         (["discard", "an-id", "--text", "smtp"], "cannot be used with an ID"),
         (["retry", "--txet", "smtp"], "did you mean --text?"),
         (["cancel", "an-id", "--text", "smtp"], "--text smtp (see zhero cancel --help)"),
+        (["pause", "--queue", "video", "-p", "a=1"], "cannot be used with --queue"),
+        (["enqueue", "receipt", "--expires", "soon"], "neither a duration"),
         (["failed", "--group", "--data-dir", "."], "--group needs a running cluster"),
     ],
 )
 def test_wrong_selection_is_a_usage_error(cli: Cli, argv: list[str], message: str) -> None:
     assert message in cli(*argv, code=2)
+
+
+def test_queue_is_paused_listed_and_resumed(node: zhero.Node, cli: Cli) -> None:
+    assert "no task, node or waiting job uses the queue video" in cli("pause", "--queue", "video", "--for", "1h")
+    job_id = cli("enqueue", "receipt", "-p", "order=1", "--queue", "video", "--expires", "10m").strip()
+    assert node.job_sync(job_id).expires_at is not None
+    until(lambda: "1 waiting in video" in cli("status"))
+    assert re.search("video +paused +1 +0", cli("status", "--long"))
+    assert [(row["QUEUE"], row["STATE"]) for row in rows(cli("queues"))] == [("default", "active"), ("video", "paused")]
+    assert [(row["ID"], row["QUEUE"]) for row in rows(cli("jobs", "--queue", "video"))] == [(job_id, "video")]
+    assert "there is no queue" in cli("jobs", "--queue", "delayd", code=2)
+    cli("resume", "--queue", "video")
+    assert node.result_sync(job_id, 10) == "sent 1"
+    assert "queue video is not paused" in cli("resume", "--queue", "video", code=1)
+
+
+def test_extra_job_of_a_periodic_task_can_be_enqueued(node: zhero.Node, cli: Cli) -> None:
+    @zhero.task(frequency=3_600_000)
+    async def report(day: str = "today") -> str:
+        return day
+
+    node.set_tasks([report])
+    assert cli("enqueue", "report", "-p", "day=monday", "--extra", "--wait") == '"monday"\n'
 
 
 def test_internal_tasks_are_hidden(node: zhero.Node, cli: Cli) -> None:
@@ -124,3 +151,14 @@ def test_internal_tasks_are_hidden(node: zhero.Node, cli: Cli) -> None:
     assert rows(cli("members"))[0]["TASKS"] in ("charge, receipt", "receipt, charge")
     assert [row["TASK"] for row in rows(cli("stats"))] == ["receipt", "(internal)", "all"]
     assert [row["TASK"] for row in rows(cli("jobs"))] == ["(schedule)"]
+
+
+def test_run_command_serves_the_given_queues(cli: Cli, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "zhero", "run", "--no-data", "--cluster", CLUSTER, "--queues", "default:8,video:1"]
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stderr is not None
+            assert any("owner elected" in line for line in process.stderr)
+            assert [(row["QUEUE"], row["SLOTS"]) for row in rows(cli("queues"))] == [("default", "8"), ("video", "1")]
+        finally:
+            process.kill()

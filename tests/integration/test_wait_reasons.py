@@ -198,3 +198,32 @@ async def test_stages_separate_retries_from_scheduled_jobs(client: zhero.Client,
         assert (list(page), page.total) == ([job.id], 1)
     with pytest.raises(ParamsInvalid, match="expected one of waiting, scheduled"):
         await client.all_jobs(stage="late")  # type: ignore[arg-type]
+
+
+async def test_reasons_and_listings_follow_named_queues() -> None:
+    async with zhero.Node([plain], queues={"default": 1, "video": 1}, **OPTIONS) as node:
+        await node.pause(queue="video")
+        video, audio = [await plain.options(queue=name).enqueue() for name in ("video", "audio")]
+        assert (await reason(node, video, "paused")).text == "the queue video is paused"
+        assert (await reason(node, audio, "no_node")).text == "no node that has the task plain serves the queue audio"
+        later = await plain.options(queue="video", run_in=3600).enqueue()
+        assert list(await node.all_jobs(queue="video", limit=10)) == [video.id, later.id]
+        assert list(await node.all_jobs(queue="video", stage="waiting")) == [video.id]
+        assert not await node.all_jobs(queue="default")
+
+
+async def test_limit_per_host_is_named() -> None:
+    @zhero.task(limits=[zhero.Limit("gpu", running=1, per="host")])
+    async def render() -> None:
+        await hang()
+
+    async with zhero.Node([render], **OPTIONS) as node:
+        await started(await render.enqueue())
+        found = await reason(node, await render.enqueue(), "limit")
+        assert found.text == "the limit gpu is reached: 1 at once per host"
+
+        async def is_counted() -> bool:
+            (gpu,) = (await node.status()).limits
+            return (gpu.per, gpu.running, gpu.waiting) == ("host", 1, 1)
+
+        await until(is_counted)

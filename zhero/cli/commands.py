@@ -41,6 +41,7 @@ from .output import (
 from .pauses import format_pause as shown_pause
 from .pauses import pause, resume
 from .plans import plan
+from .queues import QUEUE_COLUMNS, queue_rows, queues, uses_queues
 from .schedules import schedules, show_periodic_tasks
 from .top import top
 from .ui import ui
@@ -61,6 +62,7 @@ Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
 
 async def enqueue(client: Client, args: argparse.Namespace) -> bool:
     options = NO_OPTIONS.updated(priority=args.priority, run_in=args.run_in, run_at=args.run_at)
+    options = options.routed(queue=args.queue, expires=args.expires, extra=args.extra)
     job = await enqueue_from_shell(client, args.name, args.json, dict(args.params), options)
     if job.existed:
         print_notice("the job is a duplicate of an existing unique job, so the existing job is used instead")
@@ -137,6 +139,12 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
         print_notice(
             f"jobs are waiting for {task}, but no member defines it: was the task renamed? (`zhero jobs --name {task}`)"
         )
+    for queue in view.named_queues.values():
+        if queue.is_unserved:
+            print_notice(
+                f"jobs are waiting in the queue {queue.name}, but no member that has their task serves it: add it to "
+                f"the `queues` of a node (`zhero jobs --queue {queue.name}`)"
+            )
     for task in view.mixed:
         print_notice(
             f"members have different definitions of {task}: the highest version is used; if the versions are equal, "
@@ -176,6 +184,8 @@ def summary(view: ClusterView) -> Iterator[str]:
     nonzero = [(label, count) for label, count in counts.items() if count]
     for number, (label, count) in enumerate(nonzero):
         yield f"{pluralize(count, 'job') if not number else count} {label}"
+    if uses_queues(view):
+        yield from (f"{queue.waiting} waiting in {name}" for name, queue in view.named_queues.items() if queue.waiting)
     for limit, count in view.limited.items():
         yield f"the limit {limit} blocks {count} of the waiting jobs"
     if not nonzero:
@@ -193,6 +203,9 @@ def _show_details(client: Client, view: ClusterView) -> None:
         print("limits  ", "  ".join(f"{limit} {count}" for limit, count in view.limited.items()))
     print()
     _show_members(view)
+    if uses_queues(view):
+        print()
+        show_table(QUEUE_COLUMNS, queue_rows(view))
     if view.limits:
         print()
         show_limits(view.limits)
@@ -392,6 +405,7 @@ COMMANDS: dict[str, Command] = {
     "failed": failed,
     "members": members,
     "limits": limits,
+    "queues": queues,
     "stats": stats,
     "top": top,
     "ui": ui,

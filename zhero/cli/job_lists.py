@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 
 from ..client import Client
+from ..errors import ConfigError
 from ..queries.failures import FailureGroups
 from ..views.models import JobViews
 from .job_text import format_params, format_progress, format_reason, state_label, task_label
@@ -13,7 +14,13 @@ from .parser import DEFAULT_LIST_COUNT
 
 
 async def jobs(client: Client, args: argparse.Namespace) -> bool:
-    show_jobs(await client.all_jobs(args.name, stage=args.stage, text=args.text, limit=list_limit(args)), args)
+    try:
+        page = await client.all_jobs(
+            args.name, queue=args.queue, stage=args.stage, text=args.text, limit=list_limit(args)
+        )
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    show_jobs(page, args)
     return True
 
 
@@ -23,10 +30,10 @@ def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
         show_json(list(page.values()))
     else:
         show_table(
-            ("ID", "TASK", "STATE", "NODE", "ATTEMPT", "RUN AT", "PROGRESS", "PARAMS", "WAITS BECAUSE"),
+            ("ID", "TASK", "STATE", "QUEUE", "NODE", "ATTEMPT", "RUN AT", "PROGRESS", "PARAMS", "WAITS BECAUSE"),
             (
                 (
-                    *(job.id, task_label(job), state_label(job), job.node, job.attempt, job.run_at),
+                    *(job.id, task_label(job), state_label(job), job.queue_name, job.node, job.attempt, job.run_at),
                     *(format_progress(job), format_params(job) or None),
                     # The column RUN AT already shows when a delayed job is due.
                     Untruncated.of(job.reason if job.state == "delayed" else format_reason(job.reason)),

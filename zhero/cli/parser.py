@@ -12,7 +12,8 @@ import difflib
 import json
 import re
 from collections.abc import Mapping, Sequence
-from datetime import datetime
+from contextlib import suppress
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
@@ -44,6 +45,8 @@ class Parser(argparse.ArgumentParser):
             command.error(_with_suggestion(f"unrecognized arguments: {' '.join(unknown)}", option, options_of(command)))
         if args.command in ("retry", "discard") and (problem := _target_problem(args)):
             command.error(problem)
+        if args.command in ("pause", "resume") and args.queue is not None and args.params:
+            command.error("-p selects jobs of a task, and cannot be used with --queue")
         return args
 
     def error(self, message: str) -> NoReturn:
@@ -115,10 +118,12 @@ def build_parser(version: str) -> Parser:
     jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
     failed = add("failed", "list permanently failed jobs (dead letters), newest first", "zhero failed --json")
     jobs.add_argument("--stage", choices=list(STATES_BY_STAGE), help="list only jobs in this stage")
+    jobs.add_argument("--queue", metavar="NAME", help="list only jobs in this named queue")
     grouping = failed.add_mutually_exclusive_group()
     grouping.add_argument("--group", action="store_true", help="count the failed jobs by task and error")
     grouping.add_argument("--error", type=_parse_text, help=f"list {_ERROR_HELP}")
     limits = add("limits", "list the concurrency limits and rate limits with their current use", "zhero limits")
+    queues = add("queues", "list the named queues with their jobs and slots", "zhero queues")
     job = add("job", "show the state, arguments and attempts of one job, and why it is waiting", "zhero job order-17")
     job.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     job.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
@@ -135,7 +140,7 @@ def build_parser(version: str) -> Parser:
         help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
         query_command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
         _add_journal_options(query_command)
-    for query_command in (status, schedules, jobs, failed, job, members, stats, limits):
+    for query_command in (status, schedules, jobs, failed, job, members, stats, limits, queues):
         query_command.add_argument("--json", action="store_true", help=_JSON_HELP)
         _add_connection_options(query_command)
 
@@ -172,13 +177,15 @@ def build_parser(version: str) -> Parser:
         _add_connection_options(command)
 
     _add_plan(add("plan", "create, change or remove a named schedule", _PLAN_EXAMPLE))
-    help_text = "pause a task: its jobs are still accepted, but do not start"
+    help_text = "pause a task or a queue: its jobs are still accepted, but do not start"
     pause = add("pause", help_text, "zhero pause send_email -p customer=7 --for 1h")
-    help_text = "how long to pause the task, such as 90s, 10m, 1h or 2d; default: until it is resumed"
+    help_text = "how long to pause, such as 90s, 10m, 1h or 2d; default: until it is resumed"
     pause.add_argument("--for", dest="for_s", type=_parse_duration, metavar="DURATION", help=help_text)
-    resume = add("resume", "resume a paused task", "zhero resume send_email -p customer=7")
+    resume = add("resume", "resume a paused task or queue", "zhero resume send_email -p customer=7")
     for command in (pause, resume):
-        command.add_argument("name", metavar="NAME", help="name of the task")
+        paused = command.add_mutually_exclusive_group(required=True)
+        paused.add_argument("name", nargs="?", metavar="NAME", help="name of the task")
+        paused.add_argument("--queue", metavar="QUEUE", help="name of a queue, in place of a task")
         _add_params(command, "select only jobs that were enqueued with this argument")
         _add_connection_options(command)
 
@@ -304,6 +311,8 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         metavar="COUNT",
         help="number of jobs that this node runs at once; with 0, only other nodes run jobs",
     )
+    help_text = "named queues to serve, each with its slots, such as default:8,video:1; default: all, with --workers"
+    run.add_argument("--queues", metavar="NAME:SLOTS,...", help=help_text)
     storage = run.add_mutually_exclusive_group()
     storage.add_argument(
         "--data-dir",
@@ -355,6 +364,11 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
         metavar="TIME",
         help="delay the job until this time, such as 2030-01-31T12:00:00",
     )
+    enqueue.add_argument("--queue", metavar="NAME", help="named queue of the job; default: the queue of the task")
+    help_text = "drop the job unless it starts within this long after it is due, such as 10m, or by this time"
+    enqueue.add_argument("--expires", type=_parse_duration_or_time, metavar="WHEN", help=help_text)
+    help_text = "enqueue an ordinary job of a periodic task, without affecting its schedule"
+    enqueue.add_argument("--extra", action="store_true", default=None, help=help_text)
     enqueue.add_argument("--wait", action="store_true", help="wait for the job to finish, and print its result")
     _add_connection_options(enqueue)
 
@@ -497,6 +511,14 @@ def _parse_time(text: str) -> datetime:
         return datetime.fromisoformat(text).astimezone()
     except (ValueError, OverflowError):
         raise argparse.ArgumentTypeError(f"{text!r} is not an ISO time such as 2030-01-31T12:00:00") from None
+
+
+def _parse_duration_or_time(text: str) -> timedelta | datetime:
+    with suppress(argparse.ArgumentTypeError):
+        return timedelta(seconds=_parse_duration(text))
+    with suppress(argparse.ArgumentTypeError):
+        return _parse_time(text)
+    raise argparse.ArgumentTypeError(f"{text!r} is neither a duration such as 10m nor a time such as 2030-01-31T12:00")
 
 
 def _parse_frequency(text: str) -> int:

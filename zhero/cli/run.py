@@ -132,7 +132,7 @@ def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
     options: dict[str, Any] = {
         name: getattr(args, name)
         for name in (
-            *("tasks", "name", "bind", "join", "advertise", "profile", "cluster", "workers"),
+            *("tasks", "name", "bind", "join", "advertise", "profile", "cluster", "workers", "queues"),
             *("secret_file", "insecure", "key_file", "allow"),
         )
     }

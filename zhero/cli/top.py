@@ -20,6 +20,7 @@ from ..views.internal_tasks import fold_internal_tasks
 from ..views.log import printable
 from ..views.models import ClusterView, StatsView
 from .output import format_duration, format_table, print_notice, show_json
+from .queues import QUEUE_COLUMNS, queue_rows, uses_queues
 
 _CURSOR_TO_TOP, _CLEAR_LINE_END, _CLEAR_SCREEN_END = "\x1b[H", "\x1b[K", "\x1b[J"
 
@@ -82,6 +83,9 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
             for member in status.members
         ),
     )
+    if uses_queues(status):
+        yield ""
+        yield from format_table(QUEUE_COLUMNS, queue_rows(status))
     yield ""
     totals = sample.stats.totals
     earlier = {} if previous is None else fold_internal_tasks(previous.stats.tasks)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..core.schema.requests import ListJobs
-from ..core.schema.search import STATES_BY_STAGE, is_in_stage
+from ..core.schema.search import STATES_BY_STAGE, is_selected
 from ..core.schema.values import JobInfo
 from ..errors import ParamsInvalid
 
@@ -23,6 +23,6 @@ def parse_stage(stage: object) -> str:
     return stage
 
 
-def has_stage(job: JobInfo, call: ListJobs) -> bool:
-    """Return whether a job passes the `stage` filter of a listing."""
-    return not call.stage or is_in_stage(call, job.task, job.state, job.attempt)
+def has_stage_and_queue(job: JobInfo, call: ListJobs) -> bool:
+    """Return whether a job passes the filters of a listing that a member with zhero 0.2.0 ignores."""
+    return is_selected(call, job.task, job.queue, job.state, job.attempt)

@@ -53,7 +53,7 @@ class LimitView:
             rate=format_rate(limit),
             by=limit.by or None,
             in_order=limit.in_order,
-            per="cluster",
+            per=limit.per or "cluster",
             running=usage.running,
             waiting=waiting,
             opens_at=in_zone(usage.opens_at_ms, "UTC") if usage.opens_at_ms else None,

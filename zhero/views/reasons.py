@@ -74,10 +74,10 @@ def reason_of(info: JobInfo) -> WaitReason | None:
         return None
     kind, template = _REASON_BY_CAUSE.get(wait.cause, _UNKNOWN)
     limit = wait.limit
-    values: dict[str, object] = {"task": info.task, "attempt": info.attempt}
+    values: dict[str, object] = {"task": info.task, "queue": info.queue, "attempt": info.attempt}
     values["steps"] = ", ".join(info.waits_for) or "other steps"
     if limit is not None:
-        keys = f" for each {limit.by}" if limit.by else ""
+        keys = f" for each {limit.by}" if limit.by else f" per {limit.per}" if limit.per else ""
         values |= {"limit": describe_limit(limit.name), "running": limit.running, "keys": keys}
         values["rate"] = format_rate(limit)
     elif "{limit}" in template:

@@ -301,7 +301,7 @@ def test_jobs_command_lists_the_jobs_of_a_task(capsys: Capture) -> None:
     assert client.calls == [ListJobs("add", limit=51)]
     header, row = capsys.readouterr().out.splitlines()
     assert header.split()[:3] == ["ID", "TASK", "STATE"]
-    assert row.split()[:8] == [format_job_id(JobId(5)), "add", "waiting", "-", "0", "-", "-", "a=1"]
+    assert row.split()[:9] == [format_job_id(JobId(5)), "add", "waiting", "default", "-", "0", "-", "-", "a=1"]
     run_command(node, "jobs", "--json")
     (printed,) = json.loads(capsys.readouterr().out)
     assert (printed["id"], printed["params"]) == (format_job_id(JobId(5)), {"a": 1})

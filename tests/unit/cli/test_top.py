@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from zhero.cli.top import Sample, render_screen
 from zhero.views.models import ClusterView, MemberView, StatsView
+from zhero.views.queues import QueueView
 
 WEB_1 = MemberView("00", "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0", True, 8, 3, ("add",))
 WEB_2 = replace(WEB_1, id="01", name="web-2", owner=False, busy=0, lagging=True, silent_ms=1500, degraded=2)
@@ -45,3 +46,10 @@ def test_tasks_are_sorted_by_recent_throughput() -> None:
 
 def test_screen_names_unreachable_members() -> None:
     assert "no reply from web-2: their jobs are not counted" in render_screen("shop", sample(0.0, ("web-2",)), None)
+
+
+def test_named_queues_are_shown_if_there_are_any() -> None:
+    video = QueueView("video", 5, 1, 1, ("web-1",), 1500, is_paused=False, is_unserved=False)
+    plain = sample(0.0, add=7)
+    lines = render_screen("shop", replace(plain, status=replace(plain.status, named_queues={"video": video})), None)
+    assert ["video", "active", "5", "1", "1", "1.5s", "web-1"] in [line.split() for line in lines]

@@ -14,7 +14,6 @@ jobs of a dead primary are counted by the member that will take them over.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 
 from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.waiters import COUNTERS
@@ -46,7 +45,7 @@ from .history_port import ClusterCounters
 from .listing import Pages, list_pages
 from .minutes import MinuteHistory
 from .selection import Selection
-from .waits import explain_wait, limit_usage
+from .waits import WaitExplainer, limit_usage
 
 
 class Inspection:
@@ -85,7 +84,6 @@ class Inspection:
         self._since_ms = now_ms
         self._orphans = orphaned_shards
         self._search_params = search_params
-        self._explain = partial(explain_wait, member_list)
         self.dropped: dict[str, int] = {}
         self.is_disk_full: Callable[[], bool] = bool
         self.stack_of: Callable[[JobId], str] = lambda job: ""
@@ -118,12 +116,13 @@ class Inspection:
         return JobList(jobs, len(jobs), stack=stack)
 
     def _find(self, job: JobId) -> JobInfo | None:
+        explain = WaitExplainer(self._member_list, self._shards).explain
         for log in self._shards:
             shard, target = log.shard, log.shard.resolve(job)
             if target in shard and job not in shard.steps.completed:
-                return shard.info(target, self._explain(shard, target))
+                return shard.info(target, explain(shard, target))
         orphan = next((shard for shard in self._orphaned_shards() if job in shard), None)
-        return None if orphan is None else orphan.info(job, self._explain(orphan, job))
+        return None if orphan is None else orphan.info(job, explain(orphan, job))
 
     def find_by_key(self, key: str) -> JobList | Refused:
         """Find the jobs whose user-chosen id is `key`. Each task can have one such job.
@@ -158,7 +157,8 @@ class Inspection:
             # A delayed shard from before a restart or a failover may have schedules that the owner has since removed.
             current = [log.shard for log in self._shards if log.primary == local]
             shards = [shard for shard in shards if shard.name != "delayed" or shard in current]
-        return list_pages(Selection(call, self._search_params), shards, upcoming, page_bytes, self._explain)
+        explain = WaitExplainer(self._member_list, self._shards).explain
+        return list_pages(Selection(call, self._search_params), shards, upcoming, page_bytes, explain)
 
     def _all_shards(self) -> list[Shard]:
         """Return the shards whose jobs this node reports in queries.
@@ -221,6 +221,7 @@ class Inspection:
         upcoming_count: int,
         now_ms: int,
     ) -> ClusterStatus:
+        waits = WaitExplainer(self._member_list, self._shards)
         return ClusterStatus(
             members=members,
             queues=self.count(upcoming_count).queues,
@@ -234,7 +235,7 @@ class Inspection:
                 *paused_limits,
             ],
             waits_ms=max((shard.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
-            limited={name: count for log in self._shards for name, count in log.shard.waiting_by_limit().items()},
+            limited={name: count for log in self._shards for name, count in waits.count_by_limit(log.shard).items()},
             losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
             unreachable_nodes=self._reachability.unreachable_nodes(now_ms),
             held=sum(log.shard.count(JobState.DOUBTFUL) for log in self._shards),

@@ -175,7 +175,7 @@ def _describe(selection: Selection, shard: Shard, job: JobId, explain: ExplainWa
 def _narrow(
     selection: Selection, shard: Shard, jobs: Sequence[JobId]
 ) -> Generator[tuple[JobList, bool], None, list[JobId]]:
-    """Return the `jobs` that have the requested stage and text. Yield an empty page whenever the loop must run."""
+    """Return the `jobs` that pass all filters but the task. Yield an empty page whenever the loop must run."""
     found: list[JobId] = []
     for _ in selection.narrow(shard, jobs, found):
         yield JobList([], 0), True
@@ -225,7 +225,7 @@ def _list_first(
     for number, shard in enumerate(shards):
         jobs, begin = selection.candidates(shard), 0
         while begin < len(jobs):
-            step = SCAN_COUNT if call.text or call.stage or len(first) < limit else QUICK_SCAN_COUNT
+            step = SCAN_COUNT if call.text or call.stage or call.queue_name or len(first) < limit else QUICK_SCAN_COUNT
             batch = jobs[begin : begin + step]
             begin += step
             if scanned_count and scanned_count + len(batch) > SCAN_COUNT:

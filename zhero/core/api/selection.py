@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 
 from ..jobs.shard import Shard
 from ..schema.ids import JobId
+from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES
 from ..schema.requests import ListJobs
-from ..schema.search import STATES_BY_STAGE, ParamsSearch, TextSearch, is_in_stage
+from ..schema.search import STATES_BY_STAGE, ParamsSearch, TextSearch, is_selected
 from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState
 
 SEARCH_COST = 4_000
@@ -35,21 +36,27 @@ class Selection:
             if call.queue in ("", queue.value) and (not call.stage or state in STATES_BY_STAGE.get(call.stage, ()))
         ]
         self._is_by_state = bool(call.queue or call.stage)
+        self._hidden: set[JobId] = set()  # of the shard that is being scanned
         self._cost = 0
 
     def candidates(self, shard: Shard) -> list[JobId]:
-        """Return the ids of the jobs that are in the requested states."""
-        is_by_state = self._is_by_state and not self.call.dead
-        jobs = shard.in_states(self._states) if is_by_state else shard.all_jobs(dead=self.call.dead)
-        if hidden := shard.hidden_rows():
-            jobs = [job for job in jobs if job not in hidden]
-        completed = shard.steps.completed  # Completed workflow steps are still stored, but count as finished.
-        return [job for job in jobs if job not in completed] if completed else jobs
+        """Return the ids of the jobs to pass to `narrow`. This only copies ids, which is fast even for a million."""
+        self._hidden = shard.hidden_rows()
+        if self.call.dead or not self._is_by_state:
+            return shard.all_jobs(dead=self.call.dead)
+        ready = shard.ready if JobState.READY in self._states else ()
+        delayed = shard.delayed if JobState.DELAYED in self._states else ()
+        return [*ready, *delayed, *shard.recorded_jobs()]
 
     def narrow(self, shard: Shard, jobs: Sequence[JobId], found: list[JobId]) -> Iterator[None]:
-        """Add the `jobs` that have the requested stage and text to `found`. Yield whenever the event loop must run."""
-        if self.call.stage:
-            jobs = [job for job in jobs if self._is_stored_in_stage(shard, job)]
+        """Add the `jobs` that pass all filters but the task to `found`. Yield whenever the event loop must run."""
+        # Completed workflow steps are still stored, but count as finished.
+        for excluded in filter(None, (self._hidden, shard.steps.completed)):
+            jobs = [job for job in jobs if job not in excluded]
+        if self.call.stage or self.call.queue_name:
+            jobs = [job for job in jobs if self._is_in_stage_and_queue(shard, job)]
+        elif self._is_by_state and not self.call.dead:
+            jobs = [job for job in jobs if shard.state(job) in self._states]
         if self._search is None:
             found += jobs
             return
@@ -67,18 +74,22 @@ class Selection:
             return False
         if call.task not in (None, info.task) or (self._is_by_state and info.state not in self._states):
             return False
-        return not call.stage or is_in_stage(call, info.task, info.state, info.attempt)
+        return is_selected(call, info.task, info.queue, info.state, info.attempt)
 
     def includes_upcoming(self, info: JobInfo) -> bool:
         """Check all filters for the next run of a periodic task, which is in no shard yet."""
         return self.includes(info) and (self._search is None or self._search.matches(info, is_error_redacted=True))
 
-    def _is_stored_in_stage(self, shard: Shard, job: JobId) -> bool:
+    def _is_in_stage_and_queue(self, shard: Shard, job: JobId) -> bool:
         packed = shard.ready.get(job) or shard.delayed.get(job)
         if packed is not None:
-            return is_in_stage(self.call, shard.headers.header_of(packed).task, shard.state(job), 0)
-        record = shard.peek_record(job)
-        return record is not None and is_in_stage(self.call, record.header.task, record.state, record.attempt)
+            header, state, attempt = shard.headers.header_of(packed), shard.state(job), 0
+        elif (record := shard.peek_record(job)) is not None:
+            header, state, attempt = record.header, record.state, record.attempt
+        else:
+            return False
+        queue = (work_of(header, shard.policies)[2] or header.queue) if self.call.queue_name else ""
+        return state in self._states and is_selected(self.call, header.task, queue, state, attempt)
 
     def _has_text(self, shard: Shard, job: JobId, search: TextSearch) -> bool:
         packed = shard.ready.get(job) or shard.delayed.get(job)

@@ -5,38 +5,96 @@ Nothing is recorded for these answers. They are derived from the queues when som
 
 from __future__ import annotations
 
+from ..dispatch.host_limits import HostLimits
 from ..jobs.shard import Shard
 from ..jobs.steps import SCANNED_STEPS_MAX_COUNT
-from ..membership.member_list import MemberList
+from ..membership.member_list import Member, MemberList
+from ..replication.log import LocalShards
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import NO_JOB, JobId, step_id
+from ..schema.payloads import NO_PARAMS
 from ..schema.policies import work_of
-from ..schema.values import Header, JobState, WorkKey
+from ..schema.queues import QUEUE_PAUSE_PREFIX
+from ..schema.values import JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait
 
 _NO_SLOT = Wait("no_slot")
 
 
-def explain_wait(member_list: MemberList, shard: Shard, job: JobId) -> Wait | None:
-    """Return why a job is waiting, or None if it is not, or if its state and due time show the reason."""
-    state = shard.state(job)
-    if state is JobState.WAITING:
-        return Wait("step", job=_awaited_step(shard, job))
-    found = shard.lookup(job) if state is JobState.READY else None
-    if found is None:
-        return None
-    if shard.primary != member_list.local.incarnation:
-        return Wait("takeover")
-    header, params = found
-    # The causes that only an operator can remove come first.
-    return (
-        _pause(member_list, header, params)
-        or _missing_worker(member_list, header, work_of(header, shard.policies))
-        or _earlier_duplicate(shard, job)
-        or (None if shard.limiter is None else shard.limiter.wait_of(job))
-        or _hold(shard, job)
-        or _NO_SLOT
-    )
+class WaitExplainer:
+    """Finds out why jobs are waiting. An instance caches what it learns about workers, so use it for one query."""
+
+    def __init__(self, member_list: MemberList, shards: LocalShards) -> None:
+        self._member_list = member_list
+        self._host_limits = HostLimits(member_list, shards)
+        self._by_work: dict[WorkKey, tuple[Wait | None, Wait | None]] = {}
+
+    def explain(self, shard: Shard, job: JobId) -> Wait | None:
+        """Return why a job is waiting, or None if it is not, or if its state and due time show the reason."""
+        state = shard.state(job)
+        if state is JobState.WAITING:
+            return Wait("step", job=_awaited_step(shard, job))
+        found = shard.lookup(job) if state is JobState.READY else None
+        if found is None:
+            return None
+        if shard.primary != self._member_list.local.incarnation:
+            return Wait("takeover")
+        work = work_of(found[0], shard.policies)
+        # The causes that only an operator can remove come first.
+        pause = self._pause("paused", work[0], found[1]) or self._pause("queue_paused", QUEUE_PAUSE_PREFIX + work[2])
+        if pause is not None:
+            return pause
+        if work not in self._by_work:
+            self._by_work[work] = self._missing_worker(work), self._full_hosts(shard, work)
+        missing_worker, full_hosts = self._by_work[work]
+        return (
+            missing_worker
+            or _earlier_duplicate(shard, job)
+            or (None if shard.limiter is None else shard.limiter.wait_of(job))
+            or _hold(shard, job)
+            or full_hosts
+            or _NO_SLOT
+        )
+
+    def count_by_limit(self, shard: Shard) -> dict[str, int]:
+        """Count the blocked jobs for each limit name. The counts can include cancelled jobs."""
+        counts = shard.waiting_by_limit()
+        # The jobs that a limit per host or per node blocks are in the ready queues.
+        for work, count in shard.waiting_work().items() if shard.host_limits else ():
+            wait = self._full_hosts(shard, work)
+            if count and wait is not None and wait.limit is not None:
+                counts[wait.limit.name] = counts.get(wait.limit.name, 0) + count
+        return counts
+
+    def _pause(self, cause: str, target: str, params: bytes = NO_PARAMS) -> Wait | None:
+        pauses = self._member_list.pauses
+        ends_ms = [rule.until_ms for rule in pauses.rules_for(target, params)]
+        if not ends_ms:
+            return None
+        return Wait(cause, until_ms=max(ends_ms) - pauses.wall_clock_offset_ms if all(ends_ms) else 0)
+
+    def _workers(self, work: WorkKey) -> list[Member]:
+        self._member_list.match_workers({work})
+        return [member for member in self._member_list if work in member.eligible_work and member.has_workers]
+
+    def _missing_worker(self, work: WorkKey) -> Wait | None:
+        task, _, queue = work
+        if task.startswith(TAKE_TASK_PREFIX) or self._workers(work):  # A permit request needs no worker.
+            return None
+        if task not in self._member_list.specs:
+            return Wait("no_task")
+        workers = [member for member in self._member_list if task in member.specs and member.has_workers]
+        if not workers:
+            return Wait("no_workers")
+        return Wait("no_version" if any(member.serves(queue) for member in workers) else "no_queue")
+
+    def _full_hosts(self, shard: Shard, work: WorkKey) -> Wait | None:
+        """Return the limit per host or per node that blocks these jobs, if such limits block them on all workers."""
+        limits = shard.host_limits.get(work[0], [])
+        workers = self._workers(work) if limits else []
+        names = {self._host_limits.blocked_tasks(member.incarnation).get(work[0]) for member in workers}
+        limit = None if None in names else next((limit for limit in limits if limit.name in names), None)
+        return None if limit is None else Wait("concurrency", limit)
 
 
 def _awaited_step(shard: Shard, job: JobId) -> JobId:
@@ -44,27 +102,6 @@ def _awaited_step(shard: Shard, job: JobId) -> JobId:
     step = shard.record_of(job).header.step
     needs = () if step is None else (step_id(step.flow, number) for number in step.needs[:SCANNED_STEPS_MAX_COUNT])
     return next((other for other in needs if other in shard and other not in shard.steps.completed), NO_JOB)
-
-
-def _pause(member_list: MemberList, header: Header, params: bytes) -> Wait | None:
-    pauses = member_list.pauses
-    rules = pauses.rules_for(header.task, params)
-    if not rules:
-        return None
-    ends_ms = [rule.until_ms for rule in rules]
-    return Wait("paused", until_ms=max(ends_ms) - pauses.wall_clock_offset_ms if all(ends_ms) else 0)
-
-
-def _missing_worker(member_list: MemberList, header: Header, work: WorkKey) -> Wait | None:
-    if header.task.startswith(TAKE_TASK_PREFIX):
-        return None  # A permit request needs no worker.
-    if header.task not in member_list.specs:
-        return Wait("no_task")
-    member_list.match_workers({work})
-    if any(work in member.eligible_work and member.has_workers for member in member_list):
-        return None
-    has_other_code = any(header.task in member.specs and member.has_workers for member in member_list)
-    return Wait("no_version" if has_other_code else "no_workers")
 
 
 def _earlier_duplicate(shard: Shard, job: JobId) -> Wait | None:

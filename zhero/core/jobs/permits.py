@@ -211,7 +211,8 @@ class PermitPool:
         opens_at_ms = self.opens_at_ms(now_ms)
         if opens_at_ms > now_ms:
             return Wait("limit_paused" if self.paused_until_ms > now_ms else "rate", self.limit, until_ms=opens_at_ms)
-        return Wait("concurrency", self.limit) if 0 < self.limit.running <= self.held_count else None
+        is_full = 0 < self.limit.running <= self.held_count and not self.limit.per
+        return Wait("concurrency", self.limit) if is_full else None
 
     def record_start(self, job: JobId, now_ms: int) -> None:
         """Count the start of `job` against the rate limit."""

@@ -237,16 +237,6 @@ class JobStore:
         """Return a new list of all dead letters if `dead` is true, and of all live jobs otherwise."""
         return [*self.dead] if dead else [*self.ready, *self.delayed, *self._records, *self.in_flight_batches]
 
-    def in_states(self, states: Collection[JobState]) -> list[JobId]:
-        """Return the live jobs that are in one of `states`. The cost is O(jobs returned + job records)."""
-        tables = (
-            (JobState.READY, self.ready),
-            (JobState.DELAYED, self.delayed),
-            (JobState.ASSIGNED, self.in_flight_batches),
-        )
-        unrecorded = [job for state, jobs in tables if state in states for job in jobs]
-        return [*unrecorded, *[job for job, record in self._records.items() if record.state in states]]
-
     def _hide_step_error(self, outcome: Outcome | None) -> Outcome | None:
         """Remove a step's error from the outcome of its workflow, if the step's task has gained a sensitive argument.
 

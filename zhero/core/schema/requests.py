@@ -204,6 +204,7 @@ class ListJobs:
         stage: List only the jobs in this stage (see `search.py`); empty means all stages.
         is_brief: Leave out the arguments and tracebacks.
         flow: List all jobs of this workflow instead, including the completed and the failed ones.
+        queue_name: List only the jobs in this named queue; empty means all.
     """
 
     task: str | None = None
@@ -216,6 +217,7 @@ class ListJobs:
     stage: str = ""
     is_brief: bool = False
     flow: JobId = NO_JOB
+    queue_name: str = ""
 
 
 @dataclass(slots=True)

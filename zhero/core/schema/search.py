@@ -38,9 +38,12 @@ def is_bookkeeping(task: str) -> bool:
     return task in (WORKFLOW_TASK, SCHEDULE_TASK) or task.startswith(TAKE_TASK_PREFIX)
 
 
-def is_in_stage(call: ListJobs, task: str, state: JobState, attempt: int) -> bool:
-    """Return whether a job has the stage that a listing asks for. Bookkeeping jobs have it only if they are named."""
-    return stage_of(state, attempt) == call.stage and (task == call.task or not is_bookkeeping(task))
+def is_selected(call: ListJobs, task: str, queue_name: str, state: JobState, attempt: int) -> bool:
+    """Return whether a job has the stage and the named queue that a listing asks for, if it asks for any."""
+    if not (call.stage or call.queue_name):
+        return True
+    is_job = task == call.task or not is_bookkeeping(task)
+    return is_job and call.stage in ("", stage_of(state, attempt)) and call.queue_name in ("", queue_name)
 
 
 class ParamsSearch(Protocol):
