@@ -52,6 +52,12 @@ PUBLIC = [
     "StepView",
     "Timeline",
     "TimelinePoint",
+    "FailureGroup",
+    "FailureGroups",
+    "LimitView",
+    "WaitReason",
+    "WorkflowStep",
+    "WorkflowView",
     # events
     "Event",
     "Events",

@@ -61,6 +61,8 @@ from .history.views import DeployView, HistoryPage, LastRuns, Timeline, Timeline
 from .hosting.serving import run, serve
 from .node import Node
 from .producer.default import enqueue_sync
+from .queries.failures import FailureGroup, FailureGroups
+from .queries.workflows import WorkflowStep, WorkflowView
 from .runtime.execution.backoff import Backoff
 from .runtime.execution.children.hooks import on_child_start
 from .runtime.execution.context import Context, current
@@ -77,9 +79,11 @@ from .tasks.unique import Unique
 from .views.attempts import AttemptView, StepView
 from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
 from .views.exports import ExportSummary, ImportSummary
+from .views.limits import LimitView
 from .views.models import ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView
 from .views.outcomes import MemberOutcome, Outcomes
 from .views.queues import QueueView
+from .views.reasons import WaitReason
 
 # isort: split
 # Imported last, because a module of this package is also called `task`.
@@ -123,6 +127,12 @@ __all__ = [
     "Queue",
     "QueueLength",
     "StatsView",
+    "FailureGroup",
+    "FailureGroups",
+    "LimitView",
+    "WaitReason",
+    "WorkflowStep",
+    "WorkflowView",
     "QueueView",
     "StepView",
     "Task",

@@ -47,6 +47,8 @@ from .errors import Bug, JobNotFound, NotReached, ParamsInvalid, TaskInvalid
 from .history import queries as history_queries
 from .queries.failures import FailureGroups, apply_to_all, group_failures, has_error
 from .queries.filters import check_text, has_stage_and_queue, parse_stage
+from .queries.search import search_jobs
+from .queries.workflows import WorkflowView, load_workflow
 from .tasks.history_api import HistoryApi
 from .tasks.internals import internals
 from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_event_loop
@@ -376,6 +378,36 @@ class Hub(HistoryApi):
         (view,) = views.values()
         return view
 
+    async def search(self, text: str, *, limit: int = 50, after: str | None = None) -> JobViews:
+        """Find jobs in any state by their id, task name, error or any argument value, ignoring case.
+
+        Unfinished jobs come first, then dead letters, and then the history. `sensitive` arguments are not searched.
+
+        Args:
+            text: The text or number to find.
+            limit: The page size, from 1 to 1,000. A page that is not the last one can be shorter.
+            after: The `more` cursor of the previous page.
+
+        Returns:
+            A dict from job id to `JobView`. Its attribute `more` is the cursor for the next page, and `silent` names
+            the members that did not reply.
+
+        Raises:
+            ParamsInvalid: An argument is invalid.
+        """
+        return await search_jobs(self._list_jobs, self.history, self.job, text, limit, after)
+
+    async def workflow(self, job_id: str) -> WorkflowView:
+        """Return the steps of a running or finished workflow, with their states, durations and dependencies.
+
+        Args:
+            job_id: The id of the workflow, or of one of its steps.
+
+        Raises:
+            JobNotFound: The job is unknown, or does not belong to a workflow.
+        """
+        return await load_workflow(lambda call: self._request(call, JobList), self.history, self.job, job_id)
+
     async def stack(self, job_id: str) -> str:
         """Return the current stack trace of a running job, on any node. Use this to diagnose a job that hangs.
 
@@ -649,6 +681,8 @@ class Hub(HistoryApi):
     history_sync = _make_sync(HistoryApi.history)
     last_runs_sync = _make_sync(HistoryApi.last_runs)
     timeline_sync = _make_sync(HistoryApi.timeline)
+    search_sync = _make_sync(search)
+    workflow_sync = _make_sync(workflow)
     stack_sync = _make_sync(stack)
     queue_length_sync = _make_sync(queue_length)
     cancel_sync = _make_sync(cancel)

@@ -153,6 +153,53 @@ def test_internal_tasks_are_hidden(node: zhero.Node, cli: Cli) -> None:
     assert [row["TASK"] for row in rows(cli("jobs"))] == ["(schedule)"]
 
 
+def test_finished_job_is_found_shown_and_run_again(node: zhero.Node, cli: Cli) -> None:
+    job, _ = finished(node, 4711), finished(node, 5, "disk full")
+    until(lambda: len(rows(cli("history"))) == 2)
+    (row,) = rows(cli("history", "receipt", "-p", "order=4711", "--since", "1d"))
+    assert (row["ID"], row["STATUS"], row["RESULT OR ERROR"]) == (job.id, "succeeded", "'sent 4711'")
+    assert not rows(cli("history", "--until", "2020-01-31T12:00"))
+    assert [row["ID"] for row in rows(cli("search", "4711"))] == [job.id]
+    shown = cli("job", job.id)
+    for pattern in ("task +receipt", "param order +4711", "result +'sent 4711'", "attempt 1: succeeded on "):
+        assert re.search(pattern, shown), shown
+    again = cli("run-again", job.id).strip()
+    assert again != job.id
+    assert node.result_sync(again, 10) == "sent 4711"
+
+
+def test_history_comes_in_pages(node: zhero.Node, cli: Cli) -> None:
+    older, newer = finished(node, 1), finished(node, 2)
+    until(lambda: len(rows(cli("history"))) == 2)
+    first = cli("history", "--limit", "1")
+    (option,) = re.findall(r"--after=\S+", first)
+    assert [row["ID"] for page in (first, cli("history", option)) for row in rows(page)] == [newer.id, older.id]
+
+
+def test_each_attempt_of_a_failed_job_is_shown(node: zhero.Node, cli: Cli) -> None:
+    job = finished(node, 5, "disk full")
+    cli("retry", job.id)
+    until(lambda: "attempt 2: failed" in cli("job", job.id))
+    assert cli("job", job.id).count("Traceback") == 2
+
+
+def test_workflow_is_printed_as_a_tree(node: zhero.Node, cli: Cli) -> None:
+    flow = zhero.Flow("site")
+    flow.then(flow.add(receipt, 1), flow.add(charge.options(run_in=3600)))
+    job = flow.enqueue_soon()
+    job.wait_accepted()
+    until(lambda: re.search("1 receipt +succeeded.*\n└─ 2 charge +scheduled", cli("workflow", job.id)))
+    assert "└─ 2 charge" in cli("job", job.id)
+    assert json.loads(cli("workflow", job.id, "--json"))["name"] == "site"
+
+
+def test_schedule_shows_its_last_run_and_durations_count_it(node: zhero.Node, cli: Cli) -> None:
+    node.plan_sync("often", "receipt", {"order": 1, "error": "disk full"}, frequency=1_000)
+    until(lambda: rows(cli("schedules"))[0]["LAST"].startswith("failed at 2"))
+    assert json.loads(cli("schedules", "--json"))[0]["last_run"]["error"] == "OSError: disk full"
+    until(lambda: re.search(r"^receipt +0 +[1-9]", cli("durations"), re.MULTILINE))
+
+
 def test_run_command_serves_the_given_queues(cli: Cli, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "zhero", "run", "--no-data", "--cluster", CLUSTER, "--queues", "default:8,video:1"]
     with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE, text=True) as process:

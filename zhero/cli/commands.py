@@ -14,26 +14,25 @@ from typing import cast
 from ..admin.bulk_actions import for_each_held_job
 from ..client import Client
 from ..core.schema.ids import NodeId
-from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
 from ..runtime.journal.data_dir import unlocked_slots
 from ..settings import resolve as settings
 from ..settings.fields import AUTO
 from ..tasks.job import NO_OPTIONS, enqueue_from_shell
 from ..views.internal_tasks import fold_internal_tasks, is_internal_task
-from ..views.models import ClusterView, JobView
+from ..views.models import ClusterView
 from ..views.outcomes import Outcomes
-from ..views.redaction import safe_repr
+from .durations import durations
+from .history import history, search
+from .job_details import job, run_again
 from .job_lists import failed, jobs
-from .job_text import format_progress, format_reason
+from .job_text import return_value
 from .limits import limits, show_limits
 from .output import (
     format_duration,
     format_time,
     pluralize,
     print_notice,
-    printable_lines,
     report_if_failed,
-    show_fields,
     show_json,
     show_table,
     warn_unresponsive,
@@ -45,17 +44,7 @@ from .queues import QUEUE_COLUMNS, queue_rows, queues, uses_queues
 from .schedules import schedules, show_periodic_tasks
 from .top import top
 from .ui import ui
-
-RESULT_TIMEOUT_S = 5.0
-"""The timeout for fetching the result of a job that has already finished."""
-
-_STATE_BY_ERROR: dict[type[JobFailed], str] = {
-    JobCancelled: "cancelled",
-    JobTimedOut: "timed out",
-    JobCrashed: "crashed",
-    JobDiscarded: "discarded",
-    JobLost: "lost",
-}
+from .workflows import workflow
 
 Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
 
@@ -71,14 +60,14 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
         return True
     result = await job.result()
     if not isinstance(result, Outcomes):
-        show_json(_return_value(result))
+        show_json(return_value(result))
         return True
     outcomes = cast("Outcomes[object]", result)
     show_json(
         {
             name: {
                 "status": outcome.status,
-                "value": _return_value(outcome.value),
+                "value": return_value(outcome.value),
                 "error": str(outcome.error) if outcome.error is not None else None,
             }
             for name, outcome in outcomes.items()
@@ -87,26 +76,13 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
     return report_if_failed(outcomes.ok, f"{args.name} did not succeed on every member")
 
 
-def _return_value(result: object) -> object:
-    """Return the value that a task's function returned, given the result of its job.
-
-    For a Django task, the job's result is a dict, and the value is one of its items. For any other task, the result is
-    the value itself.
-    """
-    match result:
-        case {"task": str(), "asked": list(), "began": float(), "ended": float()}:
-            return cast("dict[str, object]", result).get("value")
-        case _:
-            return result
-
-
 async def status(client: Client, args: argparse.Namespace) -> bool:
     view = await client.status()
     if args.json:
         show_json({"cluster": client.cluster, **view.to_dict()})
         return True
     if args.long:
-        _show_details(client, view)
+        await _show_details(client, view)
     else:
         print(f"cluster {client.cluster}: {', '.join(summary(view))}")
         warn_unresponsive(view.silent)
@@ -192,7 +168,7 @@ def summary(view: ClusterView) -> Iterator[str]:
         yield "no jobs"
 
 
-def _show_details(client: Client, view: ClusterView) -> None:
+async def _show_details(client: Client, view: ClusterView) -> None:
     """Print the output of `zhero status --long`."""
     owner = view.owner.name if view.owner is not None else "no member"
     for pause_view in view.pauses:
@@ -211,7 +187,7 @@ def _show_details(client: Client, view: ClusterView) -> None:
         show_limits(view.limits)
     if view.plans:
         print()
-        show_periodic_tasks(view.plans)
+        show_periodic_tasks(view.plans, await client.last_runs())
 
 
 async def members(client: Client, args: argparse.Namespace) -> bool:
@@ -254,88 +230,6 @@ def _show_members(view: ClusterView) -> None:
 
 def _yes_no(flag: bool) -> str:
     return "yes" if flag else "no"
-
-
-async def job(client: Client, args: argparse.Namespace) -> bool:
-    if args.stack:
-        stack = await client.stack(args.id)
-        print(printable_lines(stack))
-        return report_if_failed(
-            bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node's event loop"
-        )
-    try:
-        view = await client.job(args.id)
-    except JobNotFound:
-        await _show_finished(client, args)
-        return True
-    if args.json:
-        show_json(view)
-    else:
-        show_fields(_job_fields(view))
-        if view.traceback is not None:
-            print("\n" + printable_lines(view.traceback.rstrip()))
-    return True
-
-
-async def _show_finished(client: Client, args: argparse.Namespace) -> None:
-    """Print the outcome of a finished job.
-
-    Raises:
-        JobNotFound: The job never existed, or its result has expired.
-    """
-    fields: dict[str, object] = {"id": args.id, "state": "succeeded"}
-    try:
-        fields["result"] = _return_value(await client.result(args.id, timeout=RESULT_TIMEOUT_S))
-    except JobFailed as error:
-        fields |= {"state": _STATE_BY_ERROR.get(type(error), "failed"), "error": str(error)}
-    if args.json:
-        show_json(fields)
-    else:
-        show_fields((key, value if isinstance(value, str) else safe_repr(value)) for key, value in fields.items())
-
-
-def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
-    """Yield the labels and values that `zhero job` prints for a job."""
-    yield "id", job.id
-    yield "task", job.name
-    yield "state", " ".join(_describe_state(job))
-    yield "reason", format_reason(job.reason)
-    if job.progress is not None:
-        yield "progress", format_progress(job)
-    yield "enqueued", job.enqueued_at
-    yield "attempts", job.attempt
-    yield from ((f"param {key}", safe_repr(value)) for key, value in job.params.items())
-    if job.parent is not None:
-        yield "part of", job.parent
-    if job.enqueued_by is not None:
-        yield "enqueued by", job.enqueued_by
-    if job.state == "succeeded":
-        yield "result", job.result if isinstance(job.result, str) else safe_repr(job.result)
-    if job.error is not None:
-        yield "error", job.error
-    for attempt in job.attempts:
-        outcome = attempt.status if attempt.error is None else f"{attempt.status}: {attempt.error}"
-        yield f"attempt {attempt.number}", f"on {attempt.node}, {attempt.duration_ms:,.1f} ms, {outcome}"
-        yield from ((f"log {attempt.number}", line) for line in attempt.log)
-
-
-def _describe_state(job: JobView) -> Iterator[str]:
-    if job.waits_for:
-        yield f"waiting for {', '.join(job.waits_for)}"
-        return
-    if job.state == "waiting":  # The status is "cancelled" if the workflow has failed.
-        yield "cancelled" if job.status == "cancelled" else "waiting for other steps"
-        return
-    labels = {"lent": "assigned", "ready": "waiting", "delayed": "scheduled", "dead": job.status or "failed"}
-    yield labels.get(job.state, job.state)
-    if job.state == "dead":
-        yield f"at {format_time(job.ended_at)}, `zhero retry {job.id}` runs it again" if job.ended_at else ""
-    elif job.state == "delayed" and job.run_at is not None:
-        yield f"at {format_time(job.run_at)}"
-    elif job.node is not None:
-        yield f"on {job.node}"
-        if job.started_at is not None:
-            yield f"since {format_time(job.started_at)}"
 
 
 async def stats(client: Client, args: argparse.Namespace) -> bool:
@@ -403,6 +297,11 @@ COMMANDS: dict[str, Command] = {
     "jobs": jobs,
     "job": job,
     "failed": failed,
+    "search": search,
+    "history": history,
+    "durations": durations,
+    "workflow": workflow,
+    "run-again": run_again,
     "members": members,
     "limits": limits,
     "queues": queues,

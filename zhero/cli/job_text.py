@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..views.models import JobView
@@ -50,3 +52,21 @@ def format_reason(reason: WaitReason | None) -> str | None:
         return None
     job = "" if reason.job is None else f" (job {reason.job})"
     return reason.text + job + ("" if reason.until is None else f" (until {format_time(reason.until)})")
+
+
+def format_last_run(job: JobView | None) -> str | None:
+    """Format the outcome and the end time of a schedule's last run."""
+    return None if job is None or job.ended_at is None else f"{state_label(job)} at {format_time(job.ended_at)}"
+
+
+def return_value(result: object) -> object:
+    """Return the value that a task's function returned, given the result of its job.
+
+    For a Django task, the job's result is a dict, and the value is one of its items. For any other task, the result is
+    the value itself.
+    """
+    match result:
+        case {"task": str(), "asked": list(), "began": float(), "ended": float()}:
+            return cast("dict[str, object]", result).get("value")
+        case _:
+            return result

@@ -127,8 +127,26 @@ def build_parser(version: str) -> Parser:
     job = add("job", "show the state, arguments and attempts of one job, and why it is waiting", "zhero job order-17")
     job.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
     job.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
+    workflow = add("workflow", "print the steps of a workflow as a tree", "zhero workflow import-17")
+    workflow.add_argument("id", metavar="ID", help="id of the workflow or of one of its steps")
+    search = add("search", "find waiting, running, failed and finished jobs", "zhero search 4711")
+    search.add_argument("text", type=_parse_text, metavar="TEXT", help="an id, a task, an error or an argument value")
+    history = add("history", "list finished jobs, newest first", "zhero history send_invoice -p customer=7 --since 1d")
+    _add_history(history)
+    for paged_command in (search, history):
+        help_text = f"maximum number of jobs, up to 1000; default: {DEFAULT_LIST_COUNT}"
+        paged_command.add_argument(
+            "--limit", type=_parse_count, default=DEFAULT_LIST_COUNT, metavar="COUNT", help=help_text
+        )
+        paged_command.add_argument("--after", metavar="CURSOR", help="continue after the previous page")
+    help_text = "show the counts, wait times and run times of tasks over time, and which tasks got slower"
+    durations = add("durations", help_text, "zhero durations --since 1d")
+    durations.add_argument("name", nargs="?", metavar="TASK", help="show each minute or hour of this task")
+    _add_time_range(durations, timedelta(hours=1), "; default: 1h")
+    help_text = "length of each period; default: minute for up to six hours, otherwise hour"
+    durations.add_argument("--step", choices=("minute", "hour"), help=help_text)
     members = add("members", "list the members of the cluster", "zhero members")
-    schedules = add("schedules", "list the schedules and their next runs", "zhero schedules")
+    schedules = add("schedules", "list the schedules with their last and next runs", "zhero schedules")
     stats = add(
         "stats", "show how many jobs were enqueued, succeeded or failed since the members started", "zhero stats"
     )
@@ -140,7 +158,8 @@ def build_parser(version: str) -> Parser:
         help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
         query_command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
         _add_journal_options(query_command)
-    for query_command in (status, schedules, jobs, failed, job, members, stats, limits, queues):
+    job_queries = (jobs, failed, job, workflow, search, history, durations)
+    for query_command in (status, schedules, members, stats, limits, queues, *job_queries):
         query_command.add_argument("--json", action="store_true", help=_JSON_HELP)
         _add_connection_options(query_command)
 
@@ -168,6 +187,9 @@ def build_parser(version: str) -> Parser:
             command.add_argument("--text", type=_parse_text, help=help_text)
             command.add_argument("--error", type=_parse_text, help=f"{name} {_ERROR_HELP}")
         _add_connection_options(command)
+    run_again = add("run-again", "enqueue a new job with the arguments of a finished job", "zhero run-again order-17")
+    run_again.add_argument("id", metavar="ID", help="id of the job, as `zhero history` lists it")
+    _add_connection_options(run_again)
     for name, help_text in (
         ("stop-task", "stop scheduling new runs of a periodic task; also works during a run"),
         ("start-task", "restart the stopped schedule of a periodic task"),
@@ -371,6 +393,27 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
     enqueue.add_argument("--extra", action="store_true", default=None, help=help_text)
     enqueue.add_argument("--wait", action="store_true", help="wait for the job to finish, and print its result")
     _add_connection_options(enqueue)
+
+
+def _add_history(history: argparse.ArgumentParser) -> None:
+    history.add_argument("name", nargs="?", metavar="TASK", help="list only jobs of this task")
+    _add_params(history, "list only jobs with this argument")
+    help_text = "list only jobs with this outcome, such as succeeded, failed or cancelled; can be repeated"
+    history.add_argument("--status", action="append", help=help_text)
+    history.add_argument("--text", default="", help="list only jobs whose id, task, arguments or error contain this")
+    history.add_argument("--queue", metavar="NAME", help="list only jobs of this queue")
+    history.add_argument("--parent", metavar="ID", help="list only the jobs that this workflow or job has enqueued")
+    _add_time_range(history, None, "")
+
+
+def _add_time_range(command: argparse.ArgumentParser, since: timedelta | None, default_help: str) -> None:
+    help_text = "how long ago, such as 10m or 1d, or a time such as 2030-01-31T12:00"
+    command.add_argument(
+        "--since", type=_parse_duration_or_time, default=since, metavar="WHEN", help=f"start: {help_text}{default_help}"
+    )
+    command.add_argument(
+        "--until", type=_parse_duration_or_time, metavar="WHEN", help=f"end: {help_text}; default: now"
+    )
 
 
 def _add_plan(plan: argparse.ArgumentParser) -> None:

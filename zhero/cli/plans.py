@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from ..client import Client
 from ..runtime.cron import describe
 from ..tasks.schedule_api import Plan
 from ..tasks.shell_values import guess_value
+from ..views.models import JobView
+from .job_text import format_last_run
 from .output import format_duration, format_time, print_notice, show_table
 
 
@@ -37,9 +39,12 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
     return True
 
 
-def show_runtime_schedules(plans: Sequence[Plan]) -> None:
+def show_runtime_schedules(plans: Sequence[Plan], last_runs: Mapping[str, JobView]) -> None:
     """Print a table of the schedules that were created at runtime."""
-    show_table(("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT"), [_row(schedule) for schedule in plans])
+    show_table(
+        ("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT", "LAST"),
+        [(*_row(schedule), format_last_run(last_runs.get(f"plan:{schedule.name}"))) for schedule in plans],
+    )
 
 
 def _row(schedule: Plan) -> Sequence[object]:

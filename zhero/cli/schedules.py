@@ -3,35 +3,42 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from ..client import Client
 from ..runtime.cron import describe
-from ..views.models import PlanView
-from .output import format_duration, print_notice, show_json, show_table
+from ..views.models import JobView, PlanView
+from .job_text import format_last_run
+from .output import format_duration, print_notice, show_json, show_table, warn_unresponsive
 from .plans import show_runtime_schedules
 
 
 async def schedules(client: Client, args: argparse.Namespace) -> bool:
-    status, runtime_schedules = await client.status(), await client.plans()
+    status, runtime_schedules, last_runs = await client.status(), await client.plans(), await client.last_runs()
     if args.json:
-        show_json([*status.plans, *[schedule.to_dict() for schedule in runtime_schedules]])
-        return True
-    if status.plans:
-        show_periodic_tasks(status.plans)
-    if runtime_schedules:
-        show_runtime_schedules(runtime_schedules)
-    if not (status.plans or runtime_schedules):
-        print_notice("there are no schedules")
+        periodic = [{**plan.to_dict(), "last_run": last_runs.get(plan.name)} for plan in status.plans]
+        dynamic = [{**plan.to_dict(), "last_run": last_runs.get(f"plan:{plan.name}")} for plan in runtime_schedules]
+        show_json([*periodic, *dynamic])
+    else:
+        if status.plans:
+            show_periodic_tasks(status.plans, last_runs)
+        if runtime_schedules:
+            show_runtime_schedules(runtime_schedules, last_runs)
+        if not (status.plans or runtime_schedules):
+            print_notice("there are no schedules")
+    warn_unresponsive(last_runs.silent)
     return True
 
 
-def show_periodic_tasks(plans: Sequence[PlanView]) -> None:
+def show_periodic_tasks(plans: Sequence[PlanView], last_runs: Mapping[str, JobView]) -> None:
     """Print a table of the periodic tasks and their schedules."""
     show_table(
-        ("PERIODIC", "RUNS", "ZONE", "NEXT"),
+        ("PERIODIC", "RUNS", "ZONE", "NEXT", "LAST"),
         [
-            (schedule.name, _format_rule(schedule), schedule.tz or None, _format_next_run(schedule))
+            (
+                *(schedule.name, _format_rule(schedule), schedule.tz or None, _format_next_run(schedule)),
+                format_last_run(last_runs.get(schedule.name)),
+            )
             for schedule in plans
         ],
     )

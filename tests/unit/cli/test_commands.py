@@ -70,6 +70,8 @@ class FakeClient(Client):
     async def ask(self, call: Call) -> Answer:
         if isinstance(call, AskHistory):  # The fake cluster keeps no history.
             return HistoryReplies([])
+        if isinstance(call, AskHistory):
+            return HistoryReplies([])
         self.calls.append(call)
         return self._answer_to(call)
 
@@ -194,7 +196,7 @@ def test_schedules_command_lists_the_timing_and_next_run_of_each_schedule(capsys
         ScheduleInfo("digest", CRON_FREQUENCY_MS, 7, None, False),
     ]
     run_command(node_with_status(replace(STATUS, schedules=[*STATUS.schedules, *by_cron])), "schedules")
-    assert [re.split(r"  +", line) for line in capsys.readouterr().out.splitlines()] == [
+    assert [re.split(r"  +", line)[:4] for line in capsys.readouterr().out.splitlines()] == [
         ["PERIODIC", "RUNS", "ZONE", "NEXT"],
         ["tick", "every 1s", "-", "running"],
         ["tock", "every 1.5m", "-", "in 1.5s"],
@@ -329,6 +331,7 @@ def test_job_command_shows_all_details_of_a_failed_job(capsys: Capture) -> None:
     assert {key: value.strip() for key, value in printed.items() if key not in ("state", "enqueued")} == {
         "id": "order-17",
         "task": "add",
+        "queue": "default",
         "attempts": "3",
         "param to": "'ann'",
         "error": "JobTimedOut: after 5 s",

@@ -1,0 +1,110 @@
+"""Tests of the search over waiting, running, failed and finished jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zhero
+from zhero.errors import ParamsInvalid
+
+pytestmark = pytest.mark.anyio
+
+Jobs = dict[str, zhero.Job[Any]]
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@zhero.task(sensitive=["card"])
+async def receipt(order: int, then: str = "", card: str = "gold-card") -> None:
+    if then == "hang":
+        await asyncio.Event().wait()
+    if then == "fail":
+        raise OSError(f"SMTP refused {card}")
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[zhero.Node]:
+    async with zhero.Node([receipt], cluster="search", data_dir=tmp_path, drain_timeout=0.1) as node:
+        yield node
+
+
+async def finish(job: zhero.Job[Any]) -> zhero.Job[Any]:
+    with suppress(zhero.JobFailed):
+        await job.result(10)
+    return job
+
+
+async def wait_for_history(node: zhero.Node, count: int) -> None:
+    async with asyncio.timeout(10):
+        while len(await node.history()) < count:
+            await asyncio.sleep(0.02)
+
+
+@pytest.fixture
+async def jobs(node: zhero.Node) -> Jobs:
+    """Return one job in each state for order 4711, in the order of the search results."""
+    jobs = {
+        "running": await receipt.enqueue(4711, "hang"),
+        "delayed": await receipt.options(run_in=3600, id="Invoice-17").enqueue(4711),
+        "dead": await finish(await receipt.enqueue(4711, "fail", "gold-card")),
+        "succeeded": await finish(await receipt.enqueue(4711, card="gold-card")),
+    }
+    await finish(await receipt.enqueue(5))
+    await wait_for_history(node, 3)
+    return jobs
+
+
+async def test_number_finds_each_job_once_in_any_state(node: zhero.Node, jobs: Jobs) -> None:
+    async with zhero.Client("search") as client:
+        found = await client.search("4711")
+    assert list(found) == [job.id for job in jobs.values()]
+    assert [job.state for job in found.values()][1:] == ["delayed", "dead", "succeeded"]
+    assert found.more is None
+
+
+async def test_id_task_and_error_are_searched(node: zhero.Node, jobs: Jobs) -> None:
+    for job in jobs.values():
+        assert list(await node.search(job.id)) == [job.id]
+    assert list(await node.search("invoice-1")) == ["Invoice-17"]
+    assert list(await node.search("smtp")) == [jobs["dead"].id]
+    assert len(await node.search("Receipt")) == 5
+
+
+async def test_sensitive_value_is_not_found(node: zhero.Node, jobs: Jobs) -> None:
+    await receipt.options(run_in=3600).enqueue(1, card="gold-card")
+    assert not await node.search("gold")
+
+
+@pytest.mark.parametrize("limit", [1, 2, 3])
+async def test_pages_list_each_job_once(node: zhero.Node, jobs: Jobs, limit: int) -> None:
+    page = await node.search("4711", limit=limit)
+    found = list(page)
+    while page.more is not None:
+        page = await node.search("4711", limit=limit, after=page.more)
+        assert len(page) <= limit
+        found += page
+    assert found == [job.id for job in jobs.values()]
+
+
+async def test_job_that_has_finished_twice_is_listed_once(node: zhero.Node, jobs: Jobs) -> None:
+    await node.retry(jobs["dead"].id)
+    await wait_for_history(node, 4)
+    await node.discard(jobs["dead"].id)
+    assert [job.attempt for job in (await node.search("smtp")).values()] == [2]
+
+
+@pytest.mark.parametrize(
+    "arguments", [{"text": " "}, {"text": 4711}, {"text": "a", "limit": 0}, {"text": "a", "after": "nowhere"}]
+)
+async def test_invalid_search_is_refused(node: zhero.Node, arguments: dict[str, Any]) -> None:
+    with pytest.raises(ParamsInvalid):
+        await node.search(**arguments)

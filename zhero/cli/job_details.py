@@ -1,0 +1,128 @@
+"""The commands about one job: `zhero job` and `zhero run-again`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+
+from ..client import Client
+from ..core.schema.workflows import WORKFLOW_TASK
+from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
+from ..views.attempts import AttemptView
+from ..views.log import printable
+from ..views.models import JobView
+from ..views.redaction import safe_repr
+from .job_text import format_progress, format_reason, return_value, state_label
+from .output import format_duration, format_time, printable_lines, report_if_failed, show_fields, show_json
+from .workflows import show_steps
+
+RESULT_TIMEOUT_S = 5.0
+"""The timeout for fetching the result of a job that has already finished."""
+
+_STATE_BY_ERROR: dict[type[JobFailed], str] = {
+    JobCancelled: "cancelled",
+    JobTimedOut: "timed out",
+    JobCrashed: "crashed",
+    JobDiscarded: "discarded",
+    JobLost: "lost",
+}
+
+
+async def job(client: Client, args: argparse.Namespace) -> bool:
+    if args.stack:
+        stack = await client.stack(args.id)
+        print(printable_lines(stack))
+        return report_if_failed(
+            bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node's event loop"
+        )
+    try:
+        view = await client.job(args.id)
+    except JobNotFound:
+        await _show_outcome(client, args)
+        return True
+    if args.json:
+        show_json(view)
+        return True
+    show_fields(_job_fields(view))
+    for attempt in view.attempts:
+        _show_attempt(attempt)
+    if view.traceback is not None and all(attempt.traceback is None for attempt in view.attempts[-1:]):
+        print("\n" + printable_lines(view.traceback.rstrip()))
+    if view.name == WORKFLOW_TASK:
+        print()
+        show_steps(await client.workflow(args.id))
+    return True
+
+
+async def run_again(client: Client, args: argparse.Namespace) -> bool:
+    print((await client.run_again(args.id)).id)
+    return True
+
+
+async def _show_outcome(client: Client, args: argparse.Namespace) -> None:
+    """Print the outcome of a finished job that is not in the history.
+
+    Raises:
+        JobNotFound: The job never existed, or its result has expired.
+    """
+    fields: dict[str, object] = {"id": args.id, "state": "succeeded"}
+    try:
+        fields["result"] = return_value(await client.result(args.id, timeout=RESULT_TIMEOUT_S))
+    except JobFailed as error:
+        fields |= {"state": _STATE_BY_ERROR.get(type(error), "failed"), "error": str(error)}
+    if args.json:
+        show_json(fields)
+    else:
+        show_fields((key, value if isinstance(value, str) else safe_repr(value)) for key, value in fields.items())
+
+
+def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
+    """Yield the labels and values that `zhero job` prints for a job."""
+    yield "id", job.id
+    yield "task", job.name
+    yield "queue", job.queue_name
+    yield "state", " ".join(_describe_state(job))
+    yield "reason", format_reason(job.reason)
+    if job.progress is not None:
+        yield "progress", format_progress(job)
+    yield "enqueued", job.enqueued_at
+    yield "enqueued by", job.enqueued_by
+    yield "schedule", job.schedule
+    yield "expires", job.expires_at
+    yield "attempts", job.attempt
+    yield from ((f"param {key}", safe_repr(value)) for key, value in job.params.items())
+    yield "part of", job.parent
+    if job.state == "succeeded":
+        yield "result", safe_repr(return_value(job.result))
+    yield "error", job.error
+    if job.is_truncated:
+        yield "note", "the history has stored only a part of the arguments or the result"
+
+
+def _describe_state(job: JobView) -> Iterator[str]:
+    yield state_label(job)
+    if job.state == "delayed":
+        if job.run_at is not None:
+            yield f"at {format_time(job.run_at)}"
+    elif job.queue is None:
+        if job.ended_at is not None:
+            yield f"at {format_time(job.ended_at)}"
+        if job.state == "dead":
+            yield f"(`zhero retry {job.id}` runs it again)"
+    elif job.node is not None:
+        yield f"on {job.node}"
+        if job.started_at is not None:
+            yield f"since {format_time(job.started_at)}"
+
+
+def _show_attempt(attempt: AttemptView) -> None:
+    parts = [
+        f"attempt {attempt.number}: {attempt.status}",
+        attempt.node and f"on {attempt.node}",
+        attempt.duration_ms is not None and f"after {format_duration(attempt.duration_ms)}",
+        attempt.ended_at and f"at {format_time(attempt.ended_at)}",
+    ]
+    print("\n" + printable(" ".join(part for part in parts if isinstance(part, str))))
+    for text in (*attempt.log, attempt.traceback or attempt.error or ""):
+        for line in printable_lines(text.rstrip()).splitlines():
+            print(f"  {line}")

@@ -1,0 +1,260 @@
+"""The graph of a workflow, combined from the jobs that the cluster still stores and from the history.
+
+The cluster knows the current state of each step, but neither how long a completed step ran nor anything about a
+workflow that has ended. The history supplies both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import field, fields, replace
+from datetime import UTC, datetime, timedelta
+from typing import Any, Literal, NamedTuple, cast, get_args
+
+from ..core.lazy_dataclass import dataclass
+from ..core.schema.ids import JobId, format_job_id, keyed_id, parse_job_id
+from ..core.schema.requests import JobList, ListJobs
+from ..core.schema.search import stage_of
+from ..core.schema.values import JobInfo, JobState
+from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
+from ..errors import JobNotFound
+from ..views.attempts import StepView
+from ..views.models import JobView, to_json_value
+from ..views.reasons import WaitReason
+from .search import FindJob, ReadHistory
+
+SHOWN_ELEMENTS_COUNT = 10
+"""The number of jobs of a mapped step that a `WorkflowStep` lists."""
+JOBS_PER_ITERATION = 250
+"""The number of jobs that are read or converted before other coroutines run."""
+_CLOCK_TOLERANCE = timedelta(seconds=5)
+
+StepState = Literal["failed", "running", "retrying", "waiting", "scheduled", "cancelled", "skipped", "succeeded"]
+_BY_INTEREST: tuple[StepState, ...] = get_args(StepState)
+"""The states in the order in which the jobs of a mapped step are shown."""
+_ACTIVE: tuple[StepState, ...] = ("running", "retrying", "waiting", "scheduled")
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowStep:
+    """A snapshot of one step of a workflow.
+
+    Attributes:
+        number: The position of the step, from 1.
+        id: The id of the step's job.
+        name: The name of the step's task.
+        state: "waiting", "scheduled", "retrying", "running", "succeeded", "failed", "cancelled" or "skipped".
+        needs: The numbers of the steps that must finish first. They are lower than `number`.
+        started_at: The start of the last run. For a mapped step, the earliest start of its jobs.
+        ended_at: The time at which the step finished.
+        duration_ms: The time from `started_at` to `ended_at`, or until now for a running step.
+        error: The error of the last run.
+        reason: Why the step has not started.
+        is_cleanup: Whether the step also runs after other steps have failed.
+        counts: For a mapped step, the number of its jobs in each state.
+        elements: Up to ten jobs of a mapped step: failed and running ones first, then the slowest.
+    """
+
+    number: int
+    id: str
+    name: str
+    state: StepState
+    needs: tuple[int, ...] = ()
+    started_at: datetime | None = None
+    ended_at: datetime | None = None
+    duration_ms: float | None = None
+    error: str | None = None
+    reason: WaitReason | None = None
+    is_cleanup: bool = False
+    counts: Mapping[str, int] = field(default_factory=dict[str, int])
+    elements: tuple[WorkflowStep, ...] = ()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the step as a JSON-compatible dict."""
+        return _to_dict(self, elements=[element.to_dict() for element in self.elements])
+
+
+@dataclass(frozen=True, slots=True)
+class WorkflowView:
+    """A snapshot of a workflow and its steps.
+
+    Attributes:
+        id: The id of the workflow.
+        name: The name that was given to `zhero.Flow`.
+        state: "running", "succeeded", "failed" or "cancelled".
+        enqueued_at: The time at which the workflow was enqueued.
+        ended_at: The time at which the workflow finished.
+        steps: The steps, ordered by number.
+        is_complete: False if some steps are missing, because they have finished and are not in the history, or because
+            the elected leader runs zhero 0.2.0.
+        silent: The names of members that did not reply.
+    """
+
+    id: str
+    name: str
+    state: str
+    enqueued_at: datetime | None
+    ended_at: datetime | None
+    steps: tuple[WorkflowStep, ...]
+    is_complete: bool = True
+    silent: tuple[str, ...] = ()
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the workflow as a JSON-compatible dict."""
+        return _to_dict(self, steps=[step.to_dict() for step in self.steps])
+
+
+def _to_dict(view: WorkflowStep | WorkflowView, **converted: object) -> dict[str, Any]:
+    names = [item.name for item in fields(view)]
+    return {name: converted[name] if name in converted else to_json_value(getattr(view, name)) for name in names}
+
+
+class _Job(NamedTuple):
+    step: WorkflowStep
+    is_element: bool
+
+
+async def load_workflow(
+    list_jobs: Callable[[ListJobs], Awaitable[JobList]], history: ReadHistory, find: FindJob, job_id: str
+) -> WorkflowView:
+    """Return the workflow that has the id `job_id`, or that has a step with this id; see `Hub.workflow`."""
+    root = await find(job_id)
+    if root.name != WORKFLOW_TASK and root.parent is not None:
+        root = await find(root.parent)
+    if root.name != WORKFLOW_TASK:
+        raise JobNotFound(f"job {job_id!r} is neither a workflow nor a step of one")
+
+    async def load(flow: JobId) -> WorkflowView:
+        # The cluster is asked first, so that a step that leaves it meanwhile is found in the history.
+        return await _combine(root, flow, await list_jobs(ListJobs(WORKFLOW_TASK, flow=flow)), history)
+
+    generated = parse_job_id(root.id)
+    view = None if generated is None else await load(generated)
+    # A custom id can look like a generated one.
+    return view if view is not None and view.steps else await load(keyed_id(WORKFLOW_TASK, root.id))
+
+
+async def _combine(root: JobView, flow: JobId, stored: JobList, history: ReadHistory) -> WorkflowView:
+    """Return the view of a workflow, given its own job and the jobs of it that the cluster stores."""
+    jobs, silent = await _finished_jobs(root, flow, history)
+    expected: set[int] = set() if root.step is None else set(root.step.needs)
+    for count, info in enumerate(stored.jobs, 1):
+        if info.step is not None and info.step.number:  # zhero 0.2.0 lists other jobs, without their steps.
+            job_id = format_job_id(info.job)
+            jobs[job_id] = _Job(_stored_step(info, info.step, jobs.get(job_id)), info.step.is_element)
+        elif info.step is not None:
+            expected.update(info.step.needs)
+        if not count % JOBS_PER_ITERATION:
+            await asyncio.sleep(0)
+    steps = await _collapse(list(jobs.values()))
+    numbers = {step.number for step in steps}
+    is_complete = bool(steps) and len(steps) == steps[-1].number and expected <= numbers
+    if not is_complete:
+        steps = [replace(step, needs=tuple(filter(numbers.__contains__, step.needs))) for step in steps]
+    is_running = root.queue is not None
+    return WorkflowView(
+        id=root.id,
+        name=str(root.params.get("flow", "")),
+        state="running" if is_running else _final_state(root),
+        enqueued_at=root.enqueued_at,
+        ended_at=None if is_running else root.ended_at,
+        steps=tuple(steps),
+        is_complete=is_complete,
+        silent=tuple(sorted(silent.union(stored.unreachable))),
+    )
+
+
+async def _finished_jobs(root: JobView, flow: JobId, history: ReadHistory) -> tuple[dict[str, _Job], set[str]]:
+    """Return the workflow's jobs in the history by id, and the names of the members that did not reply."""
+    jobs: dict[str, _Job] = {}
+    silent: set[str] = set()
+    parent, cursor = format_job_id(flow), None
+    # An earlier workflow can have had the same custom id.
+    since = None if root.enqueued_at is None else root.enqueued_at - _CLOCK_TOLERANCE
+    while True:
+        page = await history(parent=parent, since=since, limit=JOBS_PER_ITERATION, after=cursor)
+        silent.update(page.silent)
+        for job in page:  # The newest record of a job comes first.
+            if job.step is not None and job.step.number and job.parent == parent and job.id not in jobs:
+                jobs[job.id] = _Job(_step_of(job, job.step, _final_state(job)), job.step.is_element)
+        cursor = page.more
+        if cursor is None:
+            return jobs, silent
+
+
+def _final_state(job: JobView) -> StepState:
+    return cast("StepState", job.status) if job.status in ("succeeded", "cancelled", "skipped") else "failed"
+
+
+def _stored_step(info: JobInfo, spec: StepSpec, finished: _Job | None) -> WorkflowStep:
+    stage = cast("StepState | None", stage_of(info.state, info.attempt))
+    state = stage or ("succeeded" if info.state is JobState.COMPLETED else "failed")
+    if finished is not None and finished.step.state == state:
+        return finished.step
+    job = JobView.of(replace(info, step=None))
+    if info.state is JobState.WAITING:  # Such a step shows the error of its workflow.
+        job = replace(job, error=None)
+    return _step_of(job, spec, state)
+
+
+def _step_of(job: JobView, spec: StepSpec | StepView, state: StepState) -> WorkflowStep:
+    has_run = state == "running" or state not in _ACTIVE
+    started_at, ended_at = job.started_at if has_run else None, None if state in _ACTIVE else job.ended_at
+    return WorkflowStep(
+        number=spec.number,
+        id=job.id,
+        name=job.name,
+        state=state,
+        needs=tuple(spec.needs),
+        started_at=started_at,
+        ended_at=ended_at,
+        duration_ms=_duration_ms(state, started_at, ended_at),
+        error=None if state == "succeeded" else job.error,
+        reason=job.reason,
+        is_cleanup=spec.is_cleanup,
+    )
+
+
+def _duration_ms(state: StepState, started_at: datetime | None, ended_at: datetime | None) -> float | None:
+    until = datetime.now(UTC) if state == "running" else ended_at
+    return None if started_at is None or until is None else max(0.0, (until - started_at) / timedelta(milliseconds=1))
+
+
+async def _collapse(jobs: Sequence[_Job]) -> list[WorkflowStep]:
+    """Return the steps by number, with the jobs of each mapped step summarized in that step."""
+    steps: dict[int, WorkflowStep] = {}
+    elements: dict[int, list[WorkflowStep]] = {}
+    for step, is_element in jobs:
+        if is_element:
+            elements.setdefault(step.number, []).append(step)
+        else:
+            steps[step.number] = step
+    for number in elements.keys() & steps.keys():
+        await asyncio.sleep(0)
+        steps[number] = _with_elements(steps[number], elements[number])
+    return [steps[number] for number in sorted(steps)]
+
+
+def _with_elements(step: WorkflowStep, elements: list[WorkflowStep]) -> WorkflowStep:
+    counts = Counter(element.state for element in elements)
+    elements.sort(key=lambda element: (_BY_INTEREST.index(element.state), -(element.duration_ms or 0)))
+    started_at = min((element.started_at for element in elements if element.started_at is not None), default=None)
+    if step.state == "waiting":  # The mapped step itself never runs. It waits for its jobs.
+        state = next((state for state in (*_ACTIVE, "failed") if counts[state]), step.state)
+        example = next((element for element in elements if element.state == state), step)
+        step = replace(step, state=state, reason=example.reason)
+    elif step.state == "cancelled" and counts["failed"]:
+        step = replace(step, state="failed")
+    ends = [element.ended_at for element in elements if element.ended_at is not None]
+    ended_at = None if step.state in _ACTIVE else max(ends, default=None)
+    return replace(
+        step,
+        started_at=started_at,
+        ended_at=ended_at,
+        duration_ms=_duration_ms(step.state, started_at, ended_at),
+        error=step.error or elements[0].error,
+        counts={state: counts[state] for state in _BY_INTEREST if counts[state]},
+        elements=tuple(elements[:SHOWN_ELEMENTS_COUNT]),
+    )
