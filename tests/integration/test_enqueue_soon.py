@@ -52,6 +52,14 @@ def test_periodic_task_is_refused_unless_its_schedule_is_stopped() -> None:
         assert daily.enqueue_soon().id in node.all_jobs_sync("daily")
 
 
+def test_extra_job_of_a_periodic_task_is_accepted() -> None:
+    async def on_loop() -> None:
+        await daily.options(extra=True).enqueue_soon().result(TIMEOUT_S)
+
+    with running(add, daily):
+        asyncio.run(on_loop())
+
+
 def test_task_that_no_member_has_is_refused() -> None:
     with running(add) as node:
         with pytest.raises(zhero.TaskNotFound):

@@ -149,6 +149,12 @@ def waiting(inbox: Path) -> list[Path]:
     return sorted(inbox.glob("*"))
 
 
+def make_an_hour_old(inbox: Path) -> None:
+    for file in waiting(inbox):
+        called_at_ns, _, rest = file.name.partition("-")
+        file.rename(inbox / f"{int(called_at_ns) - 3600 * 10**9}-{rest}")
+
+
 def finish_all(node: zhero.Node, inbox: Path) -> None:
     wait_until(lambda: not waiting(inbox) and not node.all_jobs_sync())
 
@@ -349,11 +355,8 @@ def test_custom_ids_and_unique_jobs_are_deduplicated(inbox: Path) -> None:
 
 
 def test_delay_counts_from_the_enqueue_call(inbox: Path) -> None:
-    hour_ns = 3600 * 10**9
     due, later = note.options(run_in=3000).enqueue_sync("due"), note.options(run_in=2 * 3600).enqueue_sync("later")
-    for file in waiting(inbox):  # as if the calls were an hour old
-        called_at_ns, _, rest = file.name.partition("-")
-        file.rename(inbox / f"{int(called_at_ns) - hour_ns}-{rest}")
+    make_an_hour_old(inbox)
     with running() as node:
         assert node.result_sync(due.id, TIMEOUT_S) == "due"
         run_at = node.job_sync(later.id).run_at
@@ -464,6 +467,37 @@ def test_lookup_waits_for_a_job_that_is_still_in_the_inbox(monkeypatch: pytest.M
     jobs = [note.enqueue_sync(number) for number in range(30)]
     with running() as node:
         assert node.result_sync(jobs[-1].id, TIMEOUT_S) == 29
+
+
+def test_time_in_the_inbox_counts_toward_expiry(inbox: Path) -> None:
+    @zhero.task(expires=600)
+    def brief() -> None:
+        RUNS.append("brief")
+
+    expired = [brief.enqueue_sync(), note.options(expires=600).enqueue_sync("expired")]
+    in_time = note.options(run_in=3300, expires=900).enqueue_sync("in time")
+    make_an_hour_old(inbox)
+    with running(brief, note) as node:
+        assert node.result_sync(in_time.id, TIMEOUT_S) == "in time"
+        for job in expired:
+            with pytest.raises(zhero.JobExpired):
+                node.result_sync(job.id, TIMEOUT_S)
+    assert RUNS == ["in time"]
+
+
+def test_queue_headers_and_extra_survive_the_inbox(inbox: Path) -> None:
+    @zhero.task
+    def origin() -> str:
+        return zhero.current().headers["origin"]
+
+    extra = daily.options(extra=True).enqueue_sync()
+    by_name = zhero.enqueue_sync("origin", headers={"origin": "script"})
+    unserved = note.options(queue="video").enqueue_sync(1)
+    with running(daily, origin, note, queues={"default": 2}) as node:
+        node.result_sync(extra.id, TIMEOUT_S)
+        assert node.result_sync(by_name.id, TIMEOUT_S) == "script"
+        assert node.job_sync(unserved.id).queue_name == "video"
+    assert RUNS == ["daily"]
 
 
 def test_threads_write_at_the_same_time(inbox: Path) -> None:

@@ -7,9 +7,11 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from importlib import import_module
 from typing import Any, TypeVar, cast
 
 from ..core.schema.ids import NO_JOB, format_job_id, parse_job_id
+from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import FindJob, JobList
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError, JobFailed, JobLost, JobNotFound, NotAccepted, NotReached, TaskError, TaskNotFound
@@ -40,6 +42,7 @@ from .contract import Task as DjangoTask
 from .definition import BackendTask
 from .duplicates import REDIRECT, TARGET, add_redirect, target_in
 from .process import Process, is_client, process_of
+from .queues import unusable_reason
 from .results import from_job, from_lost, from_record, mark_refused, new_result, update
 
 T = TypeVar("T")
@@ -94,6 +97,8 @@ class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBa
     middleware: Any = field(default=None, hash=False)
     version: Any = None
     unique: Any = field(default=None, hash=False)
+    expires: Any = None
+    on_failure: Any = None
 
     def get_result(self, result_id: str) -> Any:
         """Return the current `TaskResult` of the job with this id, which must be a job of this task."""
@@ -196,15 +201,16 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             )
         super().validate_task(task)  # pyright: ignore[reportUnknownMemberType]
         path = task.module_path
-        if task.queue_name != "default":
-            self._process.warn_once(f"queue_name={task.queue_name!r} has no effect: every node runs every task")
         backend_task = self._process.find(path)
         if backend_task is None or backend_task.origin.func is not task.func:
             if "<" in task.func.__qualname__:
                 raise InvalidTask(f"other processes cannot import {task.func.__qualname__}: define it with `def`")
             decorated = {name: value for name in _OPTIONS if (value := getattr(task, name, None)) is not None}
+            options = {**self._task_options.get(path, {}), **decorated}
+            if isinstance(options.get("on_failure"), str | DjangoTask):
+                options["on_failure"] = self._register(_import_task(options["on_failure"], path))
             try:
-                backend_task = BackendTask(task, {**self._task_options.get(path, {}), **decorated}, type(self))
+                backend_task = BackendTask(task, options, type(self))
                 self._process.add(backend_task)
             except (TaskError, TypeError) as error:
                 raise InvalidTask(str(error)) from error
@@ -213,6 +219,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
                 f'the options of {path} in TASKS["{self.alias}"] have no effect: '
                 f'set them in TASKS["{backend_task.origin.backend}"], the backend that the task is defined with'
             )
+        if task.queue_name != DEFAULT_QUEUE and (reason := unusable_reason(task.queue_name, backend_task.scope)):
+            self._process.warn_once(f"queue_name={task.queue_name!r} has no effect on {path}: {reason}")
         return backend_task
 
     def check(self, **kwargs: Any) -> Iterable[Any]:
@@ -305,7 +313,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             encode_params(hub, backend_task.name, params)  # an error after the commit would be too late
         # Without `using(priority=...)`, the job follows the priority that its task has after a deploy.
         priority = None if task.priority == backend_task.origin.priority else int(task.priority)
-        options: JobOptions = backend_task.options(run_at=run_after, priority=priority).job_options
+        # Likewise, the job follows the queue of its task unless `using(queue_name=...)` has chosen another.
+        has_own_queue = task.queue_name != backend_task.origin.queue_name
+        queue = task.queue_name if has_own_queue and not unusable_reason(task.queue_name, backend_task.scope) else None
+        options: JobOptions = backend_task.options(run_at=run_after, priority=priority, queue=queue).job_options
         (job_id,) = hub.take_ids(1)
         options = replace(options, job=job_id, around=(*options.around, CallHeader(call)))
         redacted_call = backend_task.arguments.redacted(call, backend_task.definition.spec.sensitive)
@@ -402,6 +413,22 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         if task is None:
             raise TaskResultDoesNotExist(f"this process has no Django task {path}: import the module that defines it")
         return task
+
+
+def _import_task(handler: Any, path: str) -> Any:
+    """Return the Django task that the option `on_failure` of the task `path` names, by itself or by its dotted path."""
+    if not isinstance(handler, str):
+        return handler
+    module, _, name = handler.rpartition(".")
+    try:
+        task = getattr(import_module(module), name)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise InvalidTask(
+            f"task {path}: on_failure={handler!r} cannot be imported; in the same module, define it first: {error}"
+        ) from error
+    if not isinstance(task, DjangoTask):
+        raise InvalidTask(f"task {path}: on_failure={handler!r} is not a Django task")
+    return task
 
 
 def _is_task_options(value: Any) -> bool:

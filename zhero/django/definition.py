@@ -14,6 +14,7 @@ from ..codec.annotations import AnnotationScope, adapter_for
 from ..codec.function_adapter import scope_of
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.definitions import parse_definition
+from ..core.schema.queues import DEFAULT_QUEUE
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
@@ -26,6 +27,7 @@ from ..tasks.signature import Signature
 from ..tasks.unique import Unique
 from .calls import Arguments, Call, is_wrapped
 from .execution import run_task
+from .queues import unusable_reason
 
 RESULT_TTL_S = 86_400
 """The time for which results are kept, unless the task sets `result_ttl`."""
@@ -173,6 +175,8 @@ def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]
         LOG.warning("! option ignored task=%s executor=%r: Django tasks run in threads", path, fields["executor"])
     if origin.priority:
         fields["priority"] = origin.priority
+    if origin.queue_name != DEFAULT_QUEUE and not unusable_reason(origin.queue_name, fields.get("scope")):
+        fields["queue"] = origin.queue_name
     # In 0.2.0 options could only name `args` and `kwargs`. Such an option now covers all arguments.
     if _names_wrapped_params(fields.get("sensitive"), parameters):
         fields["sensitive"] = tuple(parameter.name for parameter in parameters)

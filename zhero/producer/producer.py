@@ -169,7 +169,7 @@ class Producer(Hub):
 
     def _write(self, call: Enqueue, called_at_ns: int) -> Answer:
         task = self.find_task(call.task)
-        if task is not None and internals(task).spec.is_periodic:
+        if task is not None and internals(task).spec.is_periodic and not call.is_extra:
             return Refused(Refusal.ALREADY_QUEUED, call.task)
         written = self._writer.write(call, called_at_ns)
         if isinstance(written, Refused):

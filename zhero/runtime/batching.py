@@ -40,6 +40,7 @@ UNBATCHABLE_FIELDS = (
     "delay_ms",
     "keyed",
     "is_resent",
+    "overdue_ms",
     "key",
     "typed",
     "replaces",

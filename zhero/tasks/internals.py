@@ -450,7 +450,8 @@ class TaskInternals:
         return self._hub or any_channel(self.name, self._instance or self)
 
     def _enqueue_soon(self, channel: Channel, data: bytes) -> Job[Any]:
-        if self._definition.spec.is_periodic:
+        routing = self._job_options.routing
+        if self._definition.spec.is_periodic and not (routing is not None and routing.is_extra):
             return enqueue_periodic_soon(channel, self.name, data, self._job_options)
         return enqueue_encoded_soon(channel, self.name, data, self._job_options)
 

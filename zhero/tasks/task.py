@@ -358,7 +358,7 @@ class Task(TaskInternals):
             ParamsInvalid: The arguments do not match the function, cannot be encoded, or are too large.
             NotBound: No node is running in this process, or several are. Choose one with `on`.
             NotRunning: The node has stopped.
-            AlreadyQueued: The task is periodic.
+            AlreadyQueued: The task is periodic, and the option `extra` is not set.
             TaskNotFound, QueueFull, NoMajority: The node of this process would refuse the job.
         """
         task = internals(self)

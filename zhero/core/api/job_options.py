@@ -29,7 +29,8 @@ def check_job_options(call: Enqueue | NewStep, spec: TaskSpec | None) -> str | N
 def with_job_options(header: Header, call: Enqueue, wall_ms: int) -> Header:
     """Return `header` with the queue and the deadline of the jobs of `call`."""
     expires_ms, scheduled = call.expires_ms or header.expires_ms, scheduled_run_of(call.carried)
-    late_ms = 0 if scheduled is None else min(max(0, wall_ms - scheduled.planned_at_ms), DURATION_MAX_MS)
+    late_ms = call.overdue_ms if scheduled is None else wall_ms - scheduled.planned_at_ms
+    late_ms = min(max(0, late_ms), DURATION_MAX_MS)
     return replace(
         header,
         queue=call.queue or header.queue,

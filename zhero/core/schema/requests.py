@@ -91,6 +91,7 @@ class Enqueue:
         queue: Overrides the task's queue, unless empty.
         expires_ms: Overrides the task's `expires` option, unless None. `Header` describes the value.
         is_extra: Whether to enqueue ordinary jobs of a periodic task, and leave its schedule as it is.
+        overdue_ms: How long the jobs have been due while the call waited in an inbox. It counts toward their expiry.
     """
 
     task: str
@@ -116,6 +117,7 @@ class Enqueue:
     queue: str = ""
     expires_ms: int | None = None
     is_extra: bool = False
+    overdue_ms: int = 0
 
 
 @dataclass(slots=True)

@@ -181,6 +181,8 @@ class InboxReader:
 
 
 def _with_remaining_delay(call: Enqueue, entry: InboxEntry) -> Enqueue:
-    """Return the call without the part of its delay that has passed in the inbox."""
+    """Return the call with its time in the inbox deducted from its delay and its expiry."""
     waited_ms = (time.time_ns() - entry.called_at_ns) // 1_000_000  # rounded down, so that no job starts early
-    return replace(call, delay_ms=max(0, call.delay_ms - waited_ms)) if call.delay_ms else call
+    remaining_ms = call.delay_ms - waited_ms
+    # If the clock was set back, a job without a delay is still due.
+    return replace(call, delay_ms=max(0, remaining_ms) if call.delay_ms else 0, overdue_ms=max(0, -remaining_ms))

@@ -1,0 +1,67 @@
+"""Tests of `queue_name`, `expires` and `on_failure` in the Django backend."""
+# ruff: noqa: F811
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.integration.test_django import PACKAGE, project, run  # noqa: F401
+
+PRELUDE = f"""
+import logging, queue, sys, zhero, zhero.django
+from {PACKAGE} import task
+logging.getLogger("zhero").addHandler(logging.StreamHandler(sys.stdout))
+logging.getLogger("zhero").setLevel(logging.WARNING)
+"""
+
+
+def test_queue_name_chooses_the_queue(project: Path) -> None:
+    with (project / "settings.py").open("a") as settings:
+        settings.write('TASKS["default"]["OPTIONS"]["queues"] = {"default": 1}\ndel TASKS["after"]\n')
+    program = """
+waiting = [tasks.later.enqueue("ann"), tasks.add.using(queue_name="video").enqueue(1)]
+print("moved", ended(tasks.later.using(queue_name="default").enqueue("ann")).status)
+print("waiting", [zhero.django.get_hub().job_sync(result.id).queue_name for result in waiting])
+"""
+    output = run(project, PRELUDE + program)
+    assert "moved SUCCESSFUL" in output
+    assert "waiting ['mail', 'video']" in output
+
+
+def test_queue_name_that_cannot_be_used_is_ignored_with_a_warning(project: Path) -> None:
+    program = """
+@task(queue_name="*")
+def starred(): ...
+
+@task(queue_name="mail", scope="all")
+def broadcast(): ...
+
+variants = [starred, broadcast, broadcast.using(queue_name="video"), tasks.add.using(queue_name=" ")]
+print([str(ended(item.enqueue(*[1] * (item.name == "add"))).status) for item in variants])
+"""
+    output = run(project, PRELUDE + program)
+    assert str(["SUCCESSFUL"] * 4) in output
+    assert "queue_name='*' has no effect on __main__.starred" in output
+    assert "queue_name='video' has no effect on __main__.broadcast" in output
+
+
+def test_on_failure_takes_a_django_task_or_its_path(project: Path) -> None:
+    program = """
+reported = queue.Queue()
+
+@task
+def report(task, arguments):
+    reported.put((task, arguments))
+
+@task(on_failure=report, expires=600)
+def first(order):
+    raise ValueError
+
+@task(on_failure="__main__.report")
+def second(order):
+    raise ValueError
+
+first.enqueue(1), second.enqueue(2)
+print(sorted(reported.get(timeout=30) for _ in range(2)))
+"""
+    assert "[('__main__.first', {'order': 1}), ('__main__.second', {'order': 2})]" in run(project, PRELUDE + program)
