@@ -11,19 +11,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from ..core.schema.members import Incarnation, MemberInfo, MemberState
+from ..core.schema.queues import QueueStatus
 from ..core.schema.requests import DURATION_BUCKETS_MS, ClusterStatus, GetStats, GetStatus, MemberStats, Refused, Stats
 from ..core.schema.values import QUEUE_BY_STATE, JobState
 from ..errors import Bug
 from ..hub import Hub
+from ..views.queues import QueueView, queue_views
 from ..views.refusals import error_from_refusal
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-_STATUS_BY_COUNTER = {"succeeded": "succeeded", "dead": "failed", "cancelled": "cancelled"}
+_STATUS_BY_COUNTER = {"succeeded": "succeeded", "dead": "failed", "cancelled": "cancelled", "expired": "expired"}
 _STATES = {
     QUEUE_BY_STATE[state].value: state.value
     for state in (JobState.READY, JobState.ASSIGNED, JobState.DELAYED, JobState.RUNNING)
@@ -60,6 +62,7 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     ]
     yield from _job_families(members, names)
     yield from _backlog_families(status, members)
+    yield from _queue_families(status)
     yield from _loss_families(status, members, names)
     yield _format_family("zhero_members", "gauge", "Number of cluster members", [("", {}, len(active))])
     yield _format_family(
@@ -70,7 +73,7 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     )
     help_text = "Number of tasks that have waiting jobs but are not defined on any member"
     yield _format_family("zhero_tasks_missing", "gauge", help_text, [("", {}, len(status.missing))])
-    help_text = "Number of active rules that pause all or some jobs of a task"
+    help_text = "Number of active rules that pause a queue, or all or some jobs of a task"
     yield _format_family("zhero_pauses", "gauge", help_text, [("", {}, len(status.pauses))])
     slots = [
         ("", {"node": names[entry.member.incarnation], "state": state}, count)
@@ -138,6 +141,34 @@ def _backlog_families(status: ClusterStatus, members: list[MemberStats]) -> Iter
         "gauge",
         "Longest time that a job has been ready to run without starting",
         [("", {}, oldest_s)],
+    )
+
+
+def _queue_families(status: ClusterStatus) -> Iterator[str]:
+    queues = queue_views(status)
+    jobs = {name: status.named_queues.get(name, QueueStatus()) for name in queues}
+    counts = [
+        ("", {"queue": name, "state": state}, getattr(jobs[name], state))
+        for name in queues
+        for state in ("ready", "paused", "limited", "running")
+    ]
+    yield _format_family("zhero_queue_jobs", "gauge", "Due and running jobs by queue and state", counts)
+
+    def gauge(name: str, help_text: str, value: Callable[[QueueView], float]) -> str:
+        samples = [("", {"queue": queue.name}, value(queue)) for queue in queues.values()]
+        return _format_family(name, "gauge", help_text, samples)
+
+    yield gauge(
+        "zhero_queue_oldest_ready_seconds",
+        "Longest time that a job has been ready to run without starting, by queue",
+        lambda queue: queue.waits_ms / 1000,
+    )
+    yield gauge("zhero_queue_slots", "Number of worker slots that can run the queue's jobs", lambda queue: queue.slots)
+    yield gauge("zhero_queue_paused", "1 if the queue is paused, otherwise 0", lambda queue: int(queue.is_paused))
+    yield gauge(
+        "zhero_queue_unserved",
+        "1 if jobs wait because no member that has their task serves the queue, otherwise 0",
+        lambda queue: int(queue.is_unserved),
     )
 
 
