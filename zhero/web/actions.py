@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any, cast
 
-from ..admin.bulk_actions import for_each_dead_letter
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, ParamsInvalid
 from ..hub import Hub
@@ -63,19 +62,25 @@ async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, A
 
 
 async def _retry(hub: Hub, payload: Payload) -> int:
-    return await _apply_to_dead_letters(hub, payload, hub.retry)
+    return await _apply_to_dead_letters(payload, hub.retry, hub.retry_failed)
 
 
 async def _discard(hub: Hub, payload: Payload) -> int:
-    return await _apply_to_dead_letters(hub, payload, hub.discard)
+    return await _apply_to_dead_letters(payload, hub.discard, hub.discard_failed)
 
 
-async def _apply_to_dead_letters(hub: Hub, payload: Payload, operation: Callable[[str], Awaitable[bool]]) -> int:
-    """Call `operation` for each permanently failed job that the request selects. Return the number of affected jobs."""
-    if payload.get("all") is True:
-        task, text = _string_field(payload, "task", optional=True), _string_field(payload, "text", optional=True)
-        return await for_each_dead_letter(hub, task or None, operation, text)
-    return await _apply_to_ids(payload, operation)
+async def _apply_to_dead_letters(
+    payload: Payload, by_id: Callable[[str], Awaitable[bool]], by_filter: Callable[..., Awaitable[int]]
+) -> int:
+    """Act on the permanently failed jobs that the request selects. Return the number of affected jobs."""
+    if payload.get("all") is not True:
+        return await _apply_to_ids(payload, by_id)
+    task, text, error = (_string_field(payload, name, optional=True) for name in ("task", "text", "error"))
+    return await by_filter(task or None, text=text, error=error or None)
+
+
+async def _run_again(hub: Hub, payload: Payload) -> str:
+    return (await hub.run_again(_string_field(payload, "id"))).id
 
 
 async def _cancel(hub: Hub, payload: Payload) -> int:
@@ -121,7 +126,7 @@ async def _enqueue(hub: Hub, payload: Payload) -> str:
 
 
 async def _pause(hub: Hub, payload: Payload) -> list[str]:
-    """Pause a task, and return the names of members that did not reply."""
+    """Pause a task or a queue, and return the names of members that did not reply."""
     minutes = payload.get("minutes")
     if minutes is not None and (not isinstance(minutes, int | float) or isinstance(minutes, bool) or minutes <= 0):
         raise ParamsInvalid("`minutes` must be a positive number or null")
@@ -129,11 +134,14 @@ async def _pause(hub: Hub, payload: Payload) -> list[str]:
         until = None if minutes is None else timedelta(minutes=minutes)
     except (OverflowError, ValueError):
         raise ParamsInvalid("the value of `minutes` is too large") from None
-    return await hub.pause(_string_field(payload, "task"), until=until)
+    task, queue = (_string_field(payload, name, optional=True) or None for name in ("task", "queue"))
+    return await hub.pause(task, queue=queue, until=until)
 
 
 async def _resume(hub: Hub, payload: Payload) -> bool:
-    """Resume a task by removing all its pause rules. Return whether the task had any pause rules."""
+    """Resume a queue, or a task by removing all its pause rules. Return whether it was paused."""
+    if queue := _string_field(payload, "queue", optional=True):
+        return await hub.resume(_string_field(payload, "task", optional=True) or None, queue=queue)
     name = _string_field(payload, "task")
     pauses = [pause for pause in (await hub.status()).pauses if pause.name == name]
     # A sensitive key is not known here, so its pause is lifted together with those of all other keys.
@@ -178,6 +186,7 @@ def _string_field(payload: Payload, name: str, *, optional: bool = False) -> str
 ACTIONS: dict[str, Action] = {
     "retry": _retry,
     "discard": _discard,
+    "run-again": _run_again,
     "cancel": _cancel,
     "enqueue": _enqueue,
     "pause": _pause,

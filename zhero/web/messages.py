@@ -10,6 +10,9 @@ from typing import Any
 BODY_MAX_BYTES = 1024 * 1024
 """The maximum size of a request body."""
 
+Query = Mapping[str, str]
+"""The query parameters of a request."""
+
 _SECURITY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Referrer-Policy": "same-origin",

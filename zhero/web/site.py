@@ -8,6 +8,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 
@@ -124,7 +125,9 @@ class Dashboard:
     async def _api(self, request: Request, visitor: Visitor, name: str) -> Response:
         if request.method in ("GET", "HEAD") and name in screens.SCREENS:
             data = await screens.SCREENS[name](self._hub(), request.query)
-            return json_response({**data, "visitor": {"name": visitor.name, "may_act": visitor.may_act}})
+            # The page compares timestamps with the server's time, because the browser's clock may be wrong.
+            now = datetime.now(UTC).isoformat()
+            return json_response({"now": now, **data, "visitor": {"name": visitor.name, "may_act": visitor.may_act}})
         if request.method == "POST" and name in actions.ACTIONS:
             csrf_reason = csrf_error(request)
             if csrf_reason:

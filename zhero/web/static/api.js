@@ -13,6 +13,18 @@ async function fetchJson(path, options) {
 
 export const get = (name, query) => fetchJson(`api/${name}?${new URLSearchParams(query ?? {})}`);
 
+const recent = new Map(); // The last response of each endpoint, as {search, atMs, body}.
+
+// Like `get`, but return the last response again if it is for the same query and not older than `maxAgeMs`.
+export async function getRecent(name, query, maxAgeMs) {
+  const search = String(new URLSearchParams(query));
+  const last = recent.get(name);
+  if (last?.search === search && performance.now() - last.atMs <= maxAgeMs) return last.body;
+  const body = await get(name, query);
+  recent.set(name, { search, atMs: performance.now(), body });
+  return body;
+}
+
 export const post = (name, payload) => fetchJson(`api/${name}`, {
   method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(payload),
 });

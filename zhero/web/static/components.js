@@ -4,27 +4,46 @@ import { h } from "./dom.js";
 import { elapsedMs, formatArguments, formatCount, formatDuration, formatTime } from "./format.js";
 
 // The label and class name of each job state and member state that the API reports.
-const STATES = {
+const STATES = new Map(Object.entries({
   ready: ["waiting", "wait"],
+  waiting: ["waiting", "wait"],
+  retrying: ["retrying", "wait"],
+  paused: ["paused", "wait"],
   lent: ["assigned", "run"],
   delayed: ["scheduled", ""],
   doubtful: ["doubtful", "bad"],
   running: ["running", "run"],
   dead: ["failed", "bad"],
   failed: ["failed", "bad"],
+  timed_out: ["timed out", "bad"],
+  crashed: ["crashed", "bad"],
+  lost: ["lost", "bad"],
   succeeded: ["succeeded", "good"],
+  completed: ["succeeded", "good"],
   alive: ["alive", "good"],
   suspect: ["suspected", "wait"],
-};
+}));
+
+export const stateStyle = (state) => STATES.get(state)?.[1] ?? "";
 
 // Return a badge in the colour of a state. `text` replaces the state's own label.
-export function badge(state, text) {
-  const [label, className] = STATES[state] ?? [state, ""];
-  return h("span", { class: `pill ${className}` }, text ?? label);
+export const badge = (state, text) => h("span", { class: `pill ${stateStyle(state)}` }, text ?? STATES.get(state)?.[0] ?? state);
+
+// Return the address of a screen. Empty values are left out of the query.
+export function screenUrl(name, query = {}) {
+  const search = String(new URLSearchParams(Object.entries(query).filter(([, value]) => value)));
+  return search ? `#/${name}?${search}` : `#/${name}`;
 }
 
+// Return links that set one parameter of the current screen. Each choice is [value, label].
+export const tabs = (label, route, parameter, current, choices) => h("nav", { class: "tabs", "aria-label": label, key: label },
+  choices.map(([value, text]) =>
+    h("a", { href: screenUrl(route.name, { ...route.query, [parameter]: value, after: null }), "aria-current": value === current ? "true" : null }, text)));
+
 export const title = (text, ...children) => h("div", { class: "title" }, h("h1", {}, text), ...children);
-export const jobLink = (id, text) => h("a", { class: "id", href: `#/job?id=${encodeURIComponent(id)}` }, text ?? shortId(id));
+export const panel = (heading, ...children) => h("section", { class: "panel pad", key: heading }, h("h2", {}, heading), ...children);
+export const jobLink = (id, text) => h("a", { class: text ? null : "id link", href: screenUrl("job", { id }) }, text ?? shortId(id));
+export const timestamp = (iso, now) => h("time", { datetime: iso }, formatTime(iso, now));
 export const shortId = (id) => (/^[0-9a-f]{32}$/.test(id) ? `${id.slice(0, 4)}…${id.slice(-8)}` : id);
 export const timeAgo = (iso, now) => h("time", { datetime: iso, title: formatTime(iso, now) }, formatAge(elapsedMs(iso, now)));
 const formatAge = (ms) => (ms < 1000 ? "just now" : `${formatDuration(ms < 10_000 ? Math.floor(ms / 1000) * 1000 : ms)} ago`);
@@ -47,64 +66,30 @@ export function unreachableNote(data) {
 }
 
 // Return a table whose rows become cards on a phone. Each column is [header, function from row to cell, class name].
-export function table(columns, rows, keyOf) {
-  return h("div", { class: "panel" }, h("table", {},
+// A screen with several tables gives each a `label`.
+export function table(columns, rows, keyOf, label = undefined) {
+  return h("div", { class: "panel rows", key: label ?? "table" }, h("table", { "aria-label": label },
     h("thead", {}, h("tr", {}, columns.map(([header, , className]) => h("th", { class: className, scope: "col" }, header)))),
     h("tbody", {}, rows.map((row) => h("tr", { key: keyOf(row) }, columns.map(([header, cell, className]) =>
       h("td", { class: className, "data-name": typeof header === "string" ? header : null }, cell(row))))))));
 }
 
 export const button = (text, onclick, className, props) => h("button", { type: "button", class: className, onclick, ...props }, text);
-export const argumentsCell = (job) => h("span", { class: "params", title: formatArguments(job.params) }, formatArguments(job.params) || "–");
 
-// Return a chart of the last hour, with one bar per minute and the newest on the right.
-// `minutes` is a flat list of pairs of counts (succeeded, failed), newest first.
-export function hourChart(minutes) {
-  const bars = Array.from({ length: 60 }, (_, age) => [minutes[2 * age] ?? 0, minutes[2 * age + 1] ?? 0, age]).reverse();
-  const max = Math.max(1, ...bars.map(([succeeded, failed]) => succeeded + failed));
-  const total = (index) => formatCount(bars.reduce((sum, bar) => sum + bar[index], 0));
-  return h("figure", { class: "panel chart" },
-    h("figcaption", {}, "Last hour",
-      h("span", { class: "key" }, `${total(0)} succeeded`), h("span", { class: "key failed" }, `${total(1)} failed`)),
-    h("div", { class: "hour", role: "img", "aria-label": `${total(0)} succeeded and ${total(1)} failed in the last hour` },
-      bars.map(([succeeded, failed, age]) =>
-        h("span", { title: `${age ? `${age} min ago` : "This minute"}: ${formatCount(succeeded)} succeeded, ${formatCount(failed)} failed` },
-          h("i", { class: "failed", share: failed / max }), h("i", { share: succeeded / max })))));
+export function argumentsCell({ params, omitted_params_bytes: omittedBytes }) {
+  const text = omittedBytes ? `(${(omittedBytes / 2 ** 20).toFixed(1)} MiB, not listed)` : formatArguments(params);
+  return h("span", { class: "params", title: text }, text || "–");
 }
+
+// Show how much of a capacity is in use.
+export const usageBar = (used, capacity, description) =>
+  h("span", { class: "load", share: capacity ? Math.max(0, Math.min(1, used / capacity)) : 0, title: description }, h("i", {}), `${formatCount(used)}/${formatCount(capacity)}`);
 
 // Show the progress that a running job has reported. There is a bar only if the job reported a total.
 export function progressBar(progress) {
   if (!progress) return null;
   const { done, total, text } = progress;
   return h("span", { class: "progress" },
-    total ? h("span", { class: "load", share: Math.max(0, Math.min(1, done / total)) }, h("i", {}), `${formatCount(done)}/${formatCount(total)}`)
-      : done ? formatCount(done) : null,
+    total ? usageBar(done, total) : done ? formatCount(done) : null,
     text ? h("span", { class: "muted" }, text) : null);
-}
-
-// Return links to the first and the next page of a list, or null if it has only one page.
-export function pagination(data, route, rowCount) {
-  if (!data.more && !route.query.after) return null;
-  const pageUrl = (after) => `#/${route.name}?${new URLSearchParams({ ...route.query, after })}`;
-  return h("p", { class: "pages" },
-    route.query.after ? h("a", { href: pageUrl("") }, "First page") : null,
-    h("span", {}, `${formatCount(rowCount)} of ${formatCount(data.total)}`),
-    data.more ? h("a", { href: pageUrl(data.more) }, "Next page") : null);
-}
-
-const FILTERS = { task: ["Task", "Filter by task name"], text: ["Text", "Filter by text in the arguments or the error"] };
-
-// Return the filter fields of a job list. The filter applies when the user presses Enter or leaves a changed field.
-export function filterForm(route) {
-  const apply = (event) => {
-    event.preventDefault();
-    const { task, text } = (event.currentTarget.form ?? event.currentTarget).elements;
-    const query = new URLSearchParams({ ...route.query, task: task.value.trim(), text: text.value.trim(), after: "" });
-    location.hash = `#/${route.name}?${query}`;
-  };
-  return h("form", { class: "filter", role: "search", onsubmit: apply }, Object.entries(FILTERS).map(([name, [label, description]]) =>
-    h("input", {
-      name, type: "search", placeholder: label, "aria-label": description, title: description, autocomplete: "off", spellcheck: "false",
-      value: route.query[name] ?? "", onchange: apply,
-    })), h("button", { hidden: true }, "Search"));
 }

@@ -1,6 +1,9 @@
 // Create and update DOM elements. Strings always become text nodes and are never parsed as markup.
 
-const HANDLERS = ["onclick", "onchange", "oninput", "onsubmit"];
+const HANDLERS = [
+  "onblur", "onchange", "onclick", "oninput", "onkeydown", "onpointerdown", "onpointerleave", "onpointermove", "onsubmit",
+];
+const SVG_TAGS = new Set(["foreignObject", "g", "line", "path", "rect", "svg", "text", "title"]);
 // Invisible characters and bidirectional overrides, which could make one name look like another.
 const CONTROL_CHARACTERS = /[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u202a-\u202e\u2066-\u2069]/g;
 
@@ -14,7 +17,7 @@ export const byId = (id) => document.getElementById(id);
 // - `key` identifies the element among its siblings for `patch`.
 // - `share` is a fraction from 0 to 1, which the style sheet reads as `--share`.
 export function h(tag, props, ...children) {
-  const element = document.createElement(tag);
+  const element = SVG_TAGS.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
   for (const [name, value] of Object.entries(props ?? {})) {
     if (value === null || value === undefined || value === false) continue;
     if (HANDLERS.includes(name) || name === "key" || name === "checked" || name === "value") element[name] = value;
@@ -54,11 +57,12 @@ function update(old, fresh) {
     if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
     return;
   }
+  // The user opens and closes <details>, so `open` only sets its first state.
   for (const { name } of [...old.attributes]) {
     if (name !== "open" && name !== "style" && !fresh.hasAttribute(name)) old.removeAttribute(name);
   }
   for (const { name, value } of fresh.attributes) {
-    if (name !== "style" && old.getAttribute(name) !== value) old.setAttribute(name, value);
+    if (name !== "open" && name !== "style" && old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
   if (old.style.cssText !== fresh.style.cssText) old.style.cssText = fresh.style.cssText;
   for (const name of HANDLERS) old[name] = fresh[name];

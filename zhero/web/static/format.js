@@ -2,7 +2,10 @@
 
 const UNITS = [["d", 86_400_000], ["h", 3_600_000], ["m", 60_000], ["s", 1000]];
 
-export function formatDuration(ms) {
+// The spaces in the result do not break.
+export const formatDuration = (ms) => durationText(ms).replaceAll(" ", "\u00a0");
+
+function durationText(ms) {
   if (ms === null || ms === undefined) return "–";
   for (const [index, [unit, unitMs]] of UNITS.entries()) {
     if (ms < unitMs) continue;
@@ -25,13 +28,23 @@ export function formatRate(perSecond) {
 
 export const elapsedMs = (iso, now) => (iso ? Math.max(0, new Date(now) - new Date(iso)) : null);
 
-// Format a timestamp in the browser's time zone. The date is omitted if it is today.
-export function formatTime(iso, now) {
-  if (!iso) return "–";
-  const date = new Date(iso);
-  const time = date.toLocaleTimeString([], { hour: "2-digit", minute: "2-digit", second: "2-digit" });
-  if (date.toDateString() === new Date(now).toDateString()) return time;
-  return `${date.toLocaleDateString([], { day: "numeric", month: "short", weekday: "short" })}, ${time}`;
+const formatDate = (at, options) => new Date(at).toLocaleString([], options);
+export const formatClock = (at) => formatDate(at, { hour: "2-digit", minute: "2-digit", hourCycle: "h23" });
+export const formatDay = (at) => formatDate(at, { day: "numeric", month: "short" });
+
+// Return the short name of the browser's time zone at a given time, such as "CET" or "GMT+1".
+export const zoneName = (at) =>
+  new Intl.DateTimeFormat([], { timeZoneName: "short" }).formatToParts(new Date(at)).find((part) => part.type === "timeZoneName").value;
+
+// Format a timestamp with its time zone, which is the browser's by default. Today's date and this year are omitted.
+export function formatTime(at, now, timeZone = undefined) {
+  if (!at) return "–";
+  const differs = (options) => formatDate(at, { ...options, timeZone }) !== formatDate(now, { ...options, timeZone });
+  return formatDate(at, {
+    ...(differs({ dateStyle: "short" }) && { weekday: "short", day: "numeric", month: "short" }),
+    ...(differs({ year: "numeric" }) && { year: "numeric" }),
+    hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23", timeZoneName: "short", timeZone,
+  });
 }
 
 export const formatValue = (value) => (typeof value === "string" ? value : JSON.stringify(value));

@@ -1,9 +1,10 @@
 // The Overview and Members screens.
 
 import { get } from "./api.js";
-import { badge, emptyState, hourChart, table, tile, title, unreachableNote } from "./components.js";
+import { badge, emptyState, table, tile, title, unreachableNote, usageBar } from "./components.js";
 import { h } from "./dom.js";
 import { formatCount, formatDuration, formatRate, pluralize } from "./format.js";
+import { charts, loadTimeline, periodTabs, slowerNotes } from "./timeline.js";
 
 const RATE_WINDOW_MS = 5000;
 let samples = []; // Recent values of the success counter, as {atMs, succeeded}.
@@ -21,6 +22,8 @@ function updateThroughput(data) {
 // Yield [class name, text, link] for each condition that needs attention.
 function* warnings(data) {
   for (const pause of data.pauses) yield ["wait", `${pause} is paused: its jobs wait.`, "#/tasks"];
+  for (const queue of data.paused_queues) yield ["wait", `The queue ${queue} is paused: its jobs wait.`, "#/queues"];
+  for (const queue of data.unserved_queues) yield ["bad", `Jobs are waiting in the queue ${queue}, but no member that has their task serves it.`, "#/queues"];
   for (const task of data.missing) {
     yield ["bad", `Jobs are waiting for ${task}, but no member defines that task. Was it renamed?`, `#/jobs?task=${encodeURIComponent(task)}`];
   }
@@ -37,16 +40,14 @@ const nameCell = (member) => [
   member.owner ? h("span", { class: "pill", title: "The elected leader, which holds the delayed queue" }, "owner") : null,
 ];
 
-const loadCell = (member) => h("span", {
-  class: "load", share: member.slots ? Math.min(1, member.busy / member.slots) : 0, title: "Assigned jobs / worker slots",
-}, h("i", {}), `${member.busy}/${member.slots}`);
+const loadCell = (member) => usageBar(member.busy, member.slots, "Assigned jobs / worker slots");
 
 // Return a badge if the member is lagging or has no majority, and otherwise null.
 const problemBadge = (member) => (member.lagging ? badge("suspect", "lagging") : member.fenced ? badge("dead", "no majority") : null);
 
 export const overview = {
-  load: () => get("overview"),
-  draw(data) {
+  load: (route) => Promise.all([get("overview"), loadTimeline(route)]),
+  draw([data, timeline], route) {
     const throughput = updateThroughput(data);
     const active = data.members.filter((member) => member.standing === "alive" || member.standing === "suspect");
     const slots = active.reduce((sum, member) => sum + member.slots, 0);
@@ -55,13 +56,15 @@ export const overview = {
       title("Overview", h("span", { class: "muted" }, data.cluster)),
       unreachableNote(data),
       [...warnings(data)].map(([className, text, href]) => h("a", { class: `note ${className}`, href }, text)),
-      h("div", { class: "tiles" },
-        tile("Jobs per second", formatRate(throughput), `${formatCount(data.totals.succeeded)} succeeded`),
+      slowerNotes(timeline, route),
+      h("div", { class: "tiles", key: "tiles" },
+        tile("Jobs per second", formatRate(throughput), `${formatCount(data.totals.succeeded)} succeeded${data.totals.expired ? `, ${formatCount(data.totals.expired)} expired` : ""}`),
         tile("Running", formatCount(data.queues.processing), pluralize(slots, "worker slot"), "#/running"),
-        tile("Waiting", formatCount(waiting), data.waits_ms > 1000 ? `oldest ${formatDuration(data.waits_ms)}` : "", "#/jobs?queue=global"),
-        tile("Scheduled", formatCount(data.queues.delayed), "", "#/jobs?queue=delayed"),
+        tile("Waiting", formatCount(waiting), data.waits_ms > 1000 ? `oldest ${formatDuration(data.waits_ms)}` : "", "#/jobs"),
+        tile("Delayed", formatCount(data.queues.delayed), "scheduled, retries, steps", "#/jobs?stage=scheduled"),
         tile("Failed", formatCount(data.dead), data.dead ? "needs attention" : "none", "#/failed", data.dead ? "bad" : "")),
-      hourChart(data.minutes),
+      periodTabs(route),
+      charts(timeline),
       h("h2", {}, "Members"),
       table([
         ["Name", nameCell, "main"],
@@ -84,6 +87,7 @@ export const members = {
         ["Name", nameCell, "main"],
         ["State", (member) => problemBadge(member) ?? badge(member.standing)],
         ["Load", loadCell],
+        ["Queues", (member) => Object.entries(member.queues).map(([name, slots]) => `${name === "*" ? "any" : name}: ${slots}`).join(", ") || "–"],
         ["Tasks", (member) => formatCount(member.tasks), "number"],
         ["Under-replicated", (member) => formatCount(member.degraded), "number"],
         ["Last seen", (member) => (member.silent_ms ? `${formatDuration(member.silent_ms)} ago` : "now"), "number"],

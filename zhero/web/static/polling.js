@@ -7,8 +7,9 @@ import { byId, h, patch } from "./dom.js";
 // Wait at least this many times the duration of the last request, so that polling cannot overload a busy cluster.
 const BACKOFF_FACTOR = 25;
 
-let current = null; // {screen, route, intervalMs}
+let current = null; // {screen, route, intervalMs, data}
 let timer = 0;
+let latestPoll = 0;
 
 export function startPolling(screen, route, intervalMs) {
   current = { screen, route, intervalMs };
@@ -18,24 +19,33 @@ export function startPolling(screen, route, intervalMs) {
 // Poll now instead of waiting for the timer.
 export function refresh() {
   clearTimeout(timer);
-  poll(current);
+  poll();
 }
 
-async function poll(target) {
-  const { screen, route, intervalMs } = target;
+// Draw the screen again with the data that it has, after a change that only concerns the page.
+export function redraw() {
+  const { screen, route, data } = current;
+  if (data) patch(byId("screen"), [screen.draw(data, route)].flat(Infinity).filter(Boolean));
+}
+
+async function poll() {
+  const { screen, route, intervalMs } = current;
+  const thisPoll = ++latestPoll;
   const banner = byId("connection-error");
   const startedMs = performance.now();
   let elapsedMs = 0;
   try {
     const data = await screen.load(route);
     elapsedMs = performance.now() - startedMs;
-    if (target !== current) return; // The user has moved to another screen.
+    if (thisPoll !== latestPoll) return; // The user has moved to another screen, or has changed something.
     banner.hidden = true;
     document.body.classList.remove("stale");
-    patch(byId("screen"), [screen.draw(data, route)].flat(Infinity).filter(Boolean));
+    current.data = data;
+    redraw();
   } catch (error) {
-    if (target !== current) return;
+    if (thisPoll !== latestPoll) return;
     if (error.status >= 400 && error.status < 500) {
+      current.data = null;
       patch(byId("screen"), [h("div", { class: "empty" }, h("h2", {}, "Nothing to show"), h("p", {}, error.message))]);
     } else {
       banner.textContent = `No response. Retrying. (${error.message})`;
@@ -45,5 +55,5 @@ async function poll(target) {
     }
   }
   clearTimeout(timer);
-  if (!document.hidden) timer = setTimeout(poll, Math.max(intervalMs, BACKOFF_FACTOR * elapsedMs), target);
+  if (!document.hidden) timer = setTimeout(poll, Math.max(intervalMs, BACKOFF_FACTOR * elapsedMs));
 }

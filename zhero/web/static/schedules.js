@@ -2,7 +2,7 @@
 
 import { actionHandler, runAction } from "./actions.js";
 import { get } from "./api.js";
-import { argumentsCell, badge, button, emptyState, table, timeUntil, title, unreachableNote } from "./components.js";
+import { argumentsCell, badge, button, emptyState, screenUrl, table, timeAgo, timeUntil, title, unreachableNote } from "./components.js";
 import { confirmDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { formatDuration, formatTime } from "./format.js";
@@ -11,14 +11,28 @@ const ruleCell = (schedule) => [
   schedule.when ?? `every ${formatDuration(schedule.frequency_ms ?? schedule.frequency)}`,
   schedule.cron ? h("small", { class: "muted" }, schedule.tz) : null,
 ];
-const dueCell = (iso, now) => [timeUntil(iso, now), h("small", { class: "muted" }, formatTime(iso, now))];
+// A cron schedule shows its times in its own time zone, so that they agree with its rule.
+const dueCell = (iso, now, zone) => [timeUntil(iso, now), h("small", { class: "muted" }, formatTimeIn(zone, iso, now))];
 const enqueuedMessage = () => "A run was enqueued.";
 
 function nextRunCell(task, now) {
   if (task.stopped) return badge("suspect", "stopped");
   if (task.due_in_ms === null) return badge("running");
-  return dueCell(new Date(Date.parse(now) + task.due_in_ms).toISOString(), now);
+  return dueCell(task.next_at ?? new Date(Date.parse(now) + task.due_in_ms).toISOString(), now, task.tz);
 }
+
+function formatTimeIn(zone, iso, now) {
+  try {
+    return formatTime(iso, now, zone ?? undefined);
+  } catch { // The browser does not know the zone.
+    return formatTime(iso, now);
+  }
+}
+
+const lastRunCell = ({ last_run: run, tz }, now) => (run ? [
+  h("a", { href: screenUrl("job", { id: run.id }), title: run.error }, badge(run.state), " ", timeAgo(run.ended_at, now)),
+  h("small", { class: "muted" }, formatTimeIn(tz, run.ended_at, now)),
+] : "–");
 
 const periodicTaskButtons = ({ name, stopped }) => [
   button("Run now", actionHandler("enqueue", { task: name }, enqueuedMessage)),
@@ -48,18 +62,20 @@ export const schedules = {
       data.tasks.length ? table([
         ["Task", (task) => h("b", {}, task.name), "main"],
         ["Schedule", ruleCell, "wide"],
+        ["Last run", (task) => lastRunCell(task, data.now), "wide"],
         ["Next run", (task) => nextRunCell(task, data.now), "wide"],
         ...actionColumn(periodicTaskButtons),
-      ], data.tasks, (task) => task.name) : null,
+      ], data.tasks, (task) => task.name, "Periodic tasks") : null,
       data.plans.length ? h("h2", {}, "Dynamic schedules") : null,
       data.plans.length ? table([
         ["Name", (schedule) => h("b", {}, schedule.name), "main"],
         ["Task", (schedule) => schedule.task],
         ["Arguments", argumentsCell, "wide"],
         ["Schedule", ruleCell, "wide"],
-        ["Next run", (schedule) => (schedule.paused ? badge("suspect", "paused") : dueCell(schedule.next_at, data.now)), "wide"],
+        ["Last run", (schedule) => lastRunCell(schedule, data.now), "wide"],
+        ["Next run", (schedule) => (schedule.paused ? badge("suspect", "paused") : dueCell(schedule.next_at, data.now, schedule.tz)), "wide"],
         ...actionColumn(runtimeScheduleButtons),
-      ], data.plans, (schedule) => schedule.name) : null,
+      ], data.plans, (schedule) => schedule.name, "Dynamic schedules") : null,
     ];
   },
 };

@@ -1,27 +1,17 @@
-// The Tasks screen and the detail screen of one task, with the dialogs to enqueue a job and to pause a task.
+// The Tasks screen and the detail screen of one task, with the dialog to enqueue a job.
 
-import { actionHandler, runAction } from "./actions.js";
+import { runAction } from "./actions.js";
 import { get } from "./api.js";
-import { badge, button, emptyState, hourChart, table, tile, title, unreachableNote } from "./components.js";
+import { sparkline } from "./chart.js";
+import { badge, button, emptyState, panel, screenUrl, table, tile, title, unreachableNote } from "./components.js";
 import { field, formDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { formatArguments, formatCount, formatDuration, formatRate, pluralize } from "./format.js";
-import { refresh } from "./polling.js";
+import { pauseButton } from "./pausing.js";
+import { redraw } from "./polling.js";
+import { charts, describeChange, loadTimeline, periodTabs, slowerNotes, taskUrl } from "./timeline.js";
 
 let nameFilter = "";
-let previousSample = null; // {atMs, succeeded}, where `succeeded` maps a task name to its counter.
-let rates = new Map(); // Successful jobs per second, by task name.
-
-function updateRates(data) {
-  const atMs = Date.parse(data.now);
-  if (previousSample && atMs - previousSample.atMs < 1500) return;
-  const seconds = previousSample ? (atMs - previousSample.atMs) / 1000 : 0;
-  rates = new Map(data.tasks.map((task) => {
-    const increase = (task.counts.succeeded ?? 0) - (previousSample?.succeeded.get(task.name) ?? Infinity);
-    return [task.name, seconds && seconds < 10 && increase >= 0 ? increase / seconds : null];
-  }));
-  previousSample = { atMs, succeeded: new Map(data.tasks.map((task) => [task.name, task.counts.succeeded ?? 0])) };
-}
 
 function readArguments(form) {
   const params = {};
@@ -51,48 +41,45 @@ async function openEnqueueDialog(name) {
     runAction("enqueue", { task: name, params: readArguments(form) }, (id) => `Enqueued as ${id}`));
 }
 
-function openPauseDialog(name) {
-  const content = h("div", {},
-    h("p", {}, "New jobs are accepted but do not start. Running jobs continue."),
-    field("minutes", "Minutes", "leave empty to pause until resumed", { type: "number", min: 1, inputmode: "numeric" }));
-  const describe = (unreachable) => (unreachable.length ? `Paused, but no reply from ${unreachable.join(", ")}` : `${name} is paused.`);
-  formDialog(`Pause ${name}?`, content, "Pause", "main", (form) =>
-    runAction("pause", { task: name, minutes: Number(form.elements.minutes.value) || null }, describe));
-}
-
 const pauseBadges = (task) => task.pauses.map((pause) => badge("suspect", `paused ${formatArguments(pause.where)}`));
 
 const availabilityCell = (task) => (task.pauses.length ? pauseBadges(task)
   : task.members ? h("span", { class: "muted" }, pluralize(task.members, "member")) : badge("dead", "no member"));
 
-const formatP95 = (task) => (task.most_ms ? `p95 ${formatDuration(task.most_ms)}` : null);
+const actionButtons = ({ name, pauses }) => [button("Enqueue", () => openEnqueueDialog(name)), pauseButton({ task: name }, name, pauses.length > 0)];
 
-const actionButtons = ({ name, pauses }) => [
-  button("Enqueue", () => openEnqueueDialog(name)),
-  pauses.length ? button("Resume", actionHandler("resume", { task: name }, () => `${name} was resumed.`))
-    : button("Pause", () => openPauseDialog(name)),
-];
+const countLink = (count, href, className) => (count ? h("a", { class: className, href }, formatCount(count)) : "0");
+
+function trendCell({ p50_series, slowdown }) {
+  if (!p50_series) return null;
+  return h("span", { class: "trend", title: slowdown && `p50 ${describeChange(slowdown)}` },
+    sparkline(p50_series), slowdown ? badge("suspect", `${formatRate(slowdown.ratio)}× slower`) : null);
+}
 
 export const tasks = {
-  load: () => get("tasks"),
-  draw(data) {
-    updateRates(data);
-    const matching = data.tasks.filter((task) => task.name.toLowerCase().includes(nameFilter.toLowerCase()));
+  load: (route) => Promise.all([get("tasks"), loadTimeline(route)]),
+  draw([data, timeline], route) {
+    const summaries = new Map(Object.entries(timeline.tasks));
+    const matching = data.tasks.filter((task) => task.name.toLowerCase().includes(nameFilter.toLowerCase()))
+      .map((task) => ({ ...task, ...summaries.get(task.name) }));
     return [
       title("Tasks", h("span", { class: "muted" }, formatCount(data.tasks.length)), h("span", { class: "filter" }, h("input", {
         type: "search", placeholder: "Task", "aria-label": "Filter by task name", autocomplete: "off", value: nameFilter,
-        oninput: (event) => { nameFilter = event.target.value; refresh(); },
+        oninput: (event) => { nameFilter = event.target.value; redraw(); },
       }))),
+      periodTabs(route),
       unreachableNote(data),
+      slowerNotes(timeline, route),
       matching.length ? table([
-        ["Task", (task) => h("a", { href: `#/task?name=${encodeURIComponent(task.name)}` }, task.name), "main"],
+        ["Task", (task) => h("a", { href: taskUrl(task.name, route) }, task.name), "main"],
         ["Runs on", availabilityCell],
-        ["Per second", (task) => formatRate(rates.get(task.name)), "number"],
-        ["Succeeded", (task) => formatCount(task.counts.succeeded ?? 0), "number"],
-        ["Failed", (task) => (task.counts.dead
-          ? h("a", { class: "bad", href: `#/failed?task=${encodeURIComponent(task.name)}` }, formatCount(task.counts.dead)) : "0"), "number"],
-        ["Retried", (task) => formatCount(task.counts.retried ?? 0), "number"],
-        ["Mean duration", (task) => h("span", { title: formatP95(task) }, formatDuration(task.mean_ms)), "number"],
+        ["Waiting", (task) => countLink(task.waiting, screenUrl("jobs", { task: task.name })), "number"],
+        ["Succeeded", (task) => countLink(task.succeeded, screenUrl("history", { task: task.name, outcome: "succeeded" })), "number"],
+        ["Failed", (task) => countLink(task.failed, screenUrl("failed", { task: task.name }), "bad"), "number"],
+        ["Wait p95", (task) => formatDuration(task.wait_p95_ms), "number"],
+        ["Run p50", (task) => formatDuration(task.p50_ms), "number"],
+        ["Run p95", (task) => formatDuration(task.p95_ms), "number"],
+        ["Run time trend", trendCell],
         ["", (task) => (data.visitor.may_act ? actionButtons(task) : null), "actions"],
       ], matching, (task) => task.name)
         : emptyState("No tasks", nameFilter ? `No task name contains "${nameFilter}".` : "No member of this cluster defines a task."),
@@ -120,10 +107,10 @@ function durationHistogram(buckets) {
 }
 
 export const task = {
-  load: (route) => get("task", { name: route.query.name ?? "" }),
-  draw(data) {
-    const { name, counts } = data;
-    const screenUrl = (screen, query) => `#/${screen}?${new URLSearchParams({ task: name, ...query })}`;
+  load: (route) => Promise.all([get("task", { name: route.query.name ?? "" }), loadTimeline(route, route.query.name)]),
+  draw([data, timeline], route) {
+    const { name } = data;
+    const { summary } = timeline;
     const options = Object.entries(data.options).map(([option, value]) => OPTION_FORMATTERS[option](value)).filter(Boolean);
     return [
       h("div", { class: "title" }, h("h1", {}, name), pauseBadges(data),
@@ -131,15 +118,19 @@ export const task = {
       data.description ? h("p", {}, data.description) : null,
       options.length ? h("p", { class: "muted" }, options.join(" · ")) : null,
       unreachableNote(data),
-      h("div", { class: "tiles four" },
-        tile("Succeeded", formatCount(counts.succeeded ?? 0), "since the members started"),
-        tile("Failed", formatCount(counts.dead ?? 0), `${formatCount(counts.retried ?? 0)} retried`, screenUrl("failed"), counts.dead ? "bad" : ""),
-        tile("Mean duration", formatDuration(data.mean_ms), formatP95(data)),
-        tile("Succeeded last minute", formatCount(data.minutes[2] ?? 0), "view jobs", screenUrl("jobs", { queue: "" }))),
-      hourChart(data.minutes),
+      data.counts.expired ? h("a", { class: "note wait", href: screenUrl("history", { task: name, outcome: "expired" }) },
+        `${pluralize(data.counts.expired, "job has", "jobs have")} expired without starting.`) : null,
+      periodTabs(route),
+      slowerNotes(timeline, route),
+      h("div", { class: "tiles four", key: "tiles" },
+        tile("Waiting", formatCount(data.waiting), "due now", screenUrl("jobs", { task: name })),
+        tile("Succeeded", formatCount(summary.succeeded), "in this period", screenUrl("history", { task: name })),
+        tile("Failed", formatCount(summary.failed), `${formatCount(summary.retried)} retried`, screenUrl("failed", { task: name }), summary.failed ? "bad" : ""),
+        tile("Run time p50", formatDuration(summary.p50_ms), `p95 ${formatDuration(summary.p95_ms)}`)),
+      charts(timeline),
       h("div", { class: "halves" },
-        h("section", { class: "panel pad" }, h("h2", {}, "Run duration"), durationHistogram(data.spans)),
-        h("section", { class: "panel pad" }, h("h2", {}, "Runs by member"), data.members.length
+        panel("Run times since the members started", durationHistogram(data.spans)),
+        panel("Runs by member", data.members.length
           ? h("dl", {}, data.members.map((member) => [h("dt", {}, member.name), h("dd", {}, pluralize(member.runs, "run"))]))
           : h("p", { class: "muted" }, "No member defines this task, so its jobs wait."))),
     ];

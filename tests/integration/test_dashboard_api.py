@@ -1,0 +1,159 @@
+"""The dashboard's JSON API and `/metrics` for queues, history and failure groups, against a real node."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+import zhero
+from zhero.testing import TestNode
+from zhero.web.messages import Request
+from zhero.web.metrics import render_metrics
+from zhero.web.site import Dashboard
+
+pytestmark = pytest.mark.anyio
+
+
+@zhero.task(queue="video", expires=60)
+async def transcode(data: bytes = b"") -> None: ...
+
+
+@zhero.task
+async def double(number: int) -> int:
+    return 2 * number
+
+
+@zhero.task
+async def fail(why: str) -> None:
+    raise ValueError(why)
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    return "asyncio"
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[TestNode]:
+    async with TestNode([transcode, double, fail]) as node:
+        yield node
+
+
+async def send(node: zhero.Node, request: Request, status: int) -> Any:
+    response = await Dashboard(node, lambda _: "ann").handle(request)
+    assert response.status == status, response.body
+    return json.loads(response.body)
+
+
+async def get(node: zhero.Node, endpoint: str, expect: int = 200, **query: str) -> Any:
+    return await send(node, Request("GET", f"/api/{endpoint}", query), expect)
+
+
+async def post(node: zhero.Node, action: str, expect: int = 200, **payload: Any) -> Any:
+    headers = {"content-type": "application/json"}
+    return await send(node, Request("POST", f"/api/{action}", {}, headers, json.dumps(payload).encode()), expect)
+
+
+async def metrics(node: zhero.Node) -> set[str]:
+    return set((await render_metrics(node)).splitlines())
+
+
+async def test_paused_queue_is_shown_as_a_queue_and_in_the_metrics(node: TestNode) -> None:
+    await post(node, "pause", queue="video")
+    await transcode.enqueue()
+    await node.advance(1)
+    queues = {queue["name"]: queue for queue in (await get(node, "queues"))["queues"]}
+    assert (queues["video"]["waiting"], queues["video"]["is_paused"]) == (1, True)
+    assert (await get(node, "overview"))["paused_queues"] == ["video"]
+    assert [task["name"] for task in (await get(node, "tasks"))["tasks"]] == ["double", "fail", "transcode"]
+    assert await metrics(node) >= {
+        'zhero_queue_jobs{queue="video",state="paused"} 1',
+        'zhero_queue_jobs{queue="video",state="ready"} 0',
+        'zhero_queue_paused{queue="video"} 1',
+        'zhero_queue_paused{queue="default"} 0',
+    }
+    assert await post(node, "resume", queue="video") == {"done": True}
+    assert 'zhero_queue_paused{queue="video"} 0' in await metrics(node)
+
+
+async def test_queue_that_no_node_serves_is_reported() -> None:
+    async with zhero.Node(tasks=[transcode, double], queues={"default": 3}) as node:
+        await transcode.enqueue()
+        assert (await get(node, "overview"))["unserved_queues"] == ["video"]
+        assert await metrics(node) >= {
+            'zhero_queue_unserved{queue="video"} 1',
+            'zhero_queue_slots{queue="video"} 0',
+            'zhero_queue_slots{queue="default"} 3',
+        }
+
+
+async def test_expired_job_is_counted_and_listed_apart_from_cancelled_jobs(node: TestNode) -> None:
+    await node.pause(queue="video")
+    job = await transcode.enqueue()
+    await node.advance(120)
+    series = f'zhero_jobs_ended_total{{task="transcode",node="{node.members()[0].name}",status="%s"}} %d'
+    assert await metrics(node) >= {series % ("expired", 1), series % ("cancelled", 0)}
+    assert [row["id"] for row in (await get(node, "history", outcome="expired"))["jobs"]] == [job.id]
+    assert (await get(node, "history", outcome="cancelled"))["jobs"] == []
+
+
+async def test_group_with_a_long_error_can_be_discarded_alone(node: TestNode) -> None:
+    for why in ("no stamp " * 30, "no stamp " * 30, "no address"):
+        await fail.enqueue(why)
+    await node.advance(1)
+    largest, _ = (await get(node, "failure-groups"))["groups"]
+    assert (await get(node, "failure-groups", error=largest["error"]))["job_count"] == 2
+    assert await post(node, "discard", all=True, task=largest["name"], error=largest["error"]) == {"done": 2}
+    assert [row["error"] for row in (await get(node, "failed"))["jobs"]] == ["ValueError: no address"]
+
+
+async def test_finished_job_runs_again_as_a_new_job(node: TestNode) -> None:
+    job = await double.enqueue(21)
+    await node.advance(1)
+    again = (await post(node, "run-again", id=job.id))["done"]
+    await node.advance(1)
+    assert again != job.id
+    assert (await get(node, "job", id=again))["job"]["result"] == 42
+
+
+async def test_internal_tasks_are_hidden(node: TestNode) -> None:
+    flow = zhero.Flow("twice")
+    flow.add(double, flow.add(double, 1))
+    await flow.enqueue()
+    await node.plan("often", double, {"number": 1}, frequency=1000)
+    await node.advance(2)
+    assert [task["name"] for task in (await get(node, "tasks"))["tasks"]] == ["double", "fail", "transcode"]
+    assert [*(await get(node, "timeline"))["tasks"]] == ["double"]
+
+
+async def test_large_binary_argument_is_cut(node: TestNode) -> None:
+    job = await transcode.options(run_in=10).enqueue(bytes(500_000))
+    (row,) = (await get(node, "jobs"))["jobs"]
+    assert row["params"]["data"] == f"{bytes(120)!r}… (500,000 bytes)"
+    assert len((await get(node, "job", id=job.id))["job"]["params"]["data"]) < 100_000
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "query"),
+    [
+        ("history", {"outcome": "fine"}),
+        ("history", {"since": "yesterday"}),
+        ("history", {"until": "2026-01-01T00:00"}),
+        ("history", {"after": "nonsense"}),
+        ("timeline", {"period": "1y"}),
+        ("jobs", {"stage": "asleep"}),
+        ("jobs", {"queue": " "}),
+        ("search", {"text": "7", "after": "nonsense"}),
+    ],
+)
+async def test_invalid_query_gets_400_with_a_reason(node: TestNode, endpoint: str, query: dict[str, Any]) -> None:
+    assert (await get(node, endpoint, 400, **query))["error"]
+
+
+@pytest.mark.parametrize("action", ["pause", "resume"])
+@pytest.mark.parametrize("payload", [{}, {"task": "double", "queue": "video"}, {"queue": 7}])
+async def test_pause_needs_either_a_task_or_a_queue(node: TestNode, action: str, payload: dict[str, Any]) -> None:
+    assert (await post(node, action, 400, **payload))["error"]

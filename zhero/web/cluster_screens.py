@@ -1,0 +1,109 @@
+"""The dashboard's read-only endpoints about the cluster: its overview, members, queues, limits and schedules."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from ..client import Client
+from ..core.schema.requests import GetStats, Refused, Stats
+from ..errors import Bug
+from ..hub import Hub
+from ..node import Node
+from ..runtime.cron import describe
+from ..views.models import ClusterView, JobView, PlanView, to_json_value
+from ..views.refusals import error_from_refusal
+from .messages import Query
+from .truncation import ROW_MAX_LENGTH, truncate
+
+
+async def overview(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the data for the overview page: the cluster status and the job counters."""
+    status, stats = await asyncio.gather(hub.status(), fetch_stats(hub, GetStats(task="")))
+    return {
+        "cluster": _cluster_name(hub),
+        "queues": dict(status.queues),
+        "dead": status.dead,
+        "waits_ms": status.waits_ms,
+        "degraded": status.degraded,
+        "missing": status.missing,
+        "mixed": status.mixed,
+        "silent": status.silent,
+        "pauses": [str(item) for item in status.pauses if item.queue is None],
+        "paused_queues": [name for name, queue in status.named_queues.items() if queue.is_paused],
+        "unserved_queues": [name for name, queue in status.named_queues.items() if queue.is_unserved],
+        "members": _members(status),
+        "totals": stats.totals,
+        "minutes": stats.minutes,
+    }
+
+
+async def members(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the members of the cluster."""
+    status = await hub.status()
+    return {"members": _members(status), "silent": status.silent}
+
+
+async def queues(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the named queues and the limits, with their current usage."""
+    status = await hub.status()
+    return {
+        "queues": to_json_value([*status.named_queues.values()]),
+        "limits": to_json_value(status.limits),
+        "silent": status.silent,
+    }
+
+
+def _members(status: ClusterView) -> list[dict[str, Any]]:
+    return [{**item.to_dict(), "tasks": len(item.tasks)} for item in status.members]
+
+
+def _cluster_name(hub: Hub) -> str:
+    if isinstance(hub, Client):
+        return hub.cluster
+    return hub.settings.cluster or "" if isinstance(hub, Node) else ""
+
+
+async def fetch_stats(hub: Hub, call: GetStats) -> Stats:
+    """Return the cluster's counters, with the details that `Hub.stats` leaves out."""
+    answer = await hub.ask(call)
+    if isinstance(answer, Refused):
+        raise error_from_refusal(answer)
+    if not isinstance(answer, Stats):
+        raise Bug("unexpected reply type for a statistics query")
+    return answer
+
+
+async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the periodic tasks, and the schedules that were created at runtime."""
+    status, runtime_schedules, last_runs = await asyncio.gather(hub.status(), hub.plans(), hub.last_runs())
+    return {
+        "tasks": [
+            {**item.to_dict(), "when": _describe_cron(item), "last_run": _last_run(last_runs.get(item.name))}
+            for item in status.plans
+        ],
+        "plans": [
+            {
+                **truncate(item.to_dict(), ROW_MAX_LENGTH),
+                "name": item.name,
+                "when": None if item.cron is None else describe(f"{item.cron} {item.tz}"),
+                "last_run": _last_run(last_runs.get(f"plan:{item.name}")),
+            }
+            for item in runtime_schedules
+        ],
+        "silent": status.silent,
+    }
+
+
+def _last_run(job: JobView | None) -> dict[str, Any] | None:
+    if job is None:
+        return None
+    return {
+        "id": job.id,
+        **truncate({"state": job.state, "ended_at": job.ended_at, "error": job.error}, ROW_MAX_LENGTH),
+    }
+
+
+def _describe_cron(plan: PlanView) -> str | None:
+    """Describe a cron schedule in English. Return None for an interval schedule."""
+    return describe(f"{plan.cron} {plan.tz}") if plan.cron else None

@@ -1,0 +1,48 @@
+// The History screen: finished jobs, newest first.
+
+import { get } from "./api.js";
+import { argumentsCell, badge, emptyState, table, tabs, title, unreachableNote } from "./components.js";
+import { h } from "./dom.js";
+import { elapsedMs, formatDuration, formatValue, pluralize } from "./format.js";
+import { errorText, filterChip, filterForm, pagination, taskCell, timeCell } from "./job-list.js";
+
+const OUTCOMES = [["", "All"], ["succeeded", "Succeeded"], ["failed", "Failed"], ["cancelled", "Cancelled"], ["expired", "Expired"]];
+
+// Return the start and the end of a day in the browser's time zone, or nothing if `day` is not a date.
+function boundsOfDay(day) {
+  const since = new Date(`${day}T00:00`);
+  if (Number.isNaN(since.getTime())) return {};
+  const until = new Date(since.getFullYear(), since.getMonth(), since.getDate() + 1);
+  return { since: since.toISOString(), until: until.toISOString() };
+}
+
+export function outcomeCell(job) {
+  if (job.state !== "succeeded") return job.error ? errorText(job.error) : null;
+  return job.result === null ? null : h("span", { class: "params" }, formatValue(job.result));
+}
+
+export const runDuration = (job) => formatDuration(job.ended_at ? elapsedMs(job.started_at, job.ended_at) : null);
+
+export const finished = {
+  load: ({ query: { day, ...query } }) => get("history", { ...query, ...boundsOfDay(day) }),
+  draw(data, route) {
+    const isFiltered = Object.values(route.query).some(Boolean);
+    return [
+      title("History", ["queue", "schedule", "parent"].map((name) => filterChip(route, name)), filterForm(route, ["task", "text", "day"])),
+      tabs("Outcome", route, "outcome", route.query.outcome ?? "", OUTCOMES),
+      unreachableNote(data),
+      data.on_disk ? null : h("p", { class: "note wait" }, "No node keeps a history file, so finished jobs are listed only briefly. The history needs a journal."),
+      data.dropped ? h("p", { class: "note wait" }, `${pluralize(data.dropped, "record was", "records were")} not stored, because of a flood of jobs or a full or slow disk.`) : null,
+      data.jobs.length ? table([
+        ["Task", taskCell, "main"],
+        ["State", (job) => badge(job.state)],
+        ["Finished", (job) => timeCell(job.ended_at, data.now), "number"],
+        ["Duration", runDuration, "number"],
+        ["Arguments", argumentsCell, "wide"],
+        ["Result or error", outcomeCell, "wide"],
+      ], data.jobs, (job) => job.id)
+        : emptyState("No finished jobs", isFiltered ? "No job in the history matches this filter." : "Jobs appear here when they have finished."),
+      pagination(data, route),
+    ];
+  },
+};

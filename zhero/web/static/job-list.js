@@ -1,0 +1,68 @@
+// Parts that the lists of jobs share: cells, filters and pages.
+
+import { badge, jobLink, screenUrl, shortId, timeAgo, timestamp, timeUntil } from "./components.js";
+import { h } from "./dom.js";
+import { formatCount, formatTime } from "./format.js";
+
+// The built-in task whose job represents a whole workflow.
+export const WORKFLOW_TASK = "runFlow";
+
+const STATE_BY_REASON = { due: "scheduled", retry: "retrying", paused: "paused", held: "doubtful" };
+const FILTERS = {
+  task: { type: "search", placeholder: "Task", "aria-label": "Filter by task name" },
+  text: { type: "search", placeholder: "Text", "aria-label": "Filter by text in the arguments or the error" },
+  day: { type: "date", "aria-label": "Filter by the day on which the job finished" },
+};
+
+export const isWorkflow = (job) => job.name === WORKFLOW_TASK;
+export const jobName = (job) => (isWorkflow(job) ? job.params.flow || "Workflow" : job.name);
+
+export const taskCell = (job) => [
+  isWorkflow(job) ? h("a", { href: screenUrl("workflow", { id: job.id }) }, jobName(job)) : jobLink(job.id, job.name),
+  h("code", { class: "muted" }, shortId(job.id), job.queue_name && job.queue_name !== "default" ? ` · ${job.queue_name}` : null),
+];
+
+export function stateBadge(job) {
+  if (isWorkflow(job) && job.state === "waiting") return badge("running");
+  return badge(job.reason ? STATE_BY_REASON[job.reason.kind] ?? "waiting" : job.state);
+}
+
+// Explain why a job has not started, with the time or the job that it waits for.
+export const reasonText = ({ text, until, job }, now) => h("span", { class: "reason" },
+  text[0].toUpperCase() + text.slice(1), job ? [" ", jobLink(job)] : null,
+  until ? h("small", { class: "muted" }, timeUntil(until, now), `, at ${formatTime(until, now)}`) : null);
+
+export const errorText = (error) => h("span", { class: "error", title: error }, error);
+export const timeCell = (iso, now) => (iso ? [timeAgo(iso, now), h("small", { class: "muted" }, timestamp(iso, now))] : "–");
+
+// Return links to the first and the next page of a list, or null if it has only one page.
+export function pagination(data, route) {
+  if (!data.more && !route.query.after) return null;
+  const pageUrl = (after) => screenUrl(route.name, { ...route.query, after });
+  return h("p", { class: "pages" },
+    route.query.after ? h("a", { href: pageUrl(null) }, "First page") : null,
+    data.total ? h("span", {}, `${formatCount(data.jobs.length)} of ${formatCount(data.total)}`) : null,
+    data.more ? h("a", { href: pageUrl(data.more) }, "Next page") : null);
+}
+
+// Return the filter fields of a job list. The filter applies when the user presses Enter or leaves a changed field.
+export function filterForm(route, names = ["task", "text"]) {
+  const apply = (event) => {
+    event.preventDefault();
+    const { elements } = event.currentTarget.form ?? event.currentTarget;
+    const values = Object.fromEntries(names.map((name) => [name, elements[name].value.trim()]));
+    location.hash = screenUrl(route.name, { ...route.query, ...values, after: null });
+  };
+  return h("form", { class: "filter", role: "search", onsubmit: apply },
+    names.map((name) => h("input", {
+      name, ...FILTERS[name], title: FILTERS[name]["aria-label"], autocomplete: "off", spellcheck: "false",
+      value: route.query[name] ?? "", onchange: apply,
+    })),
+    h("button", { hidden: true }, "Search"));
+}
+
+// Show a filter that a link has set and that has no field. Following the returned link removes the filter.
+export const filterChip = (route, name) => (route.query[name]
+  ? h("a", { class: "pill chip", href: screenUrl(route.name, { ...route.query, [name]: null, after: null }), title: "Remove this filter" },
+    `× ${name}: ${route.query[name]}`)
+  : null);

@@ -1,0 +1,108 @@
+// The detail screen of one job.
+
+import { actionHandler, notify, runAction } from "./actions.js";
+import { get } from "./api.js";
+import { badge, button, jobLink, panel, progressBar, screenUrl, timestamp } from "./components.js";
+import { formDialog, infoDialog } from "./dialogs.js";
+import { h } from "./dom.js";
+import { elapsedMs, formatDuration, formatValue, pluralize } from "./format.js";
+import { isWorkflow, jobName, reasonText, stateBadge } from "./job-list.js";
+import { cancelHandler } from "./jobs.js";
+
+const NO_STACK = "No response. A job that blocks the event loop keeps its node from responding. The node's log names that job.";
+const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
+const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a newer unique job has replaced it.";
+
+const textBlock = (text, className) => h("pre", { tabindex: "0", class: className }, text);
+
+function copyButton(job) {
+  if (!navigator.clipboard) return null; // Browsers provide the clipboard only over HTTPS and on localhost.
+  return button("Copy as JSON", async () => {
+    await navigator.clipboard.writeText(JSON.stringify(job, null, 2));
+    notify("Copied.");
+  });
+}
+
+async function showStack(job) {
+  const { stack } = await get("stack", { id: job.id });
+  infoDialog(`Stack trace of ${job.name}`, textBlock(stack || NO_STACK));
+}
+
+function confirmRunAgain(job) {
+  const openNewJob = (id) => {
+    location.hash = screenUrl("job", { id });
+    return "A new job was enqueued.";
+  };
+  formDialog(`Run ${job.name} again?`, h("p", {}, "This enqueues a new job with the same arguments."), "Run again", "main",
+    () => runAction("run-again", { id: job.id }, openNewJob));
+}
+
+function* actionButtons(job) {
+  const ids = [job.id];
+  if (job.state === "running") yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
+  if (job.state === "dead") {
+    yield button("Retry", actionHandler("retry", { ids }, (count) => (count ? "The job will run again." : NOT_RETRIED)), "main");
+    yield button("Discard", actionHandler("discard", { ids }, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger");
+  } else if (job.can_run_again) {
+    yield button("Run again", () => confirmRunAgain(job), "main");
+  } else if (job.name && !job.ended_at && !job.number) {
+    yield button("Cancel", cancelHandler(ids), "danger");
+  }
+}
+
+const definitions = (pairs) => h("dl", {}, pairs.filter(([, value]) => value).map(([term, value]) => [h("dt", {}, term), h("dd", {}, value)]));
+
+function details(job, now) {
+  const time = (iso, note) => iso && [timestamp(iso, now), note ? h("span", { class: "muted" }, ` ${note}`) : null];
+  const link = (screen, query, text) => h("a", { class: "link", href: screenUrl(screen, query) }, text);
+  return definitions([
+    ["Task", isWorkflow(job) ? null : link("task", { name: job.name }, job.name)],
+    ["Queue", job.queue_name],
+    ["Enqueued", time(job.enqueued_at)],
+    ["Due", time(job.run_at)],
+    ["Expires", time(job.expires_at)],
+    ["Started", time(job.started_at, `attempt ${job.attempt}${job.node ? ` on ${job.node}` : ""}`)],
+    ["Finished", time(job.ended_at, job.started_at && `after ${formatDuration(elapsedMs(job.started_at, job.ended_at))}`)],
+    ["Priority", job.priority],
+    ["Retry limit", job.tries && !job.ended_at && `${pluralize(job.tries, "attempt")} counted`],
+    ["Broadcast", job.scope === "all" && (job.parent ? jobLink(job.parent) : "runs on all members")],
+    ["Workflow", (isWorkflow(job) || (job.parent && job.scope !== "all")) && link("workflow", { id: job.id }, "Show the graph")],
+    ["Enqueued by", job.enqueued_by && jobLink(job.enqueued_by)],
+    ["Schedule", job.schedule && link("history", { schedule: job.schedule }, "Show all runs")],
+  ]);
+}
+
+// Only the last attempt is expanded at first.
+const attempt = (now) => (run, index, runs) => h("details", { class: "attempt", key: `attempt ${run.number}`, open: index === runs.length - 1 },
+  h("summary", {}, h("b", {}, `Attempt ${run.number}`), badge(run.status), h("span", {}, formatDuration(run.duration_ms)),
+    h("span", { class: "muted" }, run.node ? `on ${run.node}, ` : null, timestamp(run.started_at ?? run.ended_at, now))),
+  run.error ? h("p", { class: "error" }, run.error) : null,
+  run.traceback ? textBlock(run.traceback) : null,
+  run.log.length ? [h("h3", {}, "Log"), textBlock(run.log.join("\n"), "log")] : h("p", { class: "muted" }, "No log lines."));
+
+function argumentsPanel(job) {
+  const params = Object.entries(job.params);
+  return panel("Arguments",
+    params.length ? h("dl", {}, params.map(([name, value]) => [h("dt", {}, name), h("dd", {}, formatValue(value))])) : h("p", { class: "muted" }, "None"),
+    job.is_truncated ? h("p", { class: "muted" }, "The history has only the beginning of long values.") : null);
+}
+
+export const job = {
+  load: (route) => get("job", { id: route.query.id ?? "" }),
+  draw(data) {
+    const { job, now } = data;
+    const attempts = job.attempts ?? [];
+    const isErrorInAttempts = attempts.at(-1)?.error === job.error;
+    return [
+      h("div", { class: "title" }, h("h1", {}, jobName(job) ?? "Job"), stateBadge(job),
+        h("span", { class: "buttons" }, data.visitor.may_act ? [...actionButtons(job)] : null, copyButton(job))),
+      h("p", { class: "muted" }, h("code", { class: "full-id" }, job.id)),
+      job.reason ? panel("Why it is waiting", h("p", {}, reasonText(job.reason, now))) : null,
+      job.error ? panel("Error", h("p", { class: "error" }, job.error), job.traceback && !isErrorInAttempts ? textBlock(job.traceback) : null) : null,
+      job.state === "succeeded" ? panel("Result", textBlock(formatValue(job.result))) : null,
+      job.progress ? panel("Progress", progressBar(job.progress)) : null,
+      job.name ? h("div", { class: "halves", key: "details" }, argumentsPanel(job), panel("Details", details(job, now))) : null,
+      attempts.length ? panel("Attempts", attempts.map(attempt(now))) : null,
+    ];
+  },
+};

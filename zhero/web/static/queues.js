@@ -1,0 +1,55 @@
+// The Queues screen: the slots and the backlog of each named queue, and the usage of each limit.
+
+import { get } from "./api.js";
+import { badge, emptyState, screenUrl, table, timeUntil, title, unreachableNote, usageBar } from "./components.js";
+import { h } from "./dom.js";
+import { formatCount, formatDuration, pluralize } from "./format.js";
+import { pauseButton } from "./pausing.js";
+
+const countLink = (count, screen, query) => (count ? h("a", { class: "link", href: screenUrl(screen, query) }, formatCount(count)) : "0");
+
+function queueState({ is_paused, is_unserved, nodes }) {
+  if (is_paused) return badge("paused");
+  if (is_unserved || !nodes.length) return badge(is_unserved ? "dead" : "waiting", "no member");
+  return h("span", { class: "muted", title: nodes.join(", ") }, pluralize(nodes.length, "member"));
+}
+
+const describeLimit = (limit) => [
+  limit.in_order ? "in order" : null,
+  limit.max_running && !limit.in_order ? `${formatCount(limit.max_running)} at a time` : null,
+  limit.rate,
+  limit.by ? `for each ${limit.by}` : null,
+  limit.per === "cluster" ? null : `on each ${limit.per}`,
+].filter(Boolean).join(", ");
+
+// A limit for each key, host or node has no overall maximum.
+const limitUsage = (limit) => (limit.max_running && !limit.by && limit.per === "cluster"
+  ? usageBar(limit.running, limit.max_running, "Running jobs / limit") : formatCount(limit.running));
+
+export const queues = {
+  load: () => get("queues"),
+  draw(data) {
+    return [
+      title("Queues and limits"),
+      unreachableNote(data),
+      table([
+        ["Queue", (queue) => h("a", { href: screenUrl("history", { queue: queue.name }) }, queue.name), "main"],
+        ["Runs on", queueState],
+        ["Slots", (queue) => usageBar(queue.running, queue.slots, "Running jobs / slots")],
+        ["Waiting", (queue) => countLink(queue.waiting, "jobs", { queue: queue.name }), "number"],
+        ["Longest wait", (queue) => formatDuration(queue.waits_ms || null), "number"],
+        ["", (queue) => (data.visitor.may_act ? pauseButton({ queue: queue.name }, queue.name, queue.is_paused) : null), "actions"],
+      ], data.queues, (queue) => queue.name, "Queues"),
+      h("h2", {}, "Limits"),
+      data.limits.length ? table([
+        ["Limit", (limit) => h("b", {}, limit.name), "main"],
+        ["Allows", describeLimit, "wide"],
+        ["Tasks", (limit) => limit.tasks.map((task, index) => [index ? ", " : null, h("a", { class: "link", href: screenUrl("jobs", { task }) }, task)]), "wide"],
+        ["Running", limitUsage],
+        ["Waiting", (limit) => formatCount(limit.waiting), "number"],
+        ["Next permit", (limit) => (limit.opens_at ? timeUntil(limit.opens_at, data.now) : "–"), "number"],
+      ], data.limits, (limit) => limit.name, "Limits")
+        : emptyState("No limits", "Concurrency limits and rate limits that you define with ", h("code", {}, "zhero.Limit"), " appear here."),
+    ];
+  },
+};

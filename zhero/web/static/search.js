@@ -1,0 +1,28 @@
+// The results of the search box: waiting, running, failed and finished jobs in one list.
+
+import { get } from "./api.js";
+import { argumentsCell, emptyState, screenUrl, table, title, unreachableNote } from "./components.js";
+import { h } from "./dom.js";
+import { outcomeCell } from "./finished.js";
+import { pagination, reasonText, stateBadge, taskCell, timeCell } from "./job-list.js";
+
+export const search = {
+  load: (route) => get("search", route.query),
+  draw(data, route) {
+    const text = route.query.text ?? "";
+    if (data.jobs.length === 1 && data.jobs[0].id === text) location.replace(screenUrl("job", { id: text }));
+    return [
+      title("Search", h("span", { class: "muted" }, text)),
+      unreachableNote(data),
+      data.jobs.length ? table([
+        ["Task", taskCell, "main"],
+        ["State", stateBadge],
+        ["Last change", (job) => timeCell(job.ended_at ?? job.started_at ?? job.enqueued_at, data.now), "number"],
+        ["Arguments", argumentsCell, "wide"],
+        ["Details", (job) => (job.reason ? reasonText(job.reason, data.now) : outcomeCell(job)), "wide"],
+      ], data.jobs, (job) => job.id)
+        : emptyState("No matching jobs", "The search covers the id, the task, the error and the argument values of each job."),
+      pagination(data, route),
+    ];
+  },
+};

@@ -1,0 +1,79 @@
+// The Workflows screen, and the graph of one workflow.
+
+import { get } from "./api.js";
+import { badge, emptyState, jobLink, progressBar, screenUrl, stateStyle, table, tabs, timestamp, title, unreachableNote } from "./components.js";
+import { h } from "./dom.js";
+import { elapsedMs, formatCount, formatDuration, pluralize } from "./format.js";
+import { graph } from "./graph.js";
+import { errorText, pagination, reasonText, stateBadge, taskCell, timeCell, WORKFLOW_TASK } from "./job-list.js";
+import { collapseParallelSteps } from "./parallel-steps.js";
+
+const LISTS = [["jobs", "Running"], ["failed", "Failed"], ["history", "Finished"]];
+
+const chosenList = (route) => LISTS.find(([name]) => name === route.query.list)?.[0] ?? "jobs";
+
+export const workflows = {
+  load: (route) => get(chosenList(route), { task: WORKFLOW_TASK, after: route.query.after ?? "" }),
+  draw(data, route) {
+    return [
+      title("Workflows"),
+      tabs("State", route, "list", chosenList(route), LISTS),
+      unreachableNote(data),
+      data.jobs.length ? table([
+        ["Workflow", taskCell, "main"],
+        ["State", stateBadge],
+        ["Enqueued", (job) => timeCell(job.enqueued_at, data.now), "number"],
+        ["Duration", (job) => formatDuration(elapsedMs(job.enqueued_at, job.ended_at ?? data.now)), "number"],
+        ["Details", (job) => (job.error ? errorText(job.error) : progressBar(job.progress)), "wide"],
+      ], data.jobs, (job) => job.id) : emptyState("No workflows", "Workflows that you build with ", h("code", {}, "zhero.Flow"), " appear here."),
+      pagination(data, route),
+    ];
+  },
+};
+
+const jobCount = (step) => Object.values(step.counts).reduce((sum, count) => sum + count, 0);
+const describeCounts = (step) => Object.entries(step.counts).map(([state, count]) => `${formatCount(count)} ${state}`).join(", ");
+const durationMs = (step, now) => step.duration_ms ?? (step.state === "running" ? elapsedMs(step.started_at, now) : null);
+
+// A map is one box, however many jobs it has. Its bar shows the share of each state.
+function stepBox(step, now) {
+  const count = jobCount(step);
+  const duration = durationMs(step, now);
+  return h("a", { class: `step ${stateStyle(step.state)}`, href: screenUrl("job", { id: step.id }), title: [step.name, describeCounts(step), step.error].filter(Boolean).join("\n") },
+    h("b", {}, step.name),
+    h("small", {}, step.state, duration === null ? null : ` · ${formatDuration(duration)}`, step.is_cleanup ? " · cleanup" : null),
+    count ? h("span", { class: "shares" }, Object.entries(step.counts).map(([state, part]) => h("i", { class: stateStyle(state), share: part / count })),
+      h("span", {}, pluralize(count, "job"))) : null);
+}
+
+function stepDetails(step, now) {
+  const count = jobCount(step);
+  if (!count) return step.reason ? reasonText(step.reason, now) : step.error ? errorText(step.error) : null;
+  return h("details", {}, h("summary", {}, describeCounts(step)),
+    h("ul", { class: "elements" },
+      step.elements.map((element) => h("li", {}, jobLink(element.id), badge(element.state), formatDuration(durationMs(element, now)),
+        element.error ? errorText(element.error) : null)),
+      count > step.elements.length ? h("li", { class: "muted" }, `and ${pluralize(count - step.elements.length, "more job")}`) : null));
+}
+
+export const workflow = {
+  load: (route) => get("workflow", { id: route.query.id ?? "" }),
+  draw(data) {
+    const { workflow, now } = data;
+    const steps = collapseParallelSteps(workflow.steps);
+    const nodes = steps.map((step) => ({ key: step.number, needs: step.needs, content: stepBox(step, now) }));
+    return [
+      title(workflow.name || "Workflow", badge(workflow.state)),
+      h("p", { class: "muted" }, "Workflow ", jobLink(workflow.id), ", enqueued ", timestamp(workflow.enqueued_at, now),
+        workflow.ended_at ? `, finished after ${formatDuration(elapsedMs(workflow.enqueued_at, workflow.ended_at))}` : null),
+      unreachableNote(workflow),
+      workflow.is_complete ? null : h("p", { class: "note wait" }, "Some steps are missing, because the history does not have them."),
+      steps.length ? h("div", { class: "workflow" }, graph(nodes, "Steps of the workflow"), table([
+        ["Step", (step) => jobLink(step.id, step.name), "main"],
+        ["State", (step) => badge(step.state)],
+        ["Duration", (step) => formatDuration(durationMs(step, now)), "number"],
+        ["Details", (step) => stepDetails(step, now), "wide"],
+      ], steps, (step) => `step ${step.number}`)) : emptyState("No steps", "The history does not have the steps of this workflow."),
+    ];
+  },
+};

@@ -1,0 +1,180 @@
+"""The dashboard's read-only endpoints about tasks: their definitions, counters and time series."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+from ..admin.slowdowns import slowdowns
+from ..core.schema.requests import DURATION_BUCKETS_MS, GetStats, Stats
+from ..errors import ParamsInvalid, TaskNotFound
+from ..history.views import TimelinePoint
+from ..hub import Hub
+from ..tasks.internals import internals
+from ..tasks.task import Task
+from ..views.internal_tasks import is_internal_task
+from .cluster_screens import fetch_stats
+from .messages import Query
+from .truncation import ROW_MAX_LENGTH, truncate
+
+PERIODS = {
+    "15m": timedelta(minutes=15),
+    "1h": timedelta(hours=1),
+    "6h": timedelta(hours=6),
+    "24h": timedelta(hours=24),
+    "7d": timedelta(days=7),
+}
+
+_COUNTS = ("succeeded", "failed", "retried")
+_PERCENTILES = ("p50_ms", "p95_ms", "wait_p50_ms", "wait_p95_ms")
+
+
+async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the list of tasks for the dashboard.
+
+    Each entry has the task's job counters, run durations and pause rules, and the number of members that can run the
+    task.
+    """
+    status, stats = await asyncio.gather(hub.status(), fetch_stats(hub, GetStats(per_member=True)))
+    member_counts: dict[str, int] = {}
+    for member in status.members:
+        if member.standing == "alive":
+            for name in member.tasks:
+                member_counts[name] = member_counts.get(name, 0) + 1
+    histograms = _merged_histograms(stats)
+    pauses: dict[str, list[dict[str, Any]]] = {}
+    for item in status.pauses:
+        if item.queue is None:
+            pauses.setdefault(item.name, []).append(truncate(item, ROW_MAX_LENGTH))
+    return {
+        "tasks": [
+            {
+                "name": name,
+                "members": member_counts.get(name, 0),
+                "counts": stats.tasks.get(name, {}),
+                "waiting": _waiting_count(stats, name),
+                "pauses": pauses.get(name, []),
+                **_duration_summary(histograms.get(name, [])),
+            }
+            for name in sorted({*member_counts, *stats.tasks, *pauses})
+            if name in pauses or not is_internal_task(name)  # A pause is always shown, so that it can be lifted.
+        ],
+        "silent": status.silent,
+    }
+
+
+def _merged_histograms(stats: Stats) -> dict[str, list[int]]:
+    """Return the duration histogram of each task, summed over all members."""
+    histograms: dict[str, list[int]] = {}
+    for member_stats in stats.members:
+        for name, cells in member_stats.durations.items():
+            histograms[name] = [sum(pair) for pair in zip(histograms.get(name, [0] * len(cells)), cells, strict=True)]
+    return histograms
+
+
+def _waiting_count(stats: Stats, task: str) -> int:
+    """Count the jobs of a task that are due: those that are ready, paused or blocked by a limit."""
+    return sum(sum((member.backlog or {}).get(task, [])[:3]) for member in stats.members)
+
+
+def _duration_summary(cells: list[int]) -> dict[str, float | None]:
+    """Return the mean and the 95th percentile of a duration histogram, in milliseconds. An unknown value is None.
+
+    `cells[0]` is the sum of all durations. The remaining items are the counts of the histogram's buckets.
+    """
+    runs = sum(cells[1:])
+    if not runs:
+        return {"mean_ms": None, "most_ms": None}
+    cumulative = 0
+    p95_ms: float | None = None
+    for limit_ms, count in zip(DURATION_BUCKETS_MS, cells[1:], strict=False):
+        cumulative += count
+        if cumulative >= 0.95 * runs:
+            p95_ms = limit_ms
+            break
+    return {"mean_ms": cells[0] / runs, "most_ms": p95_ms}
+
+
+async def task(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the details of one task: its job counts for the last hour, durations, members, options and parameters."""
+    name = query.get("name", "")
+    status, stats = await asyncio.gather(hub.status(), fetch_stats(hub, GetStats(per_member=True, task=name)))
+    histogram = _merged_histograms(stats).get(name, [])
+    defining_members = [item for item in status.members if name in item.tasks and item.standing == "alive"]
+    if not (defining_members or name in stats.tasks or any(item.name == name for item in status.pauses)):
+        raise TaskNotFound(f"no member has a task {name!r}")
+    return {
+        "name": name,
+        **_describe_task(hub.find_task(name)),
+        "members": [{"name": item.name, "runs": _run_count(stats, item.name, name)} for item in defining_members],
+        "counts": stats.tasks.get(name, {}),
+        "waiting": _waiting_count(stats, name),
+        "minutes": stats.minutes,
+        "spans": [*zip([*DURATION_BUCKETS_MS, None], histogram[1:], strict=False)],
+        **_duration_summary(histogram),
+        "pauses": [truncate(item, ROW_MAX_LENGTH) for item in status.pauses if item.name == name],
+        "silent": status.silent,
+    }
+
+
+def _run_count(stats: Stats, member: str, task: str) -> int:
+    return sum(sum(item.durations.get(task, [0])[1:]) for item in stats.members if item.member.name == member)
+
+
+def _describe_task(task: Task | None) -> dict[str, Any]:
+    """Return a task's description, parameters and options as a dict for the dashboard.
+
+    `task` is None if this process does not have the task. The dict's "params" entry is then None.
+    """
+    if task is None:
+        return {"description": "", "params": None, "options": {}}
+    definition, spec = internals(task).definition, internals(task).spec
+    options = {
+        "retries": definition.retries,
+        "timeout": None if definition.timeout_ms is None else definition.timeout_ms / 1000,
+        "priority": spec.priority,
+        "scope": spec.scope,
+    }
+    return {
+        "description": task.description,
+        "params": [
+            {"name": name, "hint": hint[:ROW_MAX_LENGTH], "default": default and default[:ROW_MAX_LENGTH]}
+            for name, (hint, default) in internals(task).described_params().items()
+        ],
+        "options": options,
+    }
+
+
+async def timeline(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the time series of one task, or of all tasks together, and a summary of each task."""
+    name, period = query.get("task") or None, query.get("period", "1h")
+    if period not in PERIODS:
+        raise ParamsInvalid(f"period: expected one of {', '.join(PERIODS)}")
+    data = await hub.timeline(name, since=PERIODS[period])
+    slower = {slowdown.name: truncate(slowdown, ROW_MAX_LENGTH) for slowdown in slowdowns(data)}
+    summary = {column: sum(_column(data.total, column)) for column in _COUNTS}
+    if name and name in data.summary:  # Percentiles over a whole period exist only by task.
+        summary = _columns(data.summary[name])
+    return {
+        "start": data.total[0].at.isoformat(),
+        "step_ms": data.step // timedelta(milliseconds=1),
+        "deploys": [deploy.at.isoformat() for deploy in data.deploys],
+        "series": {column: _column(data.total, column) for column in (*_COUNTS, *_PERCENTILES)},
+        "summary": summary,
+        "tasks": {
+            task: {**_columns(point), "p50_series": _column(data.tasks[task], "p50_ms"), "slowdown": slower.get(task)}
+            for task, point in data.summary.items()
+            if not is_internal_task(task)
+        },
+        "silent": data.silent,
+    }
+
+
+def _column(points: Sequence[TimelinePoint], column: str) -> list[Any]:
+    return [getattr(point, column) for point in points]
+
+
+def _columns(point: TimelinePoint) -> dict[str, Any]:
+    return {column: getattr(point, column) for column in (*_COUNTS, *_PERCENTILES)}
