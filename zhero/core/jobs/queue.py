@@ -314,6 +314,9 @@ class JobQueue(JobStore):
             yield work, (0, count, 0, 0) if is_paused(work) else (count, 0, 0, 0)
         for work, count in self.blocked_work().items():
             yield work, (0, count, 0, 0) if is_paused(work) else (0, 0, count, 0)
+        for group in self.uncommitted:
+            work, count = work_of(group.header, self.policies), len(group.jobs)
+            yield work, (0, count, 0, 0) if is_paused(work) else (count, 0, 0, 0)
         for job in filter(self.is_ready, self.held):
             yield work_of(self.header_of(job), self.policies), (0, 0, 1, 0)
         for job in filter(self.is_ready, self._paused):
