@@ -12,6 +12,8 @@ from ..history.views import Timeline, TimelinePoint
 RATIO_MIN = 1.5
 DIFFERENCE_MIN_MS = 20
 """A smaller increase of the run time than `RATIO_MIN` or this difference counts as noise."""
+RUNS_MIN_COUNT = 10
+"""The number of runs that are needed before and after a change. The median of fewer runs varies too much."""
 _RESOLUTION_MS = 1.0
 
 
@@ -59,8 +61,8 @@ def _largest_change(name: str, points: Sequence[TimelinePoint]) -> Slowdown | No
     best, best_score = None, 0.0
     count_before, sum_before = 0, 0.0
     for at, count, value in samples:
-        if count_before:
-            count_after = total_count - count_before
+        count_after = total_count - count_before
+        if min(count_before, count_after) >= RUNS_MIN_COUNT:
             before, after = sum_before / count_before, (total_sum - sum_before) / count_after
             score = count_before * count_after * (after - before) ** 2
             if score > best_score:

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Any
 
 from ..core.limits import MIB
 from ..errors import TaskInvalid
 from ..runtime.execution.handlers import ChildOptions
+from ..settings.sizes import parse_size
 
 NAMES = ("grace", "jobs_per_child", "child_memory")
-
-_SIZE = re.compile(r"(\d{1,9}(?:\.\d+)?) ?([KMGT])(i?)B", re.IGNORECASE)
 
 
 def parse_job_count(value: object) -> int | None:
@@ -26,14 +24,12 @@ def parse_memory(value: object) -> int | None:
     """Convert the option `child_memory` to bytes. Raise `ValueError` if it is invalid."""
     if value is None:
         return None
-    if isinstance(value, str) and (found := _SIZE.fullmatch(value)):
-        number, prefix, is_binary = found.groups()
-        value = round(float(number) * (1024 if is_binary else 1000) ** ("KMGT".index(prefix.upper()) + 1))
-    if not isinstance(value, int) or isinstance(value, bool):
+    size = parse_size(value)
+    if size is None:
         raise ValueError('expected a size such as "512MiB" or "2GB", a number of bytes, or None for no limit')
-    if value < MIB:
+    if size < MIB:
         raise ValueError('the size must be at least 1 MiB, and a number means bytes: write a size such as "512MiB"')
-    return value
+    return size
 
 
 def from_values(values: Mapping[str, Any], label: str) -> ChildOptions:

@@ -52,6 +52,12 @@ def test_noise_and_speedups_are_not_slowdowns(medians_ms: list[float | None]) ->
     assert slowdowns(timeline(resize=medians_ms)) == []
 
 
+def test_a_few_slow_runs_are_not_a_slowdown() -> None:
+    answer = timeline(resize=[100, 100, 100])
+    answer.tasks["resize"] += (TimelinePoint(START + 3 * MINUTE, 3, p50_ms=200),)  # type: ignore[index]
+    assert slowdowns(answer) == []
+
+
 def test_tasks_that_got_slower_are_listed_first(capsys: pytest.CaptureFixture[str]) -> None:
     answer = timeline(mail=[50, 50, 50, 50], resize=[100, None, 1500, 1500], runFlow=[1, 1, 1, 1])
     _, resize, mail, _, deploys = output_of(answer, capsys).splitlines()
