@@ -18,7 +18,7 @@ from .codec.values import encode
 from .core.limits import NUMBER_MAX
 from .core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
 from .core.schema.members import Incarnation
-from .core.schema.queues import QUEUE_PAUSE_PREFIX, is_queue_name
+from .core.schema.queues import QUEUE_PAUSE_PREFIX
 from .core.schema.requests import (
     ActionResult,
     Answer,
@@ -42,7 +42,6 @@ from .core.schema.requests import (
 )
 from .core.schema.search import Stage
 from .core.schema.values import JobInfo, Queue, SortKey
-from .diagnostics.spelling import closest_match
 from .errors import Bug, JobNotFound, NotReached, ParamsInvalid, TaskInvalid
 from .history import queries as history_queries
 from .queries.failures import FailureGroups, apply_to_all, group_failures, has_error
@@ -434,14 +433,14 @@ class Hub(HistoryApi):
             The count. Its attribute `silent` names the members that did not reply.
 
         Raises:
-            ValueError: `queue` is not a valid name, or is an unknown name that resembles a built-in one.
+            ValueError: No task and no node names this queue, and no job has used it since the nodes started.
         """
         name = queue.value if isinstance(queue, Queue) else queue
         counted = await self._request(CountJobs(), JobCounts)
         counts = counted.named_queues | counted.queues
         if not isinstance(name, str) or name not in counts:  # pyright: ignore[reportUnnecessaryIsInstance]
-            _check_unused_queue(name)
-        return QueueLength(counts.get(name, 0), counted.unreachable)
+            raise ValueError(f"there is no queue {name!r}; expected one of {', '.join(sorted(counts))}")
+        return QueueLength(counts[name], counted.unreachable)
 
     async def cancel(self, job_id: str) -> bool:
         """Cancel a job.
@@ -824,14 +823,6 @@ def _pause_target(name: str | Task | None, where: object, queue: str | None) -> 
         return QUEUE_PAUSE_PREFIX + parse_queue(queue)
     except ValueError as error:
         raise ParamsInvalid(f"queue={queue!r}: {error}") from None
-
-
-def _check_unused_queue(name: object) -> None:
-    """Raise `ValueError` if `name`, which no task, node or waiting job uses as a queue, seems to be a mistake."""
-    # Any other name is valid, because each enqueue call can choose a new queue.
-    built_in = [queue.value for queue in Queue]
-    if not (isinstance(name, str) and is_queue_name(name)) or closest_match(name.lower(), built_in, 0.75):
-        raise ValueError(f"there is no queue {name!r}; expected a named queue or one of {', '.join(built_in)}")
 
 
 def _parse_cursor(more: str) -> SortKey:

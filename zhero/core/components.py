@@ -133,7 +133,7 @@ class Components:
         )
         self.inspection.is_disk_full = lambda: self.replicas.disk_is_full
         self.inspection.waits = self.dispatcher.wait_times.by_task
-        self.named_queues = NamedQueues(member_list, shards, self.assignments, outbox)
+        self.named_queues = NamedQueues(member_list, shards, self.assignments, self.admission, outbox)
         limit_pauses = LimitPauses(shards, member_list.pauses, outbox, read_param)
         self.dispositions = Dispositions(member_list, waiters, limit_pauses, outbox)
         placement = self.placement = Placement(

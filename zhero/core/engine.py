@@ -589,6 +589,9 @@ class Engine:
         self._process_jobs(now_ms)
         if pending_work.cluster:
             self._process_queries(now_ms)
+        if self._member_list.has_new_matches:
+            self._member_list.has_new_matches = False
+            self._components.named_queues.report_unserved()
         if self._starts.waiting and not self._dispatcher.is_unconfirmed:
             self._starts.process_pending()
         if pending_work.journal:

@@ -52,6 +52,7 @@ from .job_options import check_job_options, with_job_options
 from .unique import deduplicate
 
 HANDED_OFF_MAX_COUNT = 4
+CHOSEN_QUEUES_MAX_COUNT = 1_000
 _ID = itemgetter(0)
 
 
@@ -95,6 +96,7 @@ class Admission:
         self._outbox = outbox
         # Shared headers, one for each combination of task, priority, announce, function and definition.
         self._headers: dict[tuple[str, int | None, bool | None, str, str], Header] = {}
+        self.chosen_queues: dict[str, None] = {}  # The queues that callers have recently chosen, oldest first.
         self._handed_off: deque[tuple[int, Shard]] = deque()  # Shards that were handed off, each with its expiry time.
 
     @property
@@ -338,6 +340,10 @@ class Admission:
             )
         if call.key or call.carried:
             header = replace(header, key=call.key, carried=call.carried)
+        if call.queue and call.queue not in self.chosen_queues:
+            self.chosen_queues[call.queue] = None
+            if len(self.chosen_queues) > CHOSEN_QUEUES_MAX_COUNT:
+                del self.chosen_queues[next(iter(self.chosen_queues))]
         if call.queue or call.expires_ms or header.expires_ms:
             header = with_job_options(header, call, self._member_list.pauses.wall_clock_ms(now_ms))
         return header

@@ -12,12 +12,21 @@ from ..schema.events import QueueUnserved
 from ..schema.policies import work_of
 from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QueueStatus
 from ..schema.values import WorkKey
+from .admission import Admission
 
 
 class NamedQueues:
     """Counts the jobs of each named queue, and reports the jobs that wait for a queue that no member serves."""
 
-    def __init__(self, member_list: MemberList, shards: LocalShards, assignments: Assignments, outbox: Outbox) -> None:
+    def __init__(
+        self,
+        member_list: MemberList,
+        shards: LocalShards,
+        assignments: Assignments,
+        admission: Admission,
+        outbox: Outbox,
+    ) -> None:
+        self._admission = admission
         self._member_list = member_list
         self._shards = shards
         self._assignments = assignments
@@ -28,7 +37,11 @@ class NamedQueues:
         """Return the waiting jobs of this node's shards and the jobs that run here, for each queue that is in use."""
         members, policies = self._member_list, self._shards.policies
         queues = defaultdict[str, QueueStatus](QueueStatus)
-        for name in (*[spec.queue for spec in members.specs.values()], *members.local.pools):
+        for name in (
+            *[spec.queue for spec in members.specs.values()],
+            *members.local.pools,
+            *self._admission.chosen_queues,
+        ):
             queues[name or DEFAULT_QUEUE].add(QueueStatus())
         for log in self._shards:
             for work, (ready, paused, limited, age_ms) in log.shard.backlog(members.pauses.is_paused, now_ms):

@@ -139,7 +139,7 @@ class Assignments:
             return 0
         offers = self._flows[pool.name].offered
         offered = sum(offers.values()) if offers else 0
-        if len(self._flows) == 1:
+        if not self._member_list.local.has_several_pools:
             return pool.capacity - len(self._in_flight) - len(self._queued) - offered
         pools = [assignment.run.pool for table in (self._in_flight, self._queued) for assignment in table.values()]
         return pool.capacity - pools.count(pool.name) - offered
@@ -234,7 +234,7 @@ class Assignments:
         Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
         """
         shard_id = message.shard_id
-        flow_control = self.flow_of(message.pool)
+        flow_control = self._flows[message.pool] if message.pool in self._flows else self.flow_of(message.pool)
         pool = flow_control.pool
         flow_control.offered.pop(sender, None)
         returned: list[JobId] = []

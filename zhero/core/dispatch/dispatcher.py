@@ -151,7 +151,7 @@ class Dispatcher:
         # After a deploy has changed a task's queue, the worker may count a job in another pool than this node does.
         member = self._member_list.members[sender]
         worker_state = self._workers[self._key_of(sender, pool)]
-        if len(member.pools) > 1 and worker_state.window is not None:
+        if member.has_several_pools and worker_state.window is not None:
             worker_state.window = min(worker_state.window, self._assigned_count(member, member.pool_for(pool).name))
 
     def forget_member(self, incarnation: Incarnation) -> None:
@@ -198,7 +198,7 @@ class Dispatcher:
         """Return the worker that is next in turn for a job, or None if no worker can take the job now."""
         if not self._member_list.others:
             local = self._member_list.local
-            for pool in local.pools.values():
+            for pool in local.pool_list:
                 if work in pool.eligible_work and self._free_capacity(local, pool) > 0:
                     return pool
             return None
@@ -211,7 +211,7 @@ class Dispatcher:
     def _assign_single(self, log: ShardLog, pool: SlotPool, job: JobId, now_ms: int, after_index: int) -> None:
         shard, worker, worker_state = log.shard, pool.incarnation, self._workers[pool.key]
         log.append(Assigned([job], worker))
-        if len(self._member_list.members[worker].pools) > 1:
+        if self._member_list.members[worker].has_several_pools:
             self._pool_usage.add(pool, [job])
         self.wait_times.observe(shard, (job,), now_ms)
         in_flight, params = shard.in_flight_batches[job], shard.in_flight_jobs[job][PREFIX_BYTES:]
@@ -316,7 +316,7 @@ class Dispatcher:
 
     def _free_pool(self, member: Member, work: WorkKey) -> SlotPool | None:
         """Return a pool of `member` that can start a job of this kind now, or None."""
-        pools = [pool for pool in member.pools.values() if self._can_run_any(pool, {work})]
+        pools = [pool for pool in member.pool_list if self._can_run_any(pool, {work})]
         return next((pool for pool in pools if self._free_capacity(member, pool) > 0), None)
 
     def _assigned_count(self, member: Member, pool: str) -> int:
@@ -324,13 +324,13 @@ class Dispatcher:
         for log in self._shards.logs:
             if incarnation in log.shard.assigned_counts:
                 count += log.shard.assigned_counts[incarnation]
-        return self._pool_usage.counts(member)[pool] if count and len(member.pools) > 1 else count
+        return self._pool_usage.counts(member)[pool] if count and member.has_several_pools else count
 
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
         if not self._member_list.others:  # a single node needs no load balancing
             local = self._member_list.local
-            for pool in local.pools.values():
+            for pool in local.pool_list:
                 capacity = self._free_capacity(local, pool)
                 while capacity > 0 and (
                     count := self._assign_from_shards(logs, pool, min(capacity, ASSIGN_MAX_COUNT), now_ms)
@@ -401,7 +401,7 @@ class Dispatcher:
         """
         capacities: dict[WorkerKey, int] = {}
         for member in self._member_list.members.values():
-            for pool in member.pools.values():
+            for pool in member.pool_list:
                 if not wanted.isdisjoint(pool.eligible_work) and (capacity := self._free_capacity(member, pool)) > 0:
                     capacities[pool.key] = capacity
         self._workers.limit_lag()
@@ -489,7 +489,7 @@ class Dispatcher:
         shard, key = log.shard, pool.key
         limiter_states = shard.limiter_states_of(jobs)
         log.append(Assigned(jobs, pool.incarnation, limiter_states, now_ms if limiter_states else 0))
-        if len(self._member_list.members[pool.incarnation].pools) > 1:
+        if self._member_list.members[pool.incarnation].has_several_pools:
             self._pool_usage.add(pool, jobs)
         self.wait_times.observe(shard, jobs, now_ms)
         in_flight_batches = shard.in_flight_batches
@@ -587,7 +587,7 @@ class Dispatcher:
             for part, size in split_into_messages(batches):
                 self._outbox.send_reliable(key[0], AssignJobs(log.id, part, has_more, after_index, key[1]), size)
         for member in self._member_list.others:
-            for pool in member.pools.values():
+            for pool in member.pool_list:
                 worker_state = self._workers.get(pool.key)
                 if worker_state is None:
                     continue

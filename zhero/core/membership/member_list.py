@@ -58,6 +58,7 @@ class Member:
         specs: The tasks that the member defines (its *task table*), by task name.
         eligible_work: The kinds of jobs that the member may run, as computed by `MemberList.match_workers`.
         pools: The member's slot pools, by name. There is at least one.
+        pool_list: The values of `pools`. Like `has_several_pools`, it saves function calls for each job.
         tasks_hash: The hash that the member reports for its task table, or 0 if the table has not arrived yet.
         slots: Number of jobs that the member accepts at once, from its last heartbeat or else from its task table.
         busy: Number of jobs that were assigned to the member at its last heartbeat.
@@ -85,6 +86,8 @@ class Member:
     specs: dict[str, TaskSpec] = field(default_factory=dict[str, TaskSpec])
     eligible_work: set[WorkKey] = field(default_factory=set[WorkKey])
     pools: dict[str, SlotPool] = field(default_factory=dict[str, SlotPool])
+    pool_list: tuple[SlotPool, ...] = ()
+    has_several_pools: bool = False
     tasks_hash: int = 0
     slots: int = 0
     busy: int = 0
@@ -114,6 +117,7 @@ class Member:
     def set_pools(self, names: Iterable[str]) -> None:
         """Give the member an empty slot pool for each name."""
         self.pools = {name: SlotPool(self.incarnation, name) for name in names}
+        self.pool_list, self.has_several_pools = tuple(self.pools.values()), len(self.pools) > 1
 
     @property
     def pool_slots(self) -> PoolSlots:
@@ -126,7 +130,7 @@ class Member:
 
     def pool_for(self, queue: str) -> SlotPool:
         """Return the pool for the jobs of `queue`, or the first pool if the member does not serve that queue."""
-        return self.pools.get(queue) or self.pools.get(ANY_QUEUE) or next(iter(self.pools.values()))
+        return self.pools.get(queue) or self.pools.get(ANY_QUEUE) or self.pool_list[0]
 
     @property
     def has_workers(self) -> bool:
@@ -200,6 +204,7 @@ class MemberList:
         self.signatures: dict[str, Definition] = {}
         self.matched_work: set[WorkKey] = set()
         self.unmatched_programs: list[tuple[str, str]] = []  # cleared by the reader
+        self.has_new_matches = False  # whether `match_workers` has seen a new kind of job; cleared by the engine
         self.new_arrivals: list[Member] = []  # cleared by the engine, like `new_departures`
         self.new_departures: list[DepartedMember] = []
         self.last_added_at_ms: int | None = None
@@ -401,16 +406,17 @@ class MemberList:
             for member in candidates:
                 if member.serves(queue):
                     member.eligible_work.add(work)
-                    for pool in member.pools.values() if queue == ANY_QUEUE else [member.pool_for(queue)]:
+                    for pool in member.pool_list if queue == ANY_QUEUE else [member.pool_for(queue)]:
                         pool.eligible_work.add(work)
             self.matched_work.add(work)
+            self.has_new_matches = True
 
     def clear_matches(self) -> None:
         """Discard the cached results of `match_workers`."""
         self.matched_work.clear()
         for member in self.members.values():
             member.eligible_work.clear()
-            for pool in member.pools.values():
+            for pool in member.pool_list:
                 pool.eligible_work.clear()
 
     def is_superseded(self, incarnation: Incarnation) -> bool:
@@ -518,7 +524,7 @@ class MemberList:
         local.incarnation = Incarnation(node, boot, rejoin_count + 1)
         local.info = replace(local.info, incarnation=local.incarnation)
         local.refute_count = 0
-        for pool in local.pools.values():
+        for pool in local.pool_list:
             pool.set_incarnation(local.incarnation)
         self.members = {local.incarnation: local, **self.members}
         self._incarnation_by_node[node] = local.incarnation

@@ -205,6 +205,7 @@ class Executor:
         self._pools = {
             name: Slots(self._loop, count, self._start_worker, self._wake) for name, count in self._pool_sizes.items()
         }
+        self._named_pools = tuple(self._pools.items())
         self._overdue = OverdueThreads(self._log)
         self._coroutines = CoroutineRunner(self._context, self._result_max_bytes)
         self._threads: JobThreadPool | CallerThread = JobThreadPool(self._loop)
@@ -307,7 +308,7 @@ class Executor:
 
         Return False, and do nothing, if the executor is busy or has no idle worker.
         """
-        for slots in () if self._active else self._pools.values():
+        for _, slots in () if self._active else self._named_pools:
             if slots.parked and slots.free and not slots.queue:
                 self.owes_step = True
                 slots.activate_worker()
@@ -458,7 +459,7 @@ class Executor:
     def capacities(self) -> list[tuple[str, int, int]]:
         """Return each pool's name, how many unfinished jobs it accepts now, and how many of these are prefetched."""
         capacities: list[tuple[str, int, int]] = []
-        for name, slots in self._pools.items():
+        for name, slots in self._named_pools:
             ahead = self._prefetch_count(slots) if slots.mean_s < SHORT_JOB_S and not slots.off_loop_count else 0
             capacities += [(name, slots.count + slots.waiting_count + ahead, ahead)]
         return capacities
