@@ -52,7 +52,7 @@ async def send_parent(node, key):
 # --- cleanup steps, which 0.2.0 starts too early and does not start after a cancellation ---
 
 if hasattr(zhero, "StepFailure"):
-    LARGE_BYTES = 1_100_000
+    LARGE_BYTES = 17 * 2**20  # more than the default limit of a result
 
     @zhero.task
     async def list_pages(key: str) -> list[str]:
