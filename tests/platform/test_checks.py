@@ -50,6 +50,8 @@ DECLARED_DEAD = log("! member declared dead node=b node_id=1 cause=silent")
 DECLARED_DEAD_IN_0_2 = log("! died b node=1 how=silent")
 LEFT_BEHIND = log("! node stopped with jobs that will not run node=a jobs=3")
 ONE = {"limit": ["one", 1]}
+EXPIRING = accepted(expect="anything", expires_s=2)
+HANDLER = {"task": "handler", "handles": "job"}
 IN_ORDER = accepted("1", 1, in_order=True) + accepted("2", 1.5, in_order=True)
 CANCELLED = (
     accepted(delay_s=4) + event("cancelling", 2, task="job", key="1") + event("cancelled", 2, task="job", key="1")
@@ -71,6 +73,11 @@ FAULTY = {
     "stop does not drain": ("repeated", run(outcome="interrupted") + stop(2.2) + run(at=5, process="b")),
     "job fails for good": ("dead-letter", accepted() + run(outcome="failed") + state(dead=[["job", "1", "Error"]])),
     "job starts early": ("early", accepted(delay_s=4) + run()),
+    "expired job runs": ("late", EXPIRING + run(at=9)),
+    "expired job runs before a fault": ("late", EXPIRING + run(at=9) + fault(20, "b")),
+    "failure is not handled": ("lost", accepted(task="handler") + run(outcome="planned")),
+    "success is handled as a failure": ("handler", run() + run(at=3, **HANDLER)),
+    "failure is handled twice": ("handler", run(outcome="planned") + run(at=3, **HANDLER) + run(at=4, **HANDLER)),
     "cancelled job runs": ("revived", CANCELLED + run(at=6)),
     "paused job runs": ("revived", event("paused", 1, task="job") + run()),
     "removed schedule runs": ("revived", ticks(1, 50) + event("unscheduled", 2, task="tick")),
@@ -106,6 +113,10 @@ SOUND = {
     "run ends just before a kill": accepted() + run() + fault(2.6) + run(at=5, process="b"),
     "run outlasts the drain": run(outcome="interrupted", length_s=5) + stop(2.5) + run(at=8, process="b"),
     "stored job is still there": accepted(expect="stored") + state(stored=[["job", "1"]]),
+    "job starts before its deadline": EXPIRING + run(),
+    "expired job does not run": EXPIRING,
+    "job of a killed worker starts after its deadline": EXPIRING + fault(1.1, "b") + run(at=9),
+    "failure is handled once": run(outcome="planned") + run(at=3, **HANDLER),
     "cancelled job does not run": CANCELLED,
     "broadcast target stops": accepted(expect="everywhere", targets=["a", "b"]) + run("1@a") + stop(1, "b"),
     "job resumes from its checkpoint": SAVED + run(at=9, process="b", resumed_from=7),

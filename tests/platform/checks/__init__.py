@@ -7,6 +7,8 @@ CHECKS = (
     delivery.repeated_jobs,
     delivery.dead_letters,
     delivery.forbidden_runs,
+    delivery.late_runs,
+    delivery.needless_handlers,
     delivery.lost_checkpoints,
     losses.loss_reports,
     job_history.job_history,

@@ -1,9 +1,13 @@
-"""Every accepted job runs once, not early, and not at all if it was cancelled or paused."""
+"""Every accepted job runs once, not early, and not at all if it was cancelled or paused or has expired."""
 
 from ..findings import Finding
 
 CLOCK_SLACK_S = 0.25
 """Due times travel between nodes as durations, rounded to milliseconds."""
+DEADLINE_SLACK_S = 4.0
+"""A deadline travels as a duration too, so it moves by the time that an overloaded worker takes to read it."""
+DETECTION_S = 20.0
+"""For this long after a fault, a primary may still assign jobs to the failed worker."""
 
 
 def outstanding(history):
@@ -35,7 +39,7 @@ def lost_jobs(history, expectations):
 def repeated_jobs(history, expectations):
     scheduled = {event.task for event in history["schedule"] + history["cron"]}
     for (task, key), runs in history.runs_of.items():
-        counted = [run for run in runs if not history.may_repeat(run)]
+        counted = [run for run in runs if not history.may_repeat(run) and "handles" not in run.rules]
         for run in counted[1:]:
             first = counted[0]
             text = f"{task} {key} ran again on {run.process}; its run on {first.process} was {first.outcome}"
@@ -65,6 +69,36 @@ def forbidden_runs(history, expectations):
             yield Finding("revived", f"{name} ran although it was cancelled", run.start, run.process)
         if run.start > paused.get(run.task, run.start):
             yield Finding("revived", f"{name} ran although its task is paused", run.start, run.process)
+
+
+def late_runs(history, expectations):
+    """A job with `expires` must not start for the first time after its deadline."""
+    for job, runs in history.runs_of.items():
+        event, run = history.accepted.get(job), runs[0]
+        if not hasattr(event, "expires_s"):
+            continue
+        late_s = run.start - event.at - event.expires_s
+        # A job no longer expires if its worker has died, because the job may have started there.
+        is_exempt = any(
+            fault.at < run.start and event.sent < fault.at + fault.duration_s + DETECTION_S
+            for fault in history["fault"]
+        )
+        if late_s > DEADLINE_SLACK_S and not is_exempt:
+            yield Finding(
+                "late", f"{run.task} {run.key} started {late_s:.1f} s after its deadline", run.start, run.process
+            )
+
+
+def needless_handlers(history, expectations):
+    """A failure handler runs at most once for each failed run. A fault can make a job fail on two nodes."""
+    for (task, key), runs in history.runs_of.items():
+        counted = [run for run in runs if "handles" in run.rules and not history.may_repeat(run)]
+        if counted:
+            handled = history.runs_of.get((counted[0].rules["handles"], key), ())
+            failures = sum(run.outcome in ("planned", "failed") for run in handled)
+            for run in counted[failures:]:
+                text = f"{task} {key} ran {len(counted)} times for {failures} failures"
+                yield Finding("handler", text, run.start, run.process)
 
 
 def lost_checkpoints(history, expectations):

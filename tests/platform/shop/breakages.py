@@ -10,6 +10,16 @@ def _wrap_enqueue(wrapper):
     zhero.Node.enqueue = lambda node, task, params, **options: wrapper(enqueue, node, task, params, options)
 
 
+def _ignore_options(ignored):
+    task = zhero.task
+
+    def without_options(function=None, **options):
+        remaining = {name: value for name, value in options.items() if name not in ignored}
+        return task(**remaining) if function is None else task(function, **remaining)
+
+    zhero.task = without_options
+
+
 def lose_jobs():
     """Confirm delayed jobs, then drop them."""
 
@@ -29,13 +39,12 @@ def ignore_ids():
 
 def ignore_limits():
     """Define every task without its limits and without retries."""
-    task = zhero.task
+    _ignore_options(("max_running", "rate", "in_order", "limits", "retries"))
 
-    def unlimited(function=None, **options):
-        remaining = {name: value for name, value in options.items() if name not in IGNORED_OPTIONS}
-        return task(**remaining) if function is None else task(function, **remaining)
 
-    zhero.task = unlimited
+def ignore_routing():
+    """Define every task without its queue, its deadline and its failure handler."""
+    _ignore_options(("queue", "expires", "on_failure"))
 
 
 def skip_drain():
@@ -43,8 +52,9 @@ def skip_drain():
     zhero.Node.aclose = zhero.Node.stop = lambda *args, **kwargs: os._exit(0)
 
 
-IGNORED_OPTIONS = ("max_running", "rate", "in_order", "limits", "retries")
-BREAKAGES = {breakage.__name__: breakage for breakage in (lose_jobs, ignore_ids, ignore_limits, skip_drain)}
+BREAKAGES = {
+    breakage.__name__: breakage for breakage in (lose_jobs, ignore_ids, ignore_limits, ignore_routing, skip_drain)
+}
 
 
 def apply():
