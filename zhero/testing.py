@@ -114,6 +114,7 @@ class TestNode(Node):
             max_running=0,
             middleware=middleware,
         )
+        self.settings = replace(self.settings, queues={})  # A test runs the jobs of all queues.
         self._lock = threading.Lock()
         self._enqueue_order: dict[str, None] = {}  # Job IDs, as an ordered set.
         self._pending_calls: Counter[str] = Counter()  # the number of unanswered calls, by the id of the calling job

@@ -82,6 +82,12 @@ async def test_queue_length_knows_a_queue_that_only_a_finished_job_has_used():
             await node.queue_length("urgnet")
 
 
+async def test_test_node_serves_all_queues_whatever_the_project_configures(monkeypatch):
+    monkeypatch.setenv("ZHERO_QUEUES", "video:1")
+    async with TestNode([mail]):
+        assert await (await mail.enqueue()).result(TIMEOUT_S) == {}
+
+
 def test_queue_with_a_built_in_name_draws_a_warning(caplog):
     mail.options(queue="processing")
     assert "queue 'processing' has a built-in name" in caplog.text

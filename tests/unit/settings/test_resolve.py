@@ -282,7 +282,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         ("key_file", None),
         ("allow", ()),
     ]
-    others = ("secret_file", "insecure", "key_file", "allow")  # The security settings exclude each other.
+    others = ("workers", "secret_file", "insecure", "key_file", "allow")  # Other settings exclude these.
     origins = [origin for name, _, origin in settings.explain() if name not in others]
     assert origins == [f"ZHERO_{variable}" for variable in variables if variable.lower() not in others]
 

@@ -291,7 +291,7 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         ),
         waits_ms=max(item.waits_ms for item in statuses),
         limited=_sum([item.limited for item in statuses]),
-        limits=next((item.limits for item in statuses if item.limits), []),
+        limits=next((item.limits for item in statuses if item.limits), own.limits),
         losses=own.losses,
         held=sum(item.held for item in statuses),
         full_disks=sorted(name for item in statuses for name in item.full_disks),

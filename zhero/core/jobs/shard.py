@@ -399,7 +399,8 @@ class Shard(JobQueue):
         self._set_state(record, JobState.DELAYED)
         self.bytes -= record.size
         record.tries += entry.uses_retry
-        record.never_expires |= not entry.uses_retry
+        # A run that a stopping worker has given up before its start has the status SKIPPED.
+        record.never_expires |= not entry.uses_retry and entry.outcome.status is not Status.SKIPPED
         record.started_at_ms = 0
         record.due_at_ms = entry.due_at_ms
         record.outcome = entry.outcome

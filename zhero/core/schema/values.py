@@ -351,7 +351,9 @@ def interrupted_report(run: Run, *, has_started: bool) -> RunReport:
     """
     if has_started and run.header.once:
         return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.LOST))
-    return RunReport(run.job, run.attempt, Disposition.SNOOZE, Outcome(Status.CANCELLED))
+    return RunReport(
+        run.job, run.attempt, Disposition.SNOOZE, Outcome(Status.CANCELLED if has_started else Status.SKIPPED)
+    )
 
 
 @dataclass(frozen=True, slots=True)

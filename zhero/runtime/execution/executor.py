@@ -167,7 +167,7 @@ class Executor:
         )
         self.started: list[JobId] = []
         self.finished: list[RunReport] = []
-        self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] = lambda *attempt: None
+        self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] = _record_nothing
         """Receives each run that has started and finished, with its report, end time and duration."""
         self.run_times: dict[str, list[float]] = {}  # task -> run time histogram, as in `MemberStats` but in seconds
         self._pool_sizes = pools
@@ -865,6 +865,10 @@ class Executor:
         """Return the state of the job that the calling code belongs to, or None if it is not running here."""
         running = RUNNING.get(None)
         return running if isinstance(running, SlotHolder) and self._active.get(running.run.job) is running else None
+
+
+def _record_nothing(running: RunningJob, report: RunReport, now: float, elapsed_s: float) -> None:
+    pass
 
 
 def _in_thread(active: _ActiveRun, result_max_bytes: int) -> ResultOrAwaitable:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -10,7 +11,7 @@ from tests.unit.engine_cluster import form_cluster
 from zhero.core.dispatch.expiry import EXPIRED_PER_ITERATION
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.requests import AwaitResult, GetStats, GetStatus, Leave, PauseJobs, RetryDeadLetter
-from zhero.core.schema.values import Disposition, Failure, Outcome, Status, TaskSpec
+from zhero.core.schema.values import Disposition, Failure, Outcome, Status, TaskSpec, interrupted_report
 
 CODE = TaskSpec("send_code", expires_ms=1_000)
 FAILED = Outcome(Status.FAILED, failure=Failure("OSError", "refused"))
@@ -62,6 +63,15 @@ def test_job_that_has_started_in_time_runs_again_after_its_deadline(fault):
         cluster.peers[worker].ask_and_wait(Leave(1_000))
     cluster.run(3_000)
     assert cluster.peers["b" if worker == "a" else "a"].outcomes(jobs) == {"succeeded": 1}
+
+
+def test_job_that_a_stopping_worker_postpones_unstarted_still_expires():
+    cluster = form_cluster("a", run_duration_ms=None, specs=(CODE,))
+    a = cluster.peers["a"]
+    jobs = a.put("send_code")
+    report = replace(interrupted_report(a.runs[0], has_started=False), delay_ms=5_000)
+    a.do(partial(a.engine.handle_finished, [report]))
+    assert a.outcomes(jobs) == {"expired": 1}
 
 
 def test_retry_after_the_deadline_expires_with_the_last_error():

@@ -60,6 +60,7 @@ from zhero.core.schema.journal import (
     StoredSegment,
 )
 from zhero.core.schema.members import Incarnation, MemberInfo
+from zhero.core.schema.policies import work_of
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED, Header, Outcome, Status
 from zhero.errors import ConfigError, DataDirInvalid
@@ -375,7 +376,7 @@ def test_queued_jobs_are_restored_in_order(tmp_path: Path) -> None:
     with opened(tmp_path) as recorder:
         restored = rebuilt(recorder.journal)
         assert list(restored.ready) == order
-        assert restored.take(100, INCARNATION, {HEADER.work_key}) == order
+        assert restored.take(100, INCARNATION, {work_of(HEADER, {})}) == order
 
 
 def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
