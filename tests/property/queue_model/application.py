@@ -15,10 +15,11 @@ from zhero.runtime.clock import Clock
 from zhero.testing import TestNode
 from zhero.views.events import Events
 
-from .reference import BACKOFF_MS, SNOOZE_MS, Definition, Limit
+from .reference import BACKOFF_MS, SNOOZE_MS, VIDEO_SLOTS, Definition, Limit
 
 TIMEOUT_S = 10.0
 JOB_TIMEOUT_S = 0.002
+HANDLER = "handler"
 START_MS = 1_800_000_000_000
 USER: contextvars.ContextVar[str] = contextvars.ContextVar("user", default="")
 
@@ -50,7 +51,19 @@ class Run:
         return value
 
 
-def build_task(name: str, definition: Definition, runs: list[Run], *, has_extra: bool) -> zhero.Task:
+def build_handler(handled: list[tuple[str, str]]) -> zhero.Task:
+    """Return an `on_failure` task. Its queue has its own slot, so that it never delays the jobs of the model."""
+
+    @zhero.task(name=HANDLER, queue=HANDLER)
+    async def handler(task: str, arguments: dict[str, Any]) -> None:
+        handled.append((task, arguments["text"]))
+
+    return handler
+
+
+def build_task(
+    name: str, definition: Definition, runs: list[Run], handler: zhero.Task, *, has_extra: bool
+) -> zhero.Task:
     """Return a task with the options of `definition`. `has_extra` adds a parameter with a default value."""
 
     def begin(key: int, text: str, previous: str | None) -> Run:
@@ -87,7 +100,7 @@ def build_task(name: str, definition: Definition, runs: list[Run], *, has_extra:
         if limit.scope == "key":
             body.__annotations__ = {"key": Annotated[int, zhero.Limit(**values)] | None}
         elif limit.scope == "shared":
-            options["limits"] = [zhero.Limit("shared", **values)]
+            options["limits"] = [zhero.Limit("shared", per=limit.per, **values)]
         elif limit.scope == "task":
             options.update({"max_running" if option == "running" else option: values[option] for option in values})
     if (unique := definition.unique) is not None:
@@ -103,6 +116,9 @@ def build_task(name: str, definition: Definition, runs: list[Run], *, has_extra:
         timeout=JOB_TIMEOUT_S if definition.times_out else None,
         delivery="at_most_once" if definition.at_most_once else "at_least_once",
         sensitive=["text"] if definition.is_sensitive else [],
+        queue=definition.queue,
+        expires=definition.expires_ms / 1000 or None,
+        on_failure=handler if definition.has_handler else None,
         **options,
     )(body)
 
@@ -119,9 +135,14 @@ class SteppedNode(TestNode):
     `TestNode.advance` waits until the running jobs have finished, whereas the model test keeps them running.
     """
 
-    def __init__(self, tasks: list[zhero.Task], workers: int, max_running: int, journal: Path | None, now: int) -> None:
+    def __init__(
+        self, tasks: list[zhero.Task], workers: int, max_running: int, journal: Path | None, now: int, has_queues: bool
+    ) -> None:
         super().__init__(workers=workers, tasks=[], middleware=[zhero.Carry(USER)])
         self.settings = replace(self.settings, max_running=max_running, cluster="model")
+        if has_queues:
+            queues = {"*": workers, "video": VIDEO_SLOTS, HANDLER: 1}
+            self.settings = replace(self.settings, queues=queues, workers=sum(queues.values()))
         if journal is not None:
             self.settings = replace(self.settings, data_dir=journal, durability="process")
         self.set_tasks(tasks)

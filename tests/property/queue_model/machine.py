@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 import zhero
 
-from .application import ENDINGS, TIMEOUT_S, USER, Run, SteppedNode, build_task, until
+from .application import ENDINGS, HANDLER, TIMEOUT_S, USER, Run, SteppedNode, build_handler, build_task, until
 from .reference import LIVE, Definition, Flow, Job, Limit, Queue, Unique
 
 STEP_MS = 10
@@ -42,11 +42,12 @@ UNIQUE_RULES = [
 
 
 def limits(scope: str, absent_count: int) -> st.SearchStrategy[Limit | None]:
-    return st.sampled_from([None] * absent_count + [Limit(scope, **values) for values in LIMIT_VALUES])
+    per_host = [Limit(scope, running, per="host") for running in (1, 2) if scope == "shared"]
+    return st.sampled_from([None] * absent_count + [Limit(scope, **values) for values in LIMIT_VALUES] + per_host)
 
 
 @st.composite
-def definitions(draw: st.DrawFn, shared: Limit | None, cluster: Limit | None) -> Definition:
+def definitions(draw: st.DrawFn, shared: Limit | None, cluster: Limit | None, has_queues: bool) -> Definition:
     retries, at_most_once = draw(st.sampled_from([(0, False), (1, False), (2, False), (1, False), (0, True)]))
     own = [draw(limits("key", 12)), draw(limits("task", 8))]
     return Definition(
@@ -59,6 +60,10 @@ def definitions(draw: st.DrawFn, shared: Limit | None, cluster: Limit | None) ->
         is_sensitive=draw(rarely),
         unique=draw(st.sampled_from([None] * 12 + UNIQUE_RULES[:2] * 2 + UNIQUE_RULES)),
         limits=tuple(filter(None, [*own, None if shared is None or draw(rarely) else shared, cluster])),
+        queue=draw(st.sampled_from(["default", "default", "video"])),
+        expires_ms=draw(st.sampled_from([0, 0, 0, 33, 153])),
+        # A handler would compete with the jobs of the model for a slot, or for a permit of the whole cluster.
+        has_handler=has_queues and cluster is None and draw(st.booleans()),
     )
 
 
@@ -86,6 +91,8 @@ class QueueMachine(RuleBasedStateMachine):
         self.started: list[tuple[str, int]] = []  # the job id and attempt of each start that was not checked yet
         self.timed_out: list[tuple[str, int]] = []
         self.run_of: dict[Job, Run] = {}
+        self.handled: list[tuple[str, str]] = []
+        self.handler = build_handler(self.handled)
         self.history: list[str] = []
         self.has_extra = {"a": False, "b": False}
         self.numbers = itertools.count(1)
@@ -97,13 +104,25 @@ class QueueMachine(RuleBasedStateMachine):
         shared=limits("shared", 4),
         max_running=st.sampled_from([0, 0, 0, 0, 0, 1, 2]),
         has_journal=rarely,
+        has_queues=st.booleans(),
     )
-    def start(self, data: st.DataObject, workers: int, shared: Limit | None, max_running: int, has_journal: bool):
-        self.definitions = definitions(shared, Limit("cluster", max_running) if max_running else None)
-        self.begin({name: data.draw(self.definitions, label=name) for name in "ab"}, workers, max_running, has_journal)
+    def start(
+        self,
+        data: st.DataObject,
+        workers: int,
+        shared: Limit | None,
+        max_running: int,
+        has_journal: bool,
+        has_queues: bool,
+    ):
+        self.definitions = definitions(shared, Limit("cluster", max_running) if max_running else None, has_queues)
+        drawn = {name: data.draw(self.definitions, label=name) for name in "ab"}
+        self.begin(drawn, workers, max_running, has_journal, has_queues)
 
-    def begin(self, tasks: dict[str, Definition], workers: int, max_running: int = 0, has_journal: bool = False):
-        self.model, self.max_running = Queue(tasks, workers), max_running
+    def begin(
+        self, tasks: dict[str, Definition], workers: int, max_running: int = 0, has_journal=False, has_queues=False
+    ):
+        self.model, self.max_running = Queue(tasks, workers, has_queues), max_running
         self.folder = tempfile.TemporaryDirectory() if has_journal else None
         self.tasks = {name: self.build(name) for name in tasks}
         self.call(self.open_node())
@@ -128,9 +147,21 @@ class QueueMachine(RuleBasedStateMachine):
         delay_ms=st.sampled_from([0, 0, 0, 55, 405]),
         priority=st.sampled_from([None, None, None, 0, 9]),
         is_soon=st.booleans(),
+        queue=st.sampled_from([None, None, None, "video", "mail"]),
     )
-    def enqueue(self, task: str, key: int, text: str, delay_ms=0, priority: int | None = None, is_soon=False) -> None:
-        self.call(self.enqueue_job(Job(task, key, text, chosen_priority=priority), delay_ms, is_soon))
+    def enqueue(
+        self,
+        task: str,
+        key: int,
+        text: str,
+        delay_ms=0,
+        priority: int | None = None,
+        is_soon=False,
+        queue: str | None = None,
+    ) -> None:
+        self.call(
+            self.enqueue_job(Job(task, key, text, chosen_priority=priority, chosen_queue=queue), delay_ms, is_soon)
+        )
 
     @rule(jobs=st.lists(st.tuples(tasks, keys), min_size=2, max_size=6))
     def enqueue_several(self, jobs: list[tuple[str, int]]) -> None:
@@ -226,6 +257,7 @@ class QueueMachine(RuleBasedStateMachine):
                 await call
                 await self.pass_time(STEP_MS - self.node.now % STEP_MS)
                 self.model.check_idle()
+                await self.compare_handlers()
                 if compares_lists:
                     await self.compare_jobs()
 
@@ -238,12 +270,15 @@ class QueueMachine(RuleBasedStateMachine):
         self.is_consistent = True
 
     def build(self, task: str) -> zhero.Task:
-        return build_task(task, self.model.tasks[task], self.runs, has_extra=self.has_extra[task])
+        return build_task(task, self.model.tasks[task], self.runs, self.handler, has_extra=self.has_extra[task])
+
+    def all_tasks(self) -> list[zhero.Task]:
+        return [*self.tasks.values(), self.handler]
 
     async def open_node(self) -> None:
         journal = None if self.folder is None else Path(self.folder.name)
         model = self.model
-        self.node = SteppedNode([*self.tasks.values()], model.workers, self.max_running, journal, model.now)
+        self.node = SteppedNode(self.all_tasks(), model.workers, self.max_running, journal, model.now, model.has_queues)
         await self.node.__aenter__()
 
     async def close_node(self) -> None:
@@ -265,12 +300,13 @@ class QueueMachine(RuleBasedStateMachine):
         await self.open_node()
 
     async def set_tasks(self) -> None:
-        self.node.set_tasks(self.tasks.values())
+        self.node.set_tasks(self.all_tasks())
 
     async def enqueue_job(self, job: Job, delay_ms: int, is_soon: bool) -> None:
         job.user = f"user {next(self.numbers)}"
         USER.set(job.user)
         task = self.tasks[job.task].on(self.node).options(run_in=delay_ms / 1000, priority=job.chosen_priority)
+        task = task if job.chosen_queue is None else task.options(queue=job.chosen_queue)
         rule = self.model.tasks[job.task].unique
         expected = self.model.enqueue(job, delay_ms)
         # After a retry or a deploy, a key can have several unfinished jobs. The manual leaves open which is returned.
@@ -342,6 +378,7 @@ class QueueMachine(RuleBasedStateMachine):
     def take_events(self) -> list[zhero.JobEvent]:
         """Note the jobs that have started, and return the other new events about jobs."""
         events = [event for event in self.node.recorded.take() if isinstance(event, zhero.JobEvent)]
+        events = [event for event in events if event.name != HANDLER]
         self.started += [(event.id, event.attempt) for event in events if event.kind == "started"]
         self.timed_out += [(event.id, event.attempt) for event in events if event.kind == "timed_out"]
         return [event for event in events if event.kind != "started"]
@@ -381,18 +418,23 @@ class QueueMachine(RuleBasedStateMachine):
         has_begun = all(run is not None and (run.context.cancelled or not run.definition.times_out) for run in runs)
         return has_begun and not self.node.is_working()
 
+    async def compare_handlers(self) -> None:
+        while self.model.has_queues and await self.node.all_jobs(HANDLER):
+            await asyncio.sleep(0)
+        assert sorted(self.handled) == sorted(self.model.handled), "the calls of the failure handler differ"
+
     async def compare_jobs(self) -> None:
         model = self.model
         views = {**await self.node.all_jobs(), **await self.node.failed_jobs()}
         actual = {
-            job_id: (view.name, view.state, view.params["text"], view.priority, view.tries)
+            job_id: (view.name, view.state, view.params["text"], view.priority, view.tries, view.queue_name)
             for job_id, view in views.items()
             if view.name in self.tasks and view.parent is None
         }
         expected = {
             job.ids[0]: (
                 *(job.task, job.state, "(hidden)" if model.is_sensitive(job) else job.text),
-                *(model.priority(job), job.tries),
+                *(model.priority(job), job.tries, model.queue(job)),
             )
             for job in model.in_state(*LIVE, "dead")
             if job.flow is None

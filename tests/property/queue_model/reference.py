@@ -20,6 +20,8 @@ Each version of a task's code gets its own turn.
 """
 WAITING = ("delayed", "ready")
 LIVE = (*WAITING, "running")
+VIDEO_SLOTS = 1
+"""The slots of the queue "video", if the node has named queues. All other queues share the node's `workers`."""
 
 
 class _Brief:
@@ -38,6 +40,7 @@ class Limit(_Brief):
     running: int = 0
     in_order: bool = False
     interval_ms: int = 0
+    per: str = "cluster"  # With a single node, a limit per host allows as many jobs as one for the cluster.
 
 
 @dataclass(frozen=True, repr=False)
@@ -59,6 +62,9 @@ class Definition(_Brief):
     is_sensitive: bool = False
     unique: Unique | None = None
     limits: tuple[Limit, ...] = ()
+    queue: str = "default"
+    expires_ms: int = 0
+    has_handler: bool = False  # has an `on_failure` task
 
 
 @dataclass(eq=False, repr=False)
@@ -68,12 +74,15 @@ class Job(_Brief):
     text: str
     user: str = ""  # travels with the job as a context variable
     chosen_priority: int | None = None
+    chosen_queue: str | None = None
     ids: list[str] = field(default_factory=list)
     state: str = "ready"  # one of LIVE, "blocked" (a workflow step), "dead", or the status of a finished job
     enqueued_at: int = 0
     ready_at: int = 0
     line_at: int = 0  # the position in a FIFO limit: the due time of a delayed job, or else the enqueue time
     released_at: int = -1  # when a job that this one had to wait for ended; another job may start in that moment
+    expires_ms: int = 0  # the option of the task when the job was enqueued
+    expires_at: int | None = None
     tries: int = 0
     attempt: int = 0
     has_turn: bool = False  # waits for a retry, and blocks the later jobs of its FIFO limits
@@ -106,8 +115,10 @@ Pool = tuple[str, str, int]
 
 
 class Queue:
-    def __init__(self, tasks: dict[str, Definition], workers: int) -> None:
+    def __init__(self, tasks: dict[str, Definition], workers: int, has_queues: bool = False) -> None:
         self.tasks = tasks
+        self.has_queues = has_queues
+        self.handled: list[tuple[str, str]] = []  # the task and the text of each job whose handler must have run
         self.workers = workers
         self.now = 0
         self.jobs: list[Job] = []
@@ -122,6 +133,12 @@ class Queue:
 
     def priority(self, job: Job) -> int:
         return self.tasks[job.task].priority if job.chosen_priority is None else job.chosen_priority
+
+    def queue(self, job: Job) -> str:
+        return job.chosen_queue or self.tasks[job.task].queue
+
+    def uses_video_slots(self, job: Job) -> bool:
+        return self.has_queues and self.queue(job) == "video"
 
     def is_sensitive(self, job: Job) -> bool:
         return job.was_sensitive or self.tasks[job.task].is_sensitive
@@ -146,6 +163,7 @@ class Queue:
         """Add a job, and return it. If it is a duplicate, return the existing job instead."""
         rule = self.tasks[job.task].unique
         job.was_sensitive, job.enqueued_at = self.tasks[job.task].is_sensitive, self.now
+        self._set_deadline(job, self.tasks[job.task].expires_ms, self.now + delay_ms)
         job.was_exclusive = bool(rule or self.pools(job))
         job.is_coordinated = bool(delay_ms) or job.was_exclusive
         if rule is not None and rule.then in ("keep", "raise"):
@@ -187,8 +205,17 @@ class Queue:
         job.text, job.user, job.chosen_priority = new.text, new.user, new.chosen_priority
         job.tries, job.was_sensitive, job.window_rule = 0, new.was_sensitive, None
         job.was_replaced = job.was_exclusive = True
+        job.chosen_queue = new.chosen_queue
+        self._set_deadline(job, new.expires_ms, due_at)
         self._wait(job, due_at)
         return job
+
+    def _set_deadline(self, job: Job, expires_ms: int, due_at: int) -> None:
+        job.expires_ms, job.expires_at = expires_ms, due_at + expires_ms if expires_ms else None
+
+    def _release_step(self, step: Job) -> None:
+        self._set_deadline(step, step.expires_ms, self.now)
+        self._wait(step, self.now)
 
     def _merge(self, job: Job) -> None:
         """Finish a superseded job in place of running it again. Its ids now refer to the newer job."""
@@ -203,8 +230,9 @@ class Queue:
         self.flows.append(flow)
         for step in filter(None, (*flow.chain, flow.cleanup)):
             step.flow, step.state, step.enqueued_at = flow, "blocked", self.now
+            step.expires_ms = self.tasks[step.task].expires_ms
             self.jobs.append(step)
-        self._wait(flow.chain[0], self.now)
+        self._release_step(flow.chain[0])
 
     def cancel(self, job: Job) -> bool:
         if job.state == "running" and self.tasks[job.task].in_thread:
@@ -227,7 +255,7 @@ class Queue:
         newer = [other for other in self.duplicates(job, *LIVE) if other.enqueued_at > job.enqueued_at]
         if newer and rule.then in ("replace", "again"):
             return False
-        job.tries, job.is_cancelled = 0, False
+        job.tries, job.is_cancelled, job.expires_at = 0, False, None
         self._wait(job, self.now)
         return True
 
@@ -268,6 +296,7 @@ class Queue:
             if self.tasks[job.task].at_most_once:
                 self._end(job, "lost")
             else:
+                job.expires_at = None
                 self._run_again(job, 0)
 
     def advance_to(self, now: int) -> None:
@@ -277,6 +306,9 @@ class Queue:
                 job.state = "ready"
                 if any(until == job.ready_at for _, until in self.limit_pauses):
                     job.released_at = now  # The job becomes due in the moment in which its limit opens for all jobs.
+        for job in self.in_state("ready"):
+            if job.expires_at is not None and job.expires_at <= now:
+                self._end(job, "expired")
 
     def in_state(self, *states: str) -> list[Job]:
         return [job for job in self.jobs if job.state in states]
@@ -299,6 +331,7 @@ class Queue:
         elif how in ("snooze", "too many"):
             if how == "too many":
                 self.limit_pauses += [(pool, self.now + SNOOZE_MS) for pool in self._pools_to_pause(job)]
+            job.expires_at = None
             self._run_again(job, SNOOZE_MS)
         else:
             job.tries += 1
@@ -330,6 +363,8 @@ class Queue:
     def _end(self, job: Job, state: str) -> None:
         job.state, job.has_turn = state, False
         self._release_followers(job)
+        if state in ("dead", "lost") and self.tasks[job.task].has_handler:
+            self.handled.append((job.task, job.text))
         if state == "dead":
             self._give_way(job)
         flow = job.flow
@@ -338,12 +373,12 @@ class Queue:
         for step in flow.chain[flow.chain.index(job) + 1 :]:
             if state == "succeeded" and not flow.is_cancelled:
                 step.previous = job.result
-                self._wait(step, self.now)
+                self._release_step(step)
                 break
             step.state = "cancelled"
         if flow.cleanup is not None and not any(step.state in (*LIVE, "blocked") for step in flow.chain):
-            if flow.run_on == "ended" or any(step.state in ("dead", "lost") for step in flow.chain):
-                self._wait(flow.cleanup, self.now)
+            if flow.run_on == "ended" or any(step.state in ("dead", "lost", "expired") for step in flow.chain):
+                self._release_step(flow.cleanup)
             else:
                 flow.cleanup.state = "skipped"
 
@@ -370,6 +405,7 @@ class Queue:
     def _check_order(self, job: Job, rivals: list[Job]) -> None:
         """Check that no job that could also have started should have gone first."""
         pools = self.pools(job)
+        rivals = [other for other in rivals if self.queue(other) == self.queue(job)]  # Queues take turns.
         if not pools:  # Without a limit, there is no order between the jobs of the leader and those of a node.
             recent = [other for other in rivals if min(job.enqueued_at, other.enqueued_at) >= self.changed_at]
             rivals = [other for other in recent if other.is_coordinated == job.is_coordinated]
@@ -405,7 +441,9 @@ class Queue:
         if self._is_paused(job):
             return "it is paused"
         # A thread gives up its worker slot at the timeout.
-        if sum(not (self.tasks[it.task].in_thread and self.tasks[it.task].times_out) for it in running) >= self.workers:
+        busy = [it for it in running if not (self.tasks[it.task].in_thread and self.tasks[it.task].times_out)]
+        is_video = self.uses_video_slots(job)
+        if sum(self.uses_video_slots(it) == is_video for it in busy) >= (VIDEO_SLOTS if is_video else self.workers):
             return "all workers are busy"
         if self._waits_for_duplicate(job):
             return "a job with its unique key has to finish first"

@@ -6,9 +6,11 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from zhero.core.api import admission, policies, tasks, unique
-from zhero.core.dispatch import dispositions, limit_pauses, step_results
+from zhero.core.dispatch import dispositions, failure_handlers, limit_pauses, step_results
+from zhero.core.dispatch.host_limits import HostLimits
 from zhero.core.dispatch.unique import UniqueUpkeep
 from zhero.core.jobs.fifo import FifoOrder
+from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
 from zhero.core.jobs.store import JobStore
 from zhero.runtime.execution.handlers import Handler
@@ -24,12 +26,14 @@ class Regression(NamedTuple):
         symptom: A pattern for the errors that the bug can cause.
         tasks: The definitions of the tasks "a" and "b" in the example.
         calls: The rules of the state machine that the example calls, each with its arguments.
+        has_queues: Whether the node in the example has named queues.
     """
 
     patch: tuple[object, str, Any]
     symptom: str
     tasks: tuple[Definition, Definition]
     calls: list[tuple[Any, ...]]
+    has_queues: bool = False
 
 
 add_to_line, replace_job, take_from = FifoOrder.add, unique.Replaced, ReadyQueue._take_from
@@ -38,6 +42,11 @@ add_to_line, replace_job, take_from = FifoOrder.add, unique.Replaced, ReadyQueue
 def keep_first_limits(member_list: Any, previous: Any) -> Any:
     current = policies.current_policies(member_list, previous)
     return {task: policy._replace(limits=previous.get(task, policy).limits) for task, policy in current.items()}
+
+
+def keep_first_queue(member_list: Any, previous: Any) -> Any:
+    current = policies.current_policies(member_list, previous)
+    return {task: policy._replace(queue=previous.get(task, policy).queue) for task, policy in current.items()}
 
 
 def rank_by_task(self: FifoOrder, job: Any, work: Any, keys: Any, priority: int, age: Any) -> bool:
@@ -86,7 +95,7 @@ REGRESSIONS = {
         [TOGGLE_PAUSE, OLD, ("deploy", "a", REPLACE), NEW],
     ),
     "a deploy does not hide sensitive values": Regression(
-        (JobStore, "_sensitive", lambda self, header, data: header.sensitive),
+        (JobStore, "sensitive_names", lambda self, header, data: header.sensitive),
         WRONG_JOBS,
         (PLAIN, PLAIN),
         [TOGGLE_PAUSE, OLD, ("deploy", "a", Definition(is_sensitive=True))],
@@ -138,5 +147,31 @@ REGRESSIONS = {
         f"wrong arguments|{WRONG_START}|should fail|did not finish",
         (PLAIN, PLAIN),
         [("enqueue_flow", ["a", "b", "b"], 1, ""), ("finish", 0, "return unsendable")],
+    ),
+    "a deploy does not change the queue": Regression(
+        (tasks, "current_policies", keep_first_queue),
+        f"{WRONG_JOBS}|{WRONG_START}",
+        (PLAIN, PLAIN),
+        [TOGGLE_PAUSE, OLD, NEW, ("deploy", "a", Definition(queue="video")), TOGGLE_PAUSE],
+        has_queues=True,
+    ),
+    "a limit per host is ignored": Regression(
+        (HostLimits, "blocked_tasks", lambda *_: {}),
+        WRONG_START,
+        (Definition(limits=(Limit("shared", running=1, per="host"),)), PLAIN),
+        [OLD, NEW],
+    ),
+    "a paused job does not expire": Regression(
+        (JobQueue, "_add_deadlines", lambda *_: None),
+        f"{WRONG_JOBS}|{WRONG_START}|timed out",
+        (Definition(expires_ms=33), PLAIN),
+        [TOGGLE_PAUSE, OLD, ("advance", 100)],
+    ),
+    "a failure is not handled": Regression(
+        (failure_handlers, "_handler_job", lambda *_: None),
+        "the calls of the failure handler differ",
+        (Definition(has_handler=True), PLAIN),
+        [OLD, ("finish", 0, "bug")],
+        has_queues=True,
     ),
 }

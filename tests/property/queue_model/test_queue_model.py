@@ -52,7 +52,7 @@ def test_node_behaves_like_the_model() -> None:
 def run_example(regression: Regression) -> None:
     machine = QueueMachine()
     try:
-        machine.begin(dict(zip("ab", regression.tasks, strict=True)), workers=8)
+        machine.begin(dict(zip("ab", regression.tasks, strict=True)), workers=8, has_queues=regression.has_queues)
         for rule, *arguments in regression.calls:
             getattr(machine, rule)(*arguments)
     finally:
