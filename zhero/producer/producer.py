@@ -140,18 +140,21 @@ class Producer(Hub):
         is_stopping = isinstance(answer, Refused) and answer.reason is Refusal.LEAVING
         return self._write(call, called_at_ns) if is_stopping and client.has_fallback else answer
 
-    async def _choose_way(self, session: Session) -> SessionClient | None:
+    async def _choose_way(self, session: Session, *, is_retry: bool = False) -> SessionClient | None:
         """Return a client whose node accepts jobs, or None if jobs must be written to the inbox.
 
         Raises:
             NotReached: Neither way can be used.
         """
+        started_at_s = time.monotonic()
         try:
             client = await session.client()
         except NotReached as error:
             problem = self._explain(error)
             # A node that refuses this process, or does not reply, may have another data directory.
             if not self.settings.join and await self._has_local_node():
+                if not is_retry and time.monotonic() - started_at_s < TIMEOUT_S:  # The node may have just started.
+                    return await self._choose_way(session, is_retry=True)
                 raise NotReached(f"{problem}; nothing was enqueued") from None
         else:
             if await client.find_serving_node(0):
