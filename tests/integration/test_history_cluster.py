@@ -193,6 +193,7 @@ async def test_frozen_member_is_named_and_its_file_outlives_its_kill() -> None:
         ids = await run_jobs(node, 5)
         await assert_history(node, ids)
         process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)  # The signal takes effect a moment later.
         page = await node.history()
         assert (len(page), page.silent) == (5, ("other",))
         process.kill()

@@ -147,7 +147,8 @@ class Found(NamedTuple):
 
     def complete(self, view: JobView) -> JobView:
         """Return the view with the job's attempts and origin."""
-        return replace(view, attempts=attempt_views(self.rows, view.attempt), enqueued_by=self.enqueued_by)
+        sensitive = {name for name, value in view.params.items() if value is HIDDEN}
+        return replace(view, attempts=attempt_views(self.rows, view.attempt, sensitive), enqueued_by=self.enqueued_by)
 
 
 async def find(ask: Ask, job: JobId | None, key: str = "") -> Found:

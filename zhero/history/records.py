@@ -73,6 +73,7 @@ class Details:
         is_cut: Whether the arguments or the result are shortened.
         is_exact: Whether `params` are the job's real arguments, neither shortened nor redacted.
         number: The number of the scheduled run of a periodic task.
+        sensitive: The names of the arguments that were redacted.
     """
 
     attempt: int
@@ -92,6 +93,7 @@ class Details:
     log: list[str]
     step: StepSpec | None
     has_own_queue: bool
+    sensitive: tuple[str, ...]
 
 
 @dataclass(slots=True)

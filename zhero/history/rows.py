@@ -99,6 +99,7 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
         [shown.log_line(line) for line in lines],
         step,
         header.has_own_queue,
+        sensitive,
     )
     return Row(
         position_at(at_us) | hash((job, counts[0], is_ending)) % (1 << POSITION_SHIFT),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any, cast
@@ -16,6 +16,7 @@ from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
 from ..views.attempts import AttemptView, StepView
 from ..views.models import JobView, to_json_value
+from ..views.redaction import HIDDEN
 from . import counts
 from .records import POSITION_SHIFT, Details, Period, Row, unpack_details
 
@@ -193,8 +194,13 @@ def job_view(row: Row) -> JobView:
     )
 
 
-def attempt_views(rows: Iterable[Row], last_number: int) -> tuple[AttemptView, ...]:
-    """Return a job's attempts up to `last_number`, oldest first. `rows` must list the newest row first."""
+def attempt_views(rows: Iterable[Row], last_number: int, sensitive: Set[str]) -> tuple[AttemptView, ...]:
+    """Return a job's attempts up to `last_number`, oldest first.
+
+    Args:
+        rows: The job's rows, newest first.
+        sensitive: The names of the job's arguments that are sensitive now.
+    """
     attempts: list[AttemptView] = []
     for row in rows:
         details: Details = unpack_details(row.details)
@@ -206,6 +212,8 @@ def attempt_views(rows: Iterable[Row], last_number: int) -> tuple[AttemptView, .
                 break
             continue
         last_number, failure = details.attempt - 1, details.failure
+        if not sensitive <= set(details.sensitive):  # A later deploy has marked a value that these texts may contain.
+            failure, details.log = failure and Failure(failure.kind, HIDDEN), []
         attempts.append(
             AttemptView(
                 details.attempt,
