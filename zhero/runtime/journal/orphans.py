@@ -6,7 +6,6 @@ The caller must first lock the journal's directory with `DataDir`. Inspection do
 from __future__ import annotations
 
 import contextlib
-import shutil
 import sqlite3
 from collections.abc import Collection
 from pathlib import Path
@@ -115,4 +114,7 @@ def remove_journal(folder: Path) -> None:
     sync_directory(folder)
     for name in (f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm", DELETED_DATABASE_FILE):
         (folder / name).unlink(missing_ok=True)
-    shutil.rmtree(folder / PAYLOADS_DIR, ignore_errors=True)  # the next node removes what is left
+    with contextlib.suppress(OSError):  # the next node removes what is left
+        for file in (folder / PAYLOADS_DIR).iterdir():
+            file.unlink()
+        (folder / PAYLOADS_DIR).rmdir()

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import gc
 import json
 import os
 import select
@@ -62,6 +61,8 @@ def main(connect: Connect) -> NoReturn:
 
 def _preload(program: Program, connection: socket.socket) -> Loader:
     """Import the program. If children cannot be forked afterwards, notify the node and exit."""
+    import gc  # imported late: only the server's own process needs it
+
     loader, descriptors = Loader(program), open_descriptors()
     try:
         loader.preload(program)
