@@ -57,7 +57,6 @@ from .core.schema.requests import (
     FindJob,
     GetStats,
     GetStatus,
-    Hello,
     JobList,
     ListJobs,
     PauseJobs,
@@ -75,7 +74,7 @@ from .runtime.batching import EnqueueBatch, Waiter, batch_key, fail_waiter
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.main_module import refuse_while_imported
 from .runtime.mailbox import Mailbox, ThreadCall
-from .runtime.network.connection import ClientConnection
+from .runtime.network.connection import HELLO, ClientConnection
 from .settings import resolve as settings
 from .settings.resolve import Settings
 from .tasks.job import require_no_event_loop
@@ -105,7 +104,6 @@ The value is long enough for a node to restart. If the client's `timeout` is lon
 """
 
 _IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, PauseJobs)
-_HELLO = Hello(can_fetch_payloads=True)
 _SEARCH_PAUSE_S = 0.2
 """The delay before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
@@ -120,11 +118,16 @@ PORT_PROBE_DELAY_S = 0.1
 """How long the client waits for a node's handshake reply (`Welcome`) before it tests whether the port is open."""
 
 
+class NotSent(NotReached):
+    """An error for a call that no node has received, so that the call can safely be repeated."""
+
+
 @dataclass(slots=True)
 class _InFlightCall:
     future: asyncio.Future[Answer]
     call: Call
     connection: ClientConnection
+    is_sent: bool = False  # false while large arguments are uploaded
     timer: asyncio.TimerHandle | None = None  # fires when the call is due to be resent
     listed_jobs: list[JobInfo] = field(default_factory=list[JobInfo])
 
@@ -494,7 +497,7 @@ class Client(Hub):
         connection = ClientConnection(self._context, endpoint, self._incarnation, tag, keyring, candidate.key)
         try:
             connection.open(handle_frame, reject)
-            connection.send([_HELLO])
+            connection.send([HELLO])
             async with asyncio.timeout(timeout_s):
                 await asyncio.wait([welcomed], timeout=PORT_PROBE_DELAY_S)
                 # Probe only after a delay, because a live node counts each probe as a rejected connection.
@@ -515,7 +518,9 @@ class Client(Hub):
         return connection, welcome
 
     def _on_disconnect(self, connection: ClientConnection, welcome: Welcome) -> None:
-        """Handle a lost connection: start a background check of whether the node's process has exited."""
+        """Handle a lost connection: end its uploads, and check in the background whether the node has exited."""
+        for in_flight in self._unsent_calls(connection.peer):
+            fail_waiter(in_flight.future, NotReached(f"the connection to node {welcome.member.name} was lost"))
         task = self._loop.create_task(self._probe_node(connection, welcome.member.name))
         self._probes.add(task)
         task.add_done_callback(self._probes.discard)
@@ -541,13 +546,21 @@ class Client(Hub):
                 self._fail_calls(NotReached(f"node {self._welcome.member.name} has stopped responding"))
             else:
                 self._unanswered_hellos += 1
-                self._send(self._require_connection(), [_HELLO])
+                self._send(self._require_connection(), [HELLO])
 
     def _fail_calls(self, error: Exception, connection: ClientConnection | None = None) -> None:
         """Fail the unanswered calls on `connection` with `error`. If `connection` is None, fail all calls."""
         for in_flight in self._in_flight.values():
             if connection in (None, in_flight.connection):
                 fail_waiter(in_flight.future, error)
+
+    def _unsent_calls(self, node: Incarnation | None) -> list[_InFlightCall]:
+        """Return the calls that wait for an upload to `node`."""
+        return [
+            in_flight
+            for in_flight in self._in_flight.values()
+            if not in_flight.is_sent and in_flight.connection.peer == node and not in_flight.future.done()
+        ]
 
     # --- sending calls ------------------------------------------------------------------------------------------------
 
@@ -630,6 +643,7 @@ class Client(Hub):
         and its deadline has not passed.
         """
         failed_at_s: float | None = None
+        may_have_run = False
         while True:
             connection = self._require_connection()
             if (
@@ -639,7 +653,8 @@ class Client(Hub):
             if connection is self._dead_connection:
                 failed_at_s = failed_at_s or self._loop.time()
                 if not await self._switch_node_until(connection, self._reconnect_until_s(call, failed_at_s)):
-                    raise NotReached(f"node {self._welcome.member.name} is gone, and no other node answers")
+                    problem = f"node {self._welcome.member.name} is gone, and no other node answers"
+                    raise NotReached(problem) if may_have_run else NotSent(problem)
                 continue
             if type(call) is Enqueue and call.steps and (refused := check_releases(call, [self._welcome.member])):
                 return refused  # An older node would drop the workflow's options without an error.
@@ -647,14 +662,15 @@ class Client(Hub):
                 return HistoryReplies([], [self._welcome.member.name])  # That node could not decode the call.
             try:
                 answer = await self._ask(connection, call)
-            except NotReached:
+            except NotReached as error:
                 if connection is self._connection:
                     self._suspect_connection = connection
                 failed_at_s = failed_at_s or self._loop.time()
-                if not _can_retry_on_other_node(call) or self._loop.time() >= self._reconnect_until_s(
-                    call, failed_at_s
-                ):
+                may_have_run = may_have_run or not isinstance(error, NotSent)
+                if may_have_run and not _can_retry_on_other_node(call):
                     raise
+                if self._loop.time() >= self._reconnect_until_s(call, failed_at_s):
+                    raise (NotReached if may_have_run else NotSent)(str(error)) from None
                 continue
             if not (isinstance(answer, Refused) and answer.reason is Refusal.LEAVING):
                 return answer
@@ -683,9 +699,12 @@ class Client(Hub):
         self._enqueues_in_flight += is_enqueue
         try:
             if type(call) is Enqueue:
-                await connection.upload(call)
-            if in_flight.future.done():  # the connection has failed during the upload
+                await connection.upload(call, in_flight.future)
+            if in_flight.future.done():  # during the upload, the node has begun to stop or the connection has failed
+                if isinstance(error := in_flight.future.exception(), NotReached):
+                    raise NotSent(str(error))
                 return in_flight.future.result()
+            in_flight.is_sent = True
             in_flight.timer = self._schedule_resend(ref, call, self._loop.time() + timeout_s)
             # Small enqueues share a frame. Queries do not, because a node replies to one frame with one frame, and
             # their replies might not fit.
@@ -752,6 +771,9 @@ class Client(Hub):
             if isinstance(message, ClientResponse) and message.ref == NOTIFICATION_REF:
                 if self._connection is not None and self._connection.peer == frame.sender:
                     self._suspect_connection = self._connection  # the node is stopping: send later calls to another
+                # The node would refuse these calls, and it may be gone before their uploads are complete.
+                for in_flight in self._unsent_calls(frame.sender):
+                    in_flight.future.set_result(message.answer)
             elif isinstance(message, ClientResponse) and message.ref in self._in_flight:
                 self._handle_response(self._in_flight[message.ref], message)
 

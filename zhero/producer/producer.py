@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
+from ..client import NotSent
 from ..cluster.cluster import is_gone
 from ..core.schema.ids import IdSource, JobId, display_id
 from ..core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue, Refusal, Refused
@@ -32,6 +33,8 @@ T = TypeVar("T")
 PICKUP_POLL_S = 0.05
 """The interval at which a producer checks whether a node has taken a job from the inbox."""
 ZHERO_RUN = "`zhero run`"
+_UNSENT_RETRIES = 3
+"""How often a producer chooses the way again for a call whose node has failed before the call was sent."""
 
 
 class _ProcessIds(Iterator[JobId]):
@@ -120,7 +123,9 @@ class Producer(Hub):
 
     # --- enqueue calls ------------------------------------------------------------------------------------------------
 
-    async def _enqueue_anywhere(self, session: Session, call: Enqueue, called_at_ns: int) -> Answer:
+    async def _enqueue_anywhere(
+        self, session: Session, call: Enqueue, called_at_ns: int, retries: int = _UNSENT_RETRIES
+    ) -> Answer:
         async with session.order:
             client = await self._choose_way(session)
             if client is not None and self._last_written is not None:  # this job must not overtake the earlier ones
@@ -132,6 +137,10 @@ class Producer(Hub):
             client.has_fallback = not self._writer.refusal()
         try:
             answer = await client.ask(call)
+        except NotSent as error:
+            if not retries:
+                raise NotReached(f"{error}; nothing was enqueued") from None
+            return await self._enqueue_anywhere(session, call, called_at_ns, retries - 1)
         except NotReached as error:
             raise NotReached(
                 f"{error}, so it is unknown whether job {display_id(call.jobs[0][0], call.key)} of task {call.task} "

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Callable
+from typing import Any
 
 import zmq
 
@@ -22,7 +23,7 @@ from ...codec import frames as wire
 from ...codec import packets
 from ...core.schema.members import Incarnation
 from ...core.schema.messages import Frame, Message
-from ...core.schema.requests import Enqueue
+from ...core.schema.requests import Answer, Enqueue, Hello
 from ...errors import NotReached
 from ..payload_registry import PayloadRegistry
 from .exchange import PayloadExchange
@@ -36,6 +37,7 @@ _RECONNECT_MAX_MS = 1_000
 _QUEUED_FRAMES_MAX = 10_000
 _BATCH_MAX_COUNT = 100
 """Maximum number of messages that `send_soon` puts into one frame."""
+HELLO = Hello(can_fetch_payloads=True)
 
 
 class ClientConnection:
@@ -152,10 +154,13 @@ class ClientConnection:
             with contextlib.suppress(zmq.Again):
                 self._socket.send(data)
 
-    async def upload(self, call: Enqueue) -> None:
+    async def upload(self, call: Enqueue, answer: asyncio.Future[Answer]) -> None:
         """Copy the large arguments of a call to the node, so that the call's time limit need not cover the transfer.
 
         The calls of one task return in the order in which they were made, even if only some have large arguments.
+
+        Args:
+            answer: The future of the call. The upload ends early if this future is done.
         """
         values, task = large_params(call), call.task
         if self.peer is None or self.is_old_peer or not (values or task in self._uploads):
@@ -163,8 +168,16 @@ class ClientConnection:
         self._upload_counts[task] += 1
         try:
             async with self._uploads.setdefault(task, asyncio.Lock()):
-                for value in () if self._is_closed else values:
-                    await self._exchange.preload(self.peer, value, shard_name_of(call), task)
+                for value in values:
+                    if self._is_closed or answer.done():
+                        break
+                    self.send([HELLO])  # A stopping node notifies only the clients that have recently sent a message.
+                    preload = asyncio.ensure_future(self._exchange.preload(self.peer, value, shard_name_of(call), task))
+                    try:
+                        endings: list[asyncio.Future[Any]] = [preload, answer]
+                        await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
+                    finally:
+                        preload.cancel()
         finally:
             self._upload_counts[task] -= 1
             if not self._upload_counts[task]:
