@@ -240,7 +240,7 @@ LINES: dict[str, LineMutation] = {
     "a window update is not sent": LineMutation(
         "P6",
         "dispatch.flow_control",
-        "                self._outbox.send_reliable(primary, WindowUpdate(None))",
+        "                self._outbox.send_reliable(primary, WindowUpdate(None, pool.name))",
         "                pass",
         "calm",
     ),

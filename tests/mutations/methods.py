@@ -122,8 +122,8 @@ def accept_without_keeping(put: Any, admission: Admission, shard_id: Any, call: 
     return Accepted([job for job, _ in call.jobs]), 0
 
 
-def assign_one_too_many(original: Any, dispatcher: Dispatcher, member: Any) -> int:
-    return int(original(dispatcher, member)) + 1
+def assign_one_too_many(original: Any, dispatcher: Dispatcher, member: Any, pool: Any) -> int:
+    return int(original(dispatcher, member, pool)) + 1
 
 
 def lose_a_dead_letter(original: Any, shard: Shard, entry: Any) -> None:
