@@ -18,7 +18,9 @@ def remembered(usage: PoolUsage) -> int:
 def test_finished_jobs_are_forgotten_on_a_worker_that_is_never_busy(peers):
     cluster = Cluster()
     for name, options in peers.items():
-        cluster.start(name, *cluster.peers, **options).define(T)
+        peer = cluster.start(name, *cluster.peers, **options)
+        peer.run_duration_ms = 1
+        peer.define(T)
     cluster.run(8_000)
     a = cluster.peers["a"]
     for _ in range(100):
