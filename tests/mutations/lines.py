@@ -337,6 +337,36 @@ LINES: dict[str, LineMutation] = {
         "                pass",
         "flowing",
     ),
+    # --- named queues, limits per host, expiry and failure handlers ---
+    "the queue that a caller chose is ignored": LineMutation(
+        "P3", "schema.policies", "if header.has_own_queue or task not in policies", "if task not in policies", "routed"
+    ),
+    "a pool accepts one job too many": LineMutation(
+        "P3",
+        "dispatch.assignments",
+        "pools.count(pool.name) - offered",
+        "pools.count(pool.name) - offered + 1",
+        "routed",
+    ),
+    "a limit per host counts only one node": LineMutation(
+        "P3", "dispatch.host_limits", 'limit.per == "host" and', "False and", "routed"
+    ),
+    "a deadline counts from the enqueue time": LineMutation(
+        "P3", "schema.records", "self.enqueued_at_ms + header.due_after_ms +", "self.enqueued_at_ms +", "routed"
+    ),
+    "a deadline is extended for the worker": LineMutation(
+        "P3", "dispatch.run_batches", "expires_at_ms - now_ms if", "expires_at_ms - now_ms + 60_000 if", "routed"
+    ),
+    "a dead letter gets no handler job": LineMutation(
+        "P1",
+        "dispatch.dispositions",
+        "append_final(log, DeadLettered(job, outcome, now_ms))",
+        "log.append(DeadLettered(job, outcome, now_ms))",
+        "routed",
+    ),
+    "a cancelled job gets a handler job": LineMutation(
+        "P3", "dispatch.failure_handlers", " if item[1].status is Status.LOST]", "]", "routed"
+    ),
 }
 
 

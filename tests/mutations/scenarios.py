@@ -93,12 +93,14 @@ SCENARIOS = {
     "absent": ABSENCE,
     "changing": HARD,
     "zones": ZONES,
+    "routed": DEATHS,
 }
 FEATURES: dict[str, tuple[Feature, ...]] = {
     "calendar": ("cron",),
     "limited": ("limits",),
     "flowing": ("flows",),
     "zones": ("zones",),
+    "routed": ("queues", "expiry", "handlers"),
     "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),
     "changing": ("unique", "checkpoints", "pauses", "deploys", "schedules"),
 }

@@ -185,6 +185,13 @@ FEATURE_SITUATIONS = (
 )
 """Situations that must occur at least once if `FEATURES_MIN_SEEDS` or more of the simulations use each feature."""
 
+ADDED_SITUATIONS = {
+    "queues": ("queue: job in a pool of its own", "queue: all slots taken", "limit: all permits of a host taken"),
+    "expiry": ("job expired", "retry expired", "job started by its deadline"),
+    "handlers": ("failure handler enqueued",),
+}
+"""For each of `ADDED_FEATURES`, the situations that must occur if `FEATURES_MIN_SEEDS` or more simulations use it."""
+
 ABSENCE_SITUATIONS = (
     "node returned after hours",
     "node replaced during an absence",

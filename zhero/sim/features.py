@@ -14,7 +14,7 @@ from typing import Literal, get_args
 
 from ..core.schema.constraints import LimitSpec, UniqueRule
 from ..core.schema.schedules import SCHEDULE_TASK
-from ..core.schema.values import TaskSpec
+from ..core.schema.values import FailureHandler, TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK
 from .scenario import Scenario
 from .tasks import MIXED_ENDS, SimTask
@@ -32,6 +32,9 @@ Feature = Literal[
     "join",
     "killers",
     "zones",
+    "queues",
+    "expiry",
+    "handlers",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -41,11 +44,16 @@ _SHARES = (0.0, 0.25, 0.4, 0.6, 0.9)
 """The probabilities with which a seed may use each feature."""
 _ZONES_PROBABILITY = 0.5
 """The probability that a cluster of several hosts has zones."""
+ADDED_FEATURES: tuple[Feature, ...] = ("queues", "expiry", "handlers")
+"""Features that are drawn separately, so that they do not change which other features a seed uses."""
+_ADDED_PROBABILITY = 0.3
+"""The probability that a seed with other features also uses one of `ADDED_FEATURES`."""
 _MODEL_PROBABILITY = 0.5
 """The probability that a single node without a disk uses no feature, so that the model can check every step."""
 
 _SHARED_LIMIT = LimitSpec("shared", running=2)
 _BY_TEXT = ("text",)
+_NOTIFY = FailureHandler("notify", ("job_id", "error"))
 
 FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
     "cron": (
@@ -95,6 +103,31 @@ FEATURE_TASKS: dict[Feature, tuple[SimTask, ...]] = {
             checkpoints=2,
         ),
     ),
+    "queues": (
+        SimTask(TaskSpec("transcode", queue="video"), run_ms=(20, 400), ends=MIXED_ENDS, retries=1),
+        SimTask(TaskSpec("newsletter", queue="mail"), run_ms=(0, 100)),
+        SimTask(TaskSpec("infer", limits=(LimitSpec("gpu", running=1, per="host"),)), run_ms=(20, 300)),
+        SimTask(
+            TaskSpec("resize", queue="video", limits=(LimitSpec("memory", running=1, per="node"),)),
+            run_ms=(20, 200),
+            ends=MIXED_ENDS,
+            retries=1,
+        ),
+    ),
+    "expiry": (
+        SimTask(TaskSpec("code", expires_ms=400), run_ms=(20, 300), ends=MIXED_ENDS, retries=2),
+        SimTask(TaskSpec("offer", expires_ms=1_500, limits=(LimitSpec("offer()", running=1),)), run_ms=(100, 600)),
+    ),
+    "handlers": (
+        SimTask(
+            TaskSpec("charge", on_failure=_NOTIFY),
+            run_ms=(1, 200),
+            ends=(("done", 3), ("raise", 4), ("time_out", 1), ("discard", 1), ("snooze", 1)),
+            retries=1,
+        ),
+        SimTask(TaskSpec("wire", once=True, on_failure=_NOTIFY), run_ms=(0, 800), ends=(("done", 3), ("raise", 1))),
+        SimTask(TaskSpec(_NOTIFY.task), run_ms=(0, 50), ends=MIXED_ENDS, retries=3),
+    ),
 }
 """The additional tasks of each feature that needs some."""
 
@@ -103,7 +136,11 @@ def draw_features(seed: int, scenario: Scenario, *, has_disks: bool, is_majority
     """Choose at random, from `seed`, which features a simulation uses."""
     rng = Random(f"features of {seed}")
     share = rng.choice(_SHARES)
-    features: list[Feature] = [feature for feature in ALL_FEATURES if feature != "zones" and rng.random() < share]
+    features: list[Feature] = [
+        feature for feature in ALL_FEATURES if feature not in ("zones", *ADDED_FEATURES) and rng.random() < share
+    ]
+    if features:
+        features.extend(item for item in ADDED_FEATURES if Random(f"{item} of {seed}").random() < _ADDED_PROBABILITY)
     if scenario.hosts > 1 and Random(f"use of zones of {seed}").random() < _ZONES_PROBABILITY:
         features.append("zones")
     if scenario.idle or (scenario.nodes == 1 and not has_disks and rng.random() < _MODEL_PROBABILITY):

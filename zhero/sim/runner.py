@@ -18,13 +18,14 @@ from functools import partial
 
 from .coverage import (
     ABSENCE_SITUATIONS,
+    ADDED_SITUATIONS,
     COMMON_SITUATIONS,
     DISK_SITUATIONS,
     FEATURE_SITUATIONS,
     RARE_SITUATIONS,
     exemptions_in,
 )
-from .features import ALL_FEATURES, Feature
+from .features import ADDED_FEATURES, ALL_FEATURES, Feature
 from .simulation import DiskMode, Simulation
 from .trace import InvariantViolation
 
@@ -163,7 +164,8 @@ class SeedSummary:
         if disks_count < self.seeds_count:  # only simulations without disks compare a single node with the model
             required += [*COMMON_SITUATIONS, *(RARE_SITUATIONS if self.seeds_count >= RARE_COVERAGE_MIN_SEEDS else ())]
         used = {feature for feature in ALL_FEATURES if self.feature_counts[feature] >= FEATURES_MIN_SEEDS}
-        required += FEATURE_SITUATIONS if used | {"absences"} == set(ALL_FEATURES) else ()
+        required += FEATURE_SITUATIONS if used | {"absences", *ADDED_FEATURES} == set(ALL_FEATURES) else ()
+        required += [name for feature in ADDED_FEATURES if feature in used for name in ADDED_SITUATIONS[feature]]
         required += ABSENCE_SITUATIONS if "absences" in used else ()
         return [name for name in required if not self.coverage[name]]
 
@@ -183,7 +185,9 @@ class SeedSummary:
     def format_lines(self) -> Iterator[str]:
         """Yield the coverage table, the exemptions that were used, and the totals."""
         width = max(map(len, COMMON_SITUATIONS))
-        for name in [*COMMON_SITUATIONS, *RARE_SITUATIONS, *FEATURE_SITUATIONS, *ABSENCE_SITUATIONS, *DISK_SITUATIONS]:
+        added = [name for names in ADDED_SITUATIONS.values() for name in names]
+        of_features = [*FEATURE_SITUATIONS, *added, *ABSENCE_SITUATIONS]
+        for name in [*COMMON_SITUATIONS, *RARE_SITUATIONS, *of_features, *DISK_SITUATIONS]:
             yield f"{name:<{width}} {self.coverage[name]:>9}"
         yield "seeds per feature: " + ", ".join(f"{name} {self.feature_counts[name]}" for name in ALL_FEATURES)
         yield from format_exemptions(self.coverage)

@@ -42,6 +42,7 @@ from .features import ALL_FEATURES, Feature, draw_features
 from .processes.address import SimAddress
 from .processes.callers import SimClient, SimLocalCaller
 from .processes.node import SimNode, SimObserver
+from .processes.pools import draw_pools
 from .processes.zones import draw_zones
 from .scenario import LARGE_CLUSTER_COUNT, DiskScenario, Scenario
 from .tasks import ENQUEUED_TASKS, SimTask
@@ -195,6 +196,8 @@ class Simulation:
             advertised = rng.random() < scenario.advertised
             specs, workers = self._draw_tasks_and_workers(is_first=not addresses)
             addresses.append(SimAddress(name, rng.randrange(scenario.hosts), clock, specs, workers, advertised))
+            if "queues" in self.features:
+                addresses[-1].pools, addresses[-1].shared_host = draw_pools(rng), addresses[-1].host
             self.network.hosts[name] = addresses[-1].host
             if advertised:
                 self.network.advertised[addresses[-1].endpoint] = None
@@ -300,6 +303,8 @@ class Simulation:
             disk=address.disk,
             has_join="join" in self.features,
             zone=address.zone,
+            pools=address.pools,
+            shared_host=address.shared_host,
             durable_disk=address.durable_disk,
             # A node learns of an older local node only through the discovery directory.
             has_older_node=scenario.has_discovery

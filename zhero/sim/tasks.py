@@ -11,9 +11,13 @@ from random import Random
 from typing import Any, Literal, cast
 
 from ..codec.values import encode
+from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status, TaskSpec
 
 RunEnd = Literal["done", "raise", "time_out", "crash", "snooze", "discard"]
+
+QUEUES = (DEFAULT_QUEUE, "video", "mail")
+"""The queues that tasks and callers choose from."""
 
 _FAILURE_STATUS: dict[RunEnd, Status] = {"raise": Status.FAILED, "time_out": Status.TIMED_OUT, "crash": Status.CRASHED}
 

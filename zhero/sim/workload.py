@@ -44,8 +44,8 @@ from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobState, TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 from .environment.calendar import next_cron_time
-from .features import FEATURE_TASKS, Feature
-from .tasks import ENQUEUED_TASKS, PERIODIC_TASKS, SimTask
+from .features import ADDED_FEATURES, FEATURE_TASKS, Feature
+from .tasks import ENQUEUED_TASKS, PERIODIC_TASKS, QUEUES, SimTask
 
 CRASH_DELAY_MS = 2_000
 """The simulated `crash_delay`. It is short, so that the longest wait of a suspect fits into a simulation."""
@@ -178,10 +178,11 @@ class Workload:
         self._wall_clock_ms = wall_clock_ms
         self._definitions: dict[str, ScheduleDefinition] = {}  # runtime schedule -> its last definition
         self._long_delays_left = _LONG_DELAYS_MAX_COUNT
+        handlers = [task.spec.on_failure.task for task in feature_tasks if task.spec.on_failure is not None]
         self._enqueued_tasks = [
             sim_task
             for sim_task in self.sim_tasks
-            if not sim_task.spec.is_periodic and sim_task.spec.name not in (WORKFLOW_TASK, SCHEDULE_TASK)
+            if not sim_task.spec.is_periodic and sim_task.spec.name not in (WORKFLOW_TASK, SCHEDULE_TASK, *handlers)
         ]
         self._periodic = [sim_task.spec.name for sim_task in self.sim_tasks if sim_task.spec.is_periodic]
         generators: list[tuple[Callable[[IdSource], Call], float]] = [
@@ -221,6 +222,11 @@ class Workload:
         self._limited = [sim_task.spec.name for sim_task in feature_tasks if sim_task.spec.limits]
         if self._limited:
             generators.append((self._enqueue_over_limit, 4))
+        self._features = features
+        added = [task.spec.name for feature in ADDED_FEATURES if feature in features for task in FEATURE_TASKS[feature]]
+        self._with_options = [name for name in added if name not in handlers]
+        if self._with_options:
+            generators.append((self._enqueue_with_options, 3 * len(self._with_options) + 4))
         if not is_single_node and any(sim_task.spec.name == WORKFLOW_TASK for sim_task in self.sim_tasks):
             generators.append((self._enqueue_workflow, 40))
         self._generators = [generator for generator, _ in generators]
@@ -404,6 +410,17 @@ class Workload:
         return self._build_enqueue(
             [ids.take() for _ in range(self._rng.randint(3, 8))], task=self._rng.choice(self._limited)
         )
+
+    def _enqueue_with_options(self, ids: IdSource) -> Call:
+        """Return a call that enqueues jobs with a queue, a deadline or a failure handler. Some choose their own."""
+        rng = self._rng
+        jobs, delay_ms = [ids.take() for _ in range(rng.randint(1, 4))], rng.choice((0, 0, rng.randint(1, 3_000)))
+        call = self._build_enqueue(jobs, delay_ms, rng.choice(self._with_options))
+        if "queues" in self._features and rng.random() < 0.3:
+            call.queue = rng.choice(QUEUES)
+        if "expiry" in self._features and rng.random() < 0.3:
+            call.expires_ms = rng.choice((1, 100, 1_000, 8_000))
+        return call
 
     def _draw_invalid_call(self, ids: IdSource) -> Call:
         """Return a random invalid call, which the node must refuse."""

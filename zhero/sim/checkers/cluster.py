@@ -31,6 +31,8 @@ from .copies import JobCopies
 from .crashes import CrashChecker
 from .definitions import DefinitionHistory
 from .disk_history import DiskHistory
+from .expiry import ExpiryChecker
+from .failure_handlers import FailureHandlerChecker
 from .fault_history import FaultHistory
 from .job_history import JobHistories
 from .limits import LimitChecker
@@ -42,6 +44,7 @@ from .pauses import PauseChecker
 from .placement import PlacementChecker
 from .preconditions import PreconditionChecker
 from .primaries import PrimaryChecker
+from .queues import QueueChecker
 from .quorum import QuorumChecker
 from .replies import ReplyChecker
 from .runs import RunChecker, fault_window_us
@@ -90,6 +93,9 @@ class ClusterChecker:
         self.runtime_schedule_checker = RuntimeScheduleChecker(limit_checker.backups, staleness, coverage)
         self.crash_checker = CrashChecker(fault_history, limit_checker, coverage)
         self.loss_report_checker = LossReportChecker(fault_history, coverage)
+        self.queue_checker = QueueChecker(definitions, failover_us, coverage)
+        self.expiry_checker = ExpiryChecker(specs, fault_history, scenario, coverage)
+        self.failure_handler_checker = FailureHandlerChecker(specs, histories, coverage)
         self._coverage = coverage
         self._now_us = network.routes.now_us
         self._owner: SimNode | None = None
@@ -119,6 +125,8 @@ class ClusterChecker:
                 self.crash_checker.on_event(effect.event)
                 if isinstance(effect.event, ShardLost):
                     self.loss_report_checker.on_report(node, effect.event, step.at_us)
+        self.queue_checker.after_step(node, step)
+        self.expiry_checker.after_step(node, step)
         if step.method != "define" and not step.is_about_jobs:
             self.change_checker.after_step(node, step)  # An ack can commit a change.
             return
@@ -138,6 +146,7 @@ class ClusterChecker:
                 self.runtime_schedule_checker.on_call(call, step.at_us)
             self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
+        self.failure_handler_checker.after_step(node, step)
         answered = self.histories.after_step(node, step)
         self.limit_checker.after_step(node, step)
         self.change_checker.after_step(node, step)
@@ -145,6 +154,7 @@ class ClusterChecker:
         self.runtime_schedule_checker.after_step(step)
         for history in self.histories.finished_in_step:
             self.run_checker.on_job_finished(history)
+            self.expiry_checker.on_job_finished(history)
             if history.scope == "all" and not history.parent and not history.number:
                 self.broadcast_checker.on_job_finished(node, history, step.at_us)
         for caller, call, since_us, answer in answered:
@@ -187,6 +197,8 @@ class ClusterChecker:
         assert history is not None
         self._coverage["workflow step started"] += bool(history.flow)
         self.precondition_checker.on_run_start(history, run, primaries, at_us)
+        self.queue_checker.on_run_start(history, run, node, at_us)
+        self.expiry_checker.on_run_start(history, run, node, at_us)
         self.crash_checker.on_run_start(history, run, at_us)
         self.checkpoint_checker.on_run_start(history, run, at_us)
         self.unique_checker.on_run_start(history, run, at_us)
@@ -231,7 +243,10 @@ class ClusterChecker:
     def _check_full_disk(self, node: SimNode, step: TraceStep) -> None:
         """Check that a node with a full disk accepts no new job. Running jobs may still finish."""
         for _, entry in step.entries:
-            if isinstance(entry, Put) and entry.header.task != SCHEDULE_TASK:  # Existing schedules keep running.
+            # Existing schedules keep running, and a job that fails gets its handler.
+            if isinstance(entry, Put) and not (
+                entry.header.task == SCHEDULE_TASK or self.failure_handler_checker.is_handler(entry.header.task)
+            ):
                 raise InvariantViolation(f"P7: {node.address} accepted a job while its disk is full", entry.jobs[0][0])
             self._coverage["job finished on a full disk"] += isinstance(entry, Done)
 

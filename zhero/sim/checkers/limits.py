@@ -41,7 +41,8 @@ _SLACK = 1.1
 class _LimitUsage:
     """The current usage of one concurrency limit or rate limit.
 
-    If a limit applies separately to each value of a task argument, each value has its own `_LimitUsage`.
+    If a limit applies separately to each value of a task argument, each value has its own `_LimitUsage`. So has
+    each host or node, for a limit per host or per node.
 
     Attributes:
         runs: The time at which each running job was assigned.
@@ -83,10 +84,12 @@ class LimitChecker:
         self._coverage = coverage
         self._usages: dict[tuple[str, bytes], _LimitUsage] = {}
 
-    def _get_usages(self, task: str, params: bytes) -> list[_LimitUsage]:
+    def _get_usages(self, task: str, params: bytes, node: SimNode | None = None) -> list[_LimitUsage]:
         found: list[_LimitUsage] = []
         for limit in self._limits.get(task, {}).values():
             value = (read_param(params, limit.by) or b"") if limit.by else b""
+            if limit.per and node is not None:
+                value = node.engine.me.host.encode() if limit.per == "host" else node.incarnation.node
             found.append(self._usages.setdefault((limit.name, value), _LimitUsage(limit)))
         return found
 
@@ -112,7 +115,7 @@ class LimitChecker:
         Raises:
             InvariantViolation: The job exceeds a concurrency limit or breaks strict ordering.
         """
-        for usage in self._get_usages(run.header.task, run.params):
+        for usage in self._get_usages(run.header.task, run.params, node):
             usage.runs = {key: since for key, since in usage.runs.items() if _holds_permit(*key)}
             usage.awaiting_retry.pop(run.job, None)
             usage.started.add(run.job)
@@ -135,6 +138,9 @@ class LimitChecker:
                     run.job,
                 )
             self._coverage["limit: all permits taken"] += len(usage.runs) == limit.running
+            self._coverage["limit: all permits of a host taken"] += (
+                limit.per == "host" and len(usage.runs) == limit.running
+            )
 
     def _require_exemption(self, usage: _LimitUsage, message: str, job: JobId) -> None:
         since_us = min([*usage.runs.values(), *usage.awaiting_retry.values()]) - self._fault_window_us
@@ -153,7 +159,7 @@ class LimitChecker:
 
     def on_run_end(self, run: Run, node: SimNode, report: RunReport, at_us: int) -> None:
         """Stop counting a job against its concurrency limits, because it has finished running."""
-        for usage in self._get_usages(run.header.task, run.params):
+        for usage in self._get_usages(run.header.task, run.params, node):
             usage.runs.pop((run.job, node), None)
             if usage.limit.in_order and runs_again(report):
                 usage.awaiting_retry[run.job] = at_us

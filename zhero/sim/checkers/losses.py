@@ -7,7 +7,7 @@ of these conditions hold:
 - The faults came too quickly for the cluster to make new copies (see `FaultHistory.may_be_lost`). Without this
   condition, a cluster that fails to replicate a job could lose it in a single fault.
 
-A job whose task no live member can run is allowed to wait forever.
+A job whose task no live member can run, or whose queue no such member serves, is allowed to wait forever.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from ...core.jobs.shard import Shard
 from ...core.schema.ids import JobId
 from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import JobState
+from ...core.schema.workflows import WORKFLOW_TASK
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation
@@ -178,7 +179,8 @@ class LossChecker:
             return info.node is not None and any(node.incarnation.node == info.node.node for node in live_nodes)
         able_nodes = [node for node in live_nodes if info.task in node.observed.specs and node.observed.capacity]
         if info.node is None:
-            return bool(able_nodes)
+            is_routed = info.scope != "all" and info.task not in (WORKFLOW_TASK, SCHEDULE_TASK)
+            return any(not is_routed or node.executor.pools.pool_of(info.queue) is not None for node in able_nodes)
         # Only the chosen member can run a child job, even if the job is retried as a dead letter.
         targets = [node for node in live_nodes if node.incarnation == info.node]
         return not targets or targets[0] in able_nodes

@@ -315,18 +315,19 @@ class MembershipChecker:
             A description of the problem, or an empty string if there is no such member.
         """
         nodes = list(live_nodes)
-        for node, primary in itertools.permutations(nodes, 2):
+        pairs = itertools.permutations(nodes, 2)
+        for node, primary, pool in [(*pair, pool) for pair in pairs for pool in pair[0].executor.pools.names]:
             stream = self._streams.get((node.incarnation, primary.incarnation))
             outgoing = reversed(stream.messages) if stream is not None else ()
             window = next(
                 (
                     message.window
                     for message in outgoing
-                    if isinstance(message, (ReturnJobs, WindowUpdate, RunsFinished))
+                    if isinstance(message, (ReturnJobs, WindowUpdate, RunsFinished)) and message.pool == pool
                 ),
                 None,
             )
-            if window == 0 and node.observed.capacity and not (idle and node.executor.is_full):
+            if window == 0 and node.observed.capacity and not (idle and node.executor.is_full(pool)):
                 return f"{node.address} has worker slots, but reported to {primary.address} that it cannot take jobs"
         return ""
 

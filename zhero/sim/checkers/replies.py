@@ -209,7 +209,8 @@ class ReplyChecker:
             )
             is_valid = bool(was_requested) or history.number > 0
         elif status in (Status.SKIPPED, Status.LOST):
-            is_valid = status is Status.LOST or history.scope == "all" or history.is_cleanup
+            # `ExpiryChecker` checks whether a job was allowed to expire.
+            is_valid = status is Status.LOST or history.scope == "all" or history.is_cleanup or outcome.is_expired
         else:
             is_valid = any(
                 run_record.report is not None and run_record.report.outcome == outcome for run_record in history.runs

@@ -36,6 +36,7 @@ LINGER_US = 200_000
 _DIAL_US = (200, 10_000)
 _REDIAL_US = (100_000, 400_000)
 _SLOW_JOIN_US = 300_000
+_FIRST_PORT = 7040
 _PROBE_US = 1_000_000
 _HINT_US = (100, 50_000)
 _LATE_HINT_US = 5_000_000
@@ -59,9 +60,20 @@ class SimProcess(Protocol):
         ...
 
 
+def endpoint_of(address: str, machine: int | None = None, *, is_heartbeat: bool = False) -> str:
+    """Return an endpoint of an address such as "web-1".
+
+    With `machine`, the engines see that the addresses on that machine have one host, and tell them apart by the port.
+    """
+    if machine is None:
+        return f"tcp://{address}:{_FIRST_PORT + is_heartbeat}"
+    return f"tcp://machine-{machine}:{_FIRST_PORT + 2 * int(address.removeprefix('web-')) + is_heartbeat}"
+
+
 def address_of(endpoint: str) -> str:
-    """Return the host part of an endpoint, such as "web-1" for "tcp://web-1:7040"."""
-    return endpoint.removeprefix("tcp://").partition(":")[0]
+    """Return the address that has an endpoint, such as "web-1" for "tcp://web-1:7040"."""
+    host, _, port = endpoint.removeprefix("tcp://").partition(":")
+    return f"web-{(int(port) - _FIRST_PORT) // 2}" if host.startswith("machine-") else host
 
 
 class SimNetwork:

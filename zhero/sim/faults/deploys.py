@@ -1,4 +1,4 @@
-"""Deploys new versions of the task definitions, with other periods, priorities and limits.
+"""Deploys new versions of the task definitions, with other periods, priorities, limits and queues.
 
 A deploy reaches the addresses one after another, so the members run different versions for a while. A running process
 reloads its tasks, and every later process at the address starts with the new version.
@@ -14,8 +14,10 @@ from random import Random
 from typing import Protocol
 
 from ...core.schema.constraints import LimitSpec
+from ...core.schema.queues import DEFAULT_QUEUE
 from ...core.schema.values import TaskSpec
 from ..processes.address import SimAddress
+from ..tasks import QUEUES
 from ..workload import Workload
 
 DEPLOY_EVERY_MS = 7_000
@@ -69,6 +71,7 @@ class Deployer:
                 frequency_ms=int(spec.frequency_ms * rng.choice(_PERIOD_FACTORS)),
                 priority=rng.choice((spec.priority, spec.priority, 20)),
                 limits=_draw_limits(spec, limits, rng),
+                queue=spec.queue if spec.queue == DEFAULT_QUEUE else rng.choice(QUEUES),
             )
             simulation.workload.sim_tasks[number] = replace(simulation.workload.sim_tasks[number], spec=changed)
 

@@ -8,8 +8,10 @@ from ...core.schema.ids import NodeId
 from ...core.schema.values import TaskSpec
 from ..environment.clock import SimClock
 from ..environment.disk import SimDisk
+from ..environment.network import endpoint_of
 from .callers import SimLocalCaller
 from .node import SimNode
+from .pools import SimPools
 
 
 @dataclass(slots=True)
@@ -31,6 +33,8 @@ class SimAddress:
         zone: The zone that the processes declare, or an empty string.
         durable_disk: Whether the processes declare that their disk, if they have one, outlives them.
         stays_away: Whether the node is in a long absence, so that it does not restart when the faults end.
+        pools: The slot pools of the processes.
+        shared_host: The number of the machine, if the endpoint names the machine instead of the address.
     """
 
     name: str
@@ -48,11 +52,13 @@ class SimAddress:
     zone: str = ""
     durable_disk: bool = True
     stays_away: bool = False
+    pools: SimPools = field(default_factory=SimPools)
+    shared_host: int | None = None
 
     @property
     def endpoint(self) -> str:
         """The endpoint at which a process at this address receives frames."""
-        return f"tcp://{self.name}:7040"
+        return endpoint_of(self.name, self.shared_host)
 
     @property
     def live_node(self) -> SimNode | None:

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from random import Random
 
 from ...codec.values import encode
 from ...core.schema.ids import JobId
-from ...core.schema.values import Disposition, Outcome, Run, RunReport, Status, interrupted_report
+from ...core.schema.values import Disposition, Outcome, Run, RunReport, Status, expired_report, interrupted_report
 from ..tasks import SimTask
 from ..trace import InvariantViolation
+from .pools import SimPools
 
 CallLater = Callable[[int, Callable[[], None]], None]
 """A function that schedules an action to run after a number of microseconds."""
@@ -33,8 +35,8 @@ class SimExecutor:
 
     Args:
         wake: Requests a loop iteration, in which the node collects the executor's reports.
-        slots: The number of jobs that run concurrently.
-        window: The number of additional jobs that the executor accepts in advance.
+        slots: The number of jobs that run concurrently in the main pool. With 0, no pool starts a job.
+        window: The number of additional jobs that each pool accepts in advance.
         on_run: Called when a job actually starts running, and again when it finishes.
         save: Called when a job saves a checkpoint.
     """
@@ -49,7 +51,9 @@ class SimExecutor:
         window: int,
         on_run: RunCallback,
         save: SaveCallback,
+        pools: SimPools,
     ) -> None:
+        self.pools = pools
         self._save = save
         self.slots = slots
         self.window = window
@@ -67,19 +71,40 @@ class SimExecutor:
         self.unreported: set[JobId] = set()  # jobs whose end was not yet reported when the node left
         self.never_started: set[tuple[JobId, int]] = set()  # job and attempt of runs interrupted while queued
         self._reported: deque[RunReport] = deque(maxlen=20)
+        self._late: set[JobId] = set()  # queued jobs whose deadline has passed
+        self.max_capacities = {pool: self.capacity_of(pool) for pool in pools.names}
 
     @property
     def capacity(self) -> int:
-        return self.slots + self.window if self.slots else 0
+        return sum(map(self.capacity_of, self.pools.names))
 
-    @property
-    def is_full(self) -> bool:
-        return len(self._running) >= self.slots
+    def capacity_of(self, pool: str) -> int:
+        return self._slots_of(pool) + self.window if self.slots else 0
+
+    def _slots_of(self, pool: str) -> int:
+        return self.pools.named.get(pool, self.slots) if self.slots else 0
+
+    def is_full(self, pool: str) -> bool:
+        return sum(run.pool == pool for run in self._running.values()) >= self._slots_of(pool)
+
+    def jobs_count(self, pool: str) -> int:
+        """Return the number of running and queued jobs in a pool."""
+        return sum(run.pool == pool for run in (*self._running.values(), *self._queued))
 
     def submit(self, runs: list[Run]) -> None:
         """Start the jobs now, or as soon as worker slots are free."""
         self._queued.extend(runs)
+        for run in runs:
+            self._late.discard(run.job)
+            if run.expires_in_ms is not None and run.expires_in_ms > 0:
+                self._call_later(1000 * run.expires_in_ms, partial(self._mark_late, run))
+            elif run.expires_in_ms is not None:
+                self._mark_late(run)
         self._fill_slots()
+
+    def _mark_late(self, run: Run) -> None:
+        if any(queued is run for queued in self._queued):
+            self._late.add(run.job)
 
     def stop_starting(self) -> None:
         """Drop the queued jobs that have not started. Call this method when the node has left the cluster."""
@@ -118,6 +143,7 @@ class SimExecutor:
         """Change the number of worker slots, and start queued jobs if slots have become free."""
         # The number also changes in a real executor, which gains a slot while one of its jobs awaits another job.
         self.slots = slots
+        self.max_capacities = {pool: max(old, self.capacity_of(pool)) for pool, old in self.max_capacities.items()}
         self._fill_slots()
         self._wake()
 
@@ -154,8 +180,12 @@ class SimExecutor:
         return finished
 
     def _fill_slots(self) -> None:
-        while self._queued and len(self._running) < self.slots:
-            self._start_run(self._queued.popleft())
+        while (run := next((run for run in self._queued if not self.is_full(run.pool)), None)) is not None:
+            self._queued.remove(run)
+            if run.job in self._late:
+                self._report(expired_report(run))
+            else:
+                self._start_run(run)
 
     def _start_run(self, run: Run) -> None:
         if run.job in self._running:

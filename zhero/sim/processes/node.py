@@ -56,7 +56,7 @@ from ...core.schema.values import Run, RunReport, TaskSpec
 from ..environment.calendar import WALL_CLOCK_STEP_MS, next_cron_time
 from ..environment.clock import SimClock
 from ..environment.disk import SimDisk, SimJournalThread
-from ..environment.network import SimNetwork
+from ..environment.network import SimNetwork, endpoint_of
 from ..model.invariants import (
     EngineChecker,
     FairnessChecker,
@@ -76,6 +76,7 @@ from .executor import SimExecutor
 from .heartbeat import SimHeartbeat
 from .loop import SimLoop
 from .observed import ObservedState
+from .pools import SimPools
 from .sockets import SimSockets
 
 STEPS_MAX_COUNT = 400_000
@@ -146,6 +147,8 @@ class SimNode:
         zone: The node's zone, or an empty string.
         durable_disk: Whether the node declares that its disk, if it has one, outlives it.
         has_older_node: Whether another node of the cluster was already running on this host. See `Engine`.
+        pools: The node's slot pools. By default, one pool serves all queues.
+        shared_host: See `SimAddress`.
     """
 
     def __init__(
@@ -164,6 +167,8 @@ class SimNode:
         durable_disk: bool = True,
         has_older_node: bool = False,
         has_join: bool = False,
+        pools: SimPools | None = None,
+        shared_host: int | None = None,
     ) -> None:
         rng, options = simulation.rng, simulation.options
         self.address = address
@@ -178,7 +183,9 @@ class SimNode:
         self.abandoned_calls: set[int] = set()  # references of the calls that their callers no longer wait for
         self.loop = SimLoop(simulation, self._tick)
         self._simulation = simulation
-        endpoint, heartbeat_endpoint = f"tcp://{address}:7040", f"tcp://{address}:7041"
+        endpoint = endpoint_of(address, shared_host)
+        heartbeat_endpoint = endpoint_of(address, shared_host, is_heartbeat=True)
+        pools = pools or SimPools()
         self.disk = disk
         self.has_lost_disk = False
         self._saves: dict[int, Callable[[], None]] = {}  # reference of a checkpoint call -> continuation of its run
@@ -218,6 +225,7 @@ class SimNode:
             values=VALUES,
             schedules=SCHEDULES,
             decode_part=decode_part,
+            pools=pools.names,
         )
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)
@@ -225,7 +233,7 @@ class SimNode:
         self.is_founder = self.engine.has_joined  # whether it started a cluster instead of joining one
         by_name = {sim_task.spec.name: sim_task for sim_task in sim_tasks}
         self.executor = SimExecutor(
-            rng, by_name, simulation.call_later, self._wake, workers, options.window, self._on_run, self._save
+            rng, by_name, simulation.call_later, self._wake, workers, options.window, self._on_run, self._save, pools
         )
         self.observed = ObservedState(simulation.coverage)
         self.job_model = JobModel(self.engine, options.limits, simulation.coverage, self.profile.answer_ms)
@@ -484,10 +492,16 @@ class SimNode:
         capacity = self.executor.capacity
         if capacity != self._capacity:
             self._capacity = capacity
+            self._run_step("capacity", capacity, self._set_capacities)
+
+    def _set_capacities(self, now_ms: int) -> list[Effect]:
+        effects: list[Effect] = []
+        names = self.executor.pools.names
+        for pool in names:
+            capacity = self.executor.capacity_of(pool)
             prefetch_count = min(capacity, self._prefetch_count)
-            self._run_step(
-                "capacity", capacity, lambda now_ms: self.engine.set_capacity(capacity, now_ms, prefetch_count)
-            )
+            effects += self.engine.set_capacity(capacity, now_ms, prefetch_count, pool=pool, more=pool != names[-1])
+        return effects
 
     def _tick(self) -> None:
         """Call the engine's `tick` method until the engine has processed all timeouts that are due.
