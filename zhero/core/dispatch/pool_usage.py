@@ -24,7 +24,14 @@ class PoolUsage:
 
     def add(self, pool: SlotPool, jobs: list[JobId]) -> None:
         """Record that `jobs` have just been assigned to `pool`."""
-        self._pool_by_job.setdefault(pool.incarnation, {}).update(dict.fromkeys(jobs, pool.name))
+        worker, shards = pool.incarnation, [log.shard for log in self._shards.logs]
+        known = self._pool_by_job.setdefault(worker, {})
+        known.update(dict.fromkeys(jobs, pool.name))
+        # `counts` also drops the finished jobs, but the dispatcher calls it only for a busy, remote worker.
+        if len(known) > 2 * sum([shard.assigned_counts.get(worker, 0) for shard in shards]):
+            self._pool_by_job[worker] = {
+                job: known[job] for shard in shards for job in shard.assigned_to(worker, known)
+            }
 
     def forget_member(self, incarnation: Incarnation) -> None:
         self._pool_by_job.pop(incarnation, None)
