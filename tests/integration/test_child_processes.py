@@ -50,7 +50,7 @@ async def read(file: Path) -> str:
 @pytest.mark.parametrize("returns", [True, False])
 @on_a_node
 async def test_timeout_raises_in_the_job_and_counts_whatever_it_does(tmp_path: Path, returns: bool) -> None:
-    before = await run(tasks.pids)  # so that startup does not count towards the timeout
+    before = await run(tasks.pids)
     with pytest.raises(zhero.JobTimedOut) as failed:
         await run(tasks.times_out, str(tmp_path), returns)
     assert returns or failed.value.remote_traceback.endswith("time.sleep(1000)\nzhero.errors.Interrupted: timeout\n")
@@ -249,7 +249,7 @@ def test_jobs_from_children_that_exit_at_once_are_distinct_and_run() -> None:
 
 
 def test_large_argument_and_result_arrive_unchanged() -> None:
-    data = os.urandom(2_000_000)
+    data = os.urandom(16 * 2**20)
 
     async def scenario() -> None:
         async with zhero.Node(TASKS, data_dir="none", max_payload=len(data) + 100):

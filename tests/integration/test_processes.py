@@ -426,9 +426,6 @@ def test_dead_idle_child_is_replaced(module: Path) -> None:
             before = await harness.result("pid")
             os.kill(before, signal.SIGKILL)
             await until(lambda: is_gone(before))
-            # If the pool has not yet noticed that the child died, the next job goes to it and crashes.
-            finished = await harness.run("pid")
-            assert finished.outcome.status in (Status.SUCCEEDED, Status.CRASHED)
             assert await harness.result("pid") != before
 
     asyncio.run(scenario())
@@ -444,7 +441,6 @@ def test_stopping_a_job_kills_the_job_process_and_all_subprocesses(module: Path,
     async def scenario() -> None:
         pids: list[int] = []
         async with Harness(module, workers=2, timeout_ms=6000 if how == "timeout" else None) as harness:
-            # so that child startup does not count towards the timeout
             await asyncio.gather(harness.run("pid"), harness.run("pid"))
             files = tmp_path / "one", tmp_path / "two"
             jobs = [harness.submit("sleeps", file=str(files[0])), harness.submit("starts_another", file=str(files[1]))]

@@ -50,6 +50,7 @@ from ...views.log import printable
 from ..cron import format_timestamp
 from . import stacks
 from .caller_thread import CallerThread
+from .children.connection import WITHDRAWN
 from .children.pool import ProcessPool
 from .context import ON_PROGRESS, ON_SAVE, PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save
 from .coroutines import CoroutineRunner, Suspended
@@ -400,7 +401,8 @@ class Executor:
     def take_started(self) -> list[JobId]:
         """Return the ids of the jobs that have started since the last call of this method.
 
-        A coroutine job that succeeded without ever yielding to the event loop is not included.
+        A coroutine job that succeeded without ever yielding to the event loop is not included. A job in a child
+        process starts when the child has imported the task.
         """
         taken, self.started = self.started, []
         self._is_wake_pending = False
@@ -569,7 +571,9 @@ class Executor:
                     now = yielded_at = monotonic()
                     continue
                 run = queue.popleft()
-                if self._start_by and self._expire_if_late(run):
+                start_by = self._start_by.pop(run.job, None) if self._start_by else None
+                if start_by is not None and monotonic() >= start_by:
+                    self._report_unstarted(expired_report(run))
                     continue
                 handler = self._handlers.get(run.header.task)
                 if handler is None:
@@ -578,7 +582,7 @@ class Executor:
                 if run.header.carried and self._skip_if_late(run):
                     continue
                 active = self._active[run.job] = _ActiveRun(run, self._node, handler, worker, slots, now)
-                if handler.timeout_ms is not None:
+                if handler.timeout_ms is not None and handler.mode != "process":  # see `_try_begin_in_child`
                     active.deadline = now + handler.timeout_ms / 1000
                     self._arm_timer(active.deadline)
                 try:
@@ -591,8 +595,7 @@ class Executor:
                         else:
                             result = first_step
                     else:
-                        self._report_started(active)
-                        result = await self._run_off_loop(active)
+                        result = await self._run_off_loop(active, start_by)
                 except GeneratorExit:  # this coroutine is being torn down with its loop
                     raise
                 except KeyboardInterrupt as error:  # let it reach the loop as usual, but report the job first
@@ -607,6 +610,9 @@ class Executor:
                     active.is_finished = True
                     if not active.has_slot:
                         has_slot = slots.finish_run(active)
+                if handler.mode == "process" and (unstarted := self._unstarted_report(active, result)) is not None:
+                    self._report_unstarted(unstarted)
+                    return  # this worker may have been cancelled, so a new one takes over
                 now = monotonic()
                 elapsed_s = now - active.started_at
                 slots.mean_s += (elapsed_s - slots.mean_s) * _MEAN_WEIGHT
@@ -640,12 +646,13 @@ class Executor:
             if has_slot:
                 slots.release()
 
-    async def _run_off_loop(self, active: _ActiveRun) -> CallResult:
+    async def _run_off_loop(self, active: _ActiveRun, start_by: float | None) -> CallResult:
         """Run a job in a thread or in a child process."""
         run, handler = active.run, active.handler
         active.slots.off_loop_count += 1
         try:
             if handler.mode == "thread":
+                self._report_started(active)
                 context = self._context.copy()
                 context.run(RUNNING.set, active)
                 work = partial(_in_thread, active, self._result_max_bytes)
@@ -661,9 +668,22 @@ class Executor:
                 return Raised(
                     Failure("TaskInvalid", f"task {handler.name} has no module that a child process can import"), "dead"
                 )
-            return await self._processes.run(handler.source, handler.child, active)
+            try_begin = partial(self._try_begin_in_child, active, start_by)
+            return await self._processes.run(handler.source, handler.child, active, try_begin)
         finally:
             active.slots.off_loop_count -= 1
+
+    def _try_begin_in_child(self, active: _ActiveRun, start_by: float | None) -> bool:
+        """Start the timeout of a job whose child process is ready. Return False if the job has expired or must stop."""
+        now = time.monotonic()
+        if active.stop is not None or (start_by is not None and now >= start_by):
+            return False
+        active.started_at = now
+        if active.handler.timeout_ms is not None:
+            active.deadline = now + active.handler.timeout_ms / 1000
+            self._arm_timer(active.deadline)
+        self._report_started(active)
+        return True
 
     # --- reports --------------------------------------------------------------------------------------------------
 
@@ -677,13 +697,20 @@ class Executor:
         self.started.append(active.run.job)
         self._wake_once()
 
-    def _expire_if_late(self, run: Run) -> bool:
-        """Report a job as expired if its deadline has passed, and return whether it has."""
-        if time.monotonic() < self._start_by.pop(run.job, math.inf):
-            return False
-        self.finished.append(expired_report(run))
+    def _report_unstarted(self, report: RunReport) -> None:
+        self.finished.append(report)
         self._wake_once()
-        return True
+
+    def _unstarted_report(self, active: _ActiveRun, result: CallResult) -> RunReport | None:
+        """Return the report for a job that was stopped or expired while its child process was starting, or None."""
+        run = active.run
+        if active.is_start_reported:
+            return None
+        if active.stop is not None and not active.interrupted:
+            return RunReport(run.job, run.attempt, Disposition.CANCELLED, _CANCELLED)
+        if active.interrupted or self._is_cancelled_with_loop(result):
+            return interrupted_report(run, has_started=False)
+        return expired_report(run) if result is WITHDRAWN else None
 
     def _skip_if_late(self, run: Run) -> bool:
         """Skip a scheduled run whose latest start time has passed, and return whether it was skipped."""

@@ -22,6 +22,9 @@ from .launcher import EXIT_TIMEOUT_S, ChildProcess
 from .logs import handle_record
 from .protocol import FrameReader, MemoryUse, Message, pack_answer, unpack_call, unpack_result
 
+WITHDRAWN = Raised(Failure("Withdrawn", "the job was withdrawn before its code began"))
+"""The result of a job that was not allowed to begin when its child process was ready."""
+
 _CHUNK_BYTES = 256 * 1024
 
 
@@ -61,6 +64,7 @@ class Child(asyncio.Protocol):
         self._is_closed = False
         self._result: asyncio.Future[CallResult] | None = None
         self._running: RunningJob | None = None
+        self._try_begin: Callable[[], bool] | None = None  # set until the child is ready for its job
         self._waits: dict[int, asyncio.Task[Any]] = {}  # the child's `AwaitResult` calls, by number
         self._kill_timer: asyncio.TimerHandle | None = None
         process.exit_code.add_done_callback(lambda _: self._on_exit())
@@ -70,17 +74,21 @@ class Child(asyncio.Protocol):
         """Whether the child has a job without a result."""
         return self._result is not None and not self._result.done()
 
-    async def run(self, request: Message, running: RunningJob) -> CallResult:
-        """Send a job to the child, and wait for its result."""
+    async def run(self, request: Message, running: RunningJob, try_begin: Callable[[], bool]) -> CallResult:
+        """Send a job to the child, and wait for its result.
+
+        Args:
+            try_begin: Called when the child is ready to call the task. If it returns False, the result is `WITHDRAWN`.
+        """
         self._context = self._idle_context.copy()
         self._context.run(RUNNING.set, running)
-        self._result, self._running = self._loop.create_future(), running
+        self._result, self._running, self._try_begin = self._loop.create_future(), running, try_begin
         self.send(request)
         self._report_crash()
         try:
             return await self._result
         finally:
-            self._context, self._result, self._running = self._idle_context, None, None
+            self._context, self._result, self._running, self._try_begin = self._idle_context, None, None, None
 
     def interrupt(self, reason: InterruptReason) -> None:
         """Raise `Interrupted` in the child's job."""
@@ -154,6 +162,13 @@ class Child(asyncio.Protocol):
     def _handle(self, message: Message) -> None:
         running = self._running if self.is_busy else None
         match message.fields:
+            case ["ready"] if running is not None and self._try_begin is not None:
+                try_begin, self._try_begin = self._try_begin, None
+                if try_begin():
+                    self.send(Message(["begin"]))
+                else:
+                    self.send(Message(["skip"]))
+                    self._finish(WITHDRAWN)
             case ["returned" | "raised", *_] if running is not None:
                 result, self.memory = unpack_result(message)
                 task = running.run.header.task

@@ -29,7 +29,7 @@ from .imports import TaskFunction, find_function, snooze_if_deleted
 from .link import Link
 from .logs import adopt_levels, forward_records
 from .program import Loader, Program
-from .protocol import MemoryUse, pack_result, unpack_run
+from .protocol import MemoryUse, Message, pack_result, unpack_run
 
 ANSWER_TIMEOUT_S = 2.0
 """How long an exiting child waits for the answers to its `enqueue_soon` calls, so that it can log a refusal."""
@@ -71,10 +71,14 @@ class _Runner:
         self._initial_bytes = 0
 
     def run(self, running: RunningJob, source: TaskSource, result_max_bytes: int) -> None:
-        """Run a job and send its result."""
+        """Run a job and send its result, unless the node withdraws the job before it begins."""
         RUNNING.set(running)
         self._link.running = running
-        result = self._prepare(source) or call_task(
+        failure = self._prepare(source)
+        if failure is None and not self._may_begin():
+            self._link.running = None
+            return
+        result = failure or call_task(
             partial(self._call, self._functions[source]), running.run.params, result_max_bytes
         )
         assert isinstance(result, Outcome | Raised)
@@ -100,6 +104,13 @@ class _Runner:
             return snooze_if_deleted(source.path) or result_from_exception(error)
         self._initial_bytes = self._initial_bytes or _resident_bytes()
         return None
+
+    def _may_begin(self) -> bool:
+        """Ask the node whether the task's code may begin, and wait for the reply."""
+        if self._link.is_inherited:  # an import or a start hook has forked, and both processes have returned
+            os._exit(0)
+        self._link.send(Message(["ready"]))
+        return self._link.commands.get().fields == ["begin"]
 
     def _call(self, function: TaskFunction, params: dict[str, Any]) -> Any:
         interrupter = self._link.interrupter

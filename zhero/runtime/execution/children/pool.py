@@ -8,7 +8,10 @@ a worker slot, so there are at most as many children as slots and jobs that wait
 
 A child has these state transitions:
 
-    idle --job--> busy --result--> idle
+    idle --job--> preparing --the job begins--> busy --result--> idle
+    preparing --the import fails, or the job is withdrawn--> idle
+    preparing --the job is stopped, or `START_TIMEOUT_S`--> killed with its process group
+    preparing: connection closed  ->  the job gets another child, unless this child was new
     busy --interrupt--> stopping --result, or the end of `grace`--> killed with its process group
     busy --result that reaches `jobs_per_child` or `child_memory`--> retired
     idle --`IDLE_TIMEOUT_S`, or a code reload--> retired
@@ -19,8 +22,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextvars import Context
+from functools import partial
 from typing import Any
 
 from ....core.limits import MIB
@@ -38,25 +42,62 @@ from .protocol import Message, pack_run
 
 IDLE_TIMEOUT_S = 60.0
 """Time after which a child process without a job exits."""
+START_TIMEOUT_S = 300.0
+"""Time that a child process gets to import a task and run the start hooks. After that, the job fails."""
 RETIRE_TIMEOUT_S = 5.0
 """Time that a retired child process gets for its `atexit` functions. After that, it is killed."""
 
 _KILLED = Raised(Failure(Interrupted.__name__, "the job did not stop within its grace period, and was killed"))
 
 
-class _ChildJob:
-    """A job that is running in a child process, with the timers that stop it."""
+def _start_timed_out(source: TaskSource) -> Raised:
+    text = (
+        f"a child process did not finish importing {source.path or source.module} and running the `on_child_start` "
+        f"functions within {START_TIMEOUT_S:g} s, so the task was not called: look for code that blocks there"
+    )
+    return Raised(Failure("ChildStartTimeout", text))
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, child: Child, grace_s: float) -> None:
-        self.child = child
+
+class _ChildJob:
+    """A job of the pool, with the timers that stop it.
+
+    Attributes:
+        child: The child process that runs the task's code, or None if that code has not begun.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, grace_s: float, try_begin: Callable[[], bool]) -> None:
+        self.child: Child | None = None
         self.reason: InterruptReason | None = None
         self._loop = loop
         self._grace_s = grace_s
+        self._try_begin = try_begin
         self._timers: list[asyncio.TimerHandle] = []
 
+    async def run_in(self, child: Child, request: Message, running: RunningJob, source: TaskSource) -> CallResult:
+        """Send the job to a child, and wait for its result. Kill a child that is not ready in `START_TIMEOUT_S`."""
+        timer = self._loop.call_later(START_TIMEOUT_S, lambda: child.kill(_start_timed_out(source)))
+        try:
+            return await child.run(request, running, partial(self._on_ready, child, timer))
+        except BaseException:
+            child.kill()
+            raise
+        finally:
+            timer.cancel()
+
+    def _on_ready(self, child: Child, start_timer: asyncio.TimerHandle) -> bool:
+        start_timer.cancel()
+        if self.reason is None and self._try_begin():
+            self.child = child
+        return self.child is not None
+
     def interrupt(self, reason: InterruptReason) -> None:
-        """Raise `Interrupted` in the job, and kill it after the grace period. Only the first call has an effect."""
-        if self.reason is None and self.child.is_busy:
+        """Raise `Interrupted` in the job, and kill it after the grace period. Only the first call has an effect.
+
+        A job that has not begun is prevented from beginning.
+        """
+        if self.child is None:
+            self.reason = self.reason or reason
+        elif self.reason is None and self.child.is_busy:
             self.reason = reason
             self.child.interrupt(reason)
             self._timers.append(self._loop.call_later(self._grace_s, self.child.kill, _KILLED))
@@ -69,7 +110,7 @@ class _ChildJob:
         self._timers.append(self._loop.call_later(remaining_s, self._kill_for_shutdown))
 
     def _kill_for_shutdown(self) -> None:
-        if self.child.is_busy:
+        if self.child is not None and self.child.is_busy:
             self.reason = self.reason or "shutdown"
             self.child.kill(_KILLED)
 
@@ -110,17 +151,32 @@ class ProcessPool:
         self._reload_count = 0
         self._drain_deadline = math.inf
 
-    async def run(self, source: TaskSource, options: ChildOptions, running: RunningJob) -> CallResult:
+    async def run(
+        self, source: TaskSource, options: ChildOptions, running: RunningJob, try_begin: Callable[[], bool]
+    ) -> CallResult:
         """Run a job in a child process and return its result. Cancelling this call kills the child process.
 
         If a deploy has deleted the task's code or the Python interpreter, the job is not started. It returns to the
         queue, so that another node can run it.
 
+        Args:
+            try_begin: Called at most once, immediately before the task's code would begin. If it returns False, the
+                code does not begin, and the result is `WITHDRAWN`.
+
         Raises:
             OSError: No process can be started.
         """
-        snooze = None if self._idle else snooze_if_deleted(self._launcher.interpreter)
-        result = snooze or await self._run_in_child(source, options, running)
+        job = self._jobs[running] = _ChildJob(self._loop, options.grace_ms / 1000, try_begin)
+        if self._drain_deadline < math.inf:
+            job.stop_within(max(0.0, self._drain_deadline - self._loop.time()))
+        try:
+            result = await self._run_in_live_child(job, source, options, running)
+        finally:
+            del self._jobs[running]
+            job.cancel_timers()
+        if job.reason == "shutdown" and running.stop is None:
+            # Wait until the executor interrupts the job at the deadline. Before that, this node could start it again.
+            await self._loop.create_future()
         if isinstance(result, Raised) and result.failure.kind == CODE_DELETED and not self._has_warned_of_deletion:
             self._has_warned_of_deletion = True
             LOG.warning(
@@ -131,42 +187,43 @@ class ProcessPool:
             )
         return result
 
-    async def _run_in_child(self, source: TaskSource, options: ChildOptions, running: RunningJob) -> CallResult:
-        reload_count = self._reload_count
-        child = self._take_idle() or await self._start()
-        job = self._jobs[running] = _ChildJob(self._loop, child, options.grace_ms / 1000)
-        if self._drain_deadline < math.inf:
-            job.stop_within(max(0.0, self._drain_deadline - self._loop.time()))
-        try:
-            result = await child.run(pack_run(running, source, self._result_max_bytes), running)
-        except BaseException:
-            child.kill()
-            raise
-        finally:
-            del self._jobs[running]
-            job.cancel_timers()
+    async def _run_in_live_child(
+        self, job: _ChildJob, source: TaskSource, options: ChildOptions, running: RunningJob
+    ) -> CallResult:
+        request = pack_run(running, source, self._result_max_bytes)
+        while True:
+            reload_count = self._reload_count
+            idle = self._take_idle()
+            if idle is None and (snooze := snooze_if_deleted(self._launcher.interpreter)) is not None:
+                return snooze
+            child = idle or await self._start()
+            result = await job.run_in(child, request, running, source)
+            self._release(child, source, options, reload_count)
+            # An idle child may have died unnoticed. If a new child dies, the import is the likely cause.
+            if idle is None or job.child is not None or result.status is not Status.CRASHED:
+                return result
+
+    def _release(self, child: Child, source: TaskSource, options: ChildOptions, reload_count: int) -> None:
+        """Keep a child for the next job, or end it. `reload_count` is the count from before the child got its job."""
         if not child.is_usable:
             child.kill()
         elif reload_count != self._reload_count or self._is_used_up(child, source.name, options):
             self._retire(child)
         else:
             self._idle[child] = self._loop.call_later(IDLE_TIMEOUT_S, self._retire, child)
-        if job.reason == "shutdown" and running.stop is None:
-            # Wait until the executor interrupts the job at the deadline. Before that, this node could start it again.
-            await self._loop.create_future()
-        return result
 
     def interrupt(self, running: RunningJob) -> bool:
         """Stop a job for the reason in `running.stop`: raise an exception in it, and kill it after its grace period.
 
-        Return False, and do nothing, if the job is not in a child process.
+        Return False, and do nothing, if the job's code is not running in a child process.
         """
         job = self._jobs.get(running)
-        if job is not None:
-            job.interrupt(
-                "shutdown" if running.interrupted else "timeout" if running.stop is Status.TIMED_OUT else "cancel"
-            )
-        return job is not None
+        if job is None or job.child is None:
+            return False
+        job.interrupt(
+            "shutdown" if running.interrupted else "timeout" if running.stop is Status.TIMED_OUT else "cancel"
+        )
+        return True
 
     def stop_within(self, drain_s: float) -> None:
         """Interrupt each job early enough that its grace period ends within `drain_s` seconds."""

@@ -6,16 +6,21 @@ large arguments and results are not copied again for encoding.
     direction       array                                                      payload
     node -> child   "program" (once, first)                                    `Program`
                     "run", the fields of the job and of its task's source      arguments
+                    "begin" or "skip" (the reply to "ready")
                     "interrupt", reason
                     "reply", number, error or ""                               `Answer`, if the request was "call"
                     "exit"
-    child -> node   "returned", `MemoryUse`, nil or [kind, message]            result
+    child -> node   "ready" (the task is imported and the start hooks have run)
+                    "returned", `MemoryUse`, nil or [kind, message]            result
                     "raised", `MemoryUse`, the fields of `Raised`
                     "progress", done, total, text
                     "log", whether it belongs to the current job               log record
                     "save", number                                             checkpoint
                     "call", number                                             `Call`
                     "abandon", number (the reply is no longer needed)
+
+A child calls the task only after "begin". Until the node has sent that message, it is certain that the task's code has
+not begun, whatever happens to the child.
 
 The protocol does not use the standard streams, so a job's output appears wherever the node's output does.
 """
@@ -98,7 +103,7 @@ class FrameReader:
 
 
 def pack_run(running: RunningJob, source: TaskSource, result_max_bytes: int) -> Message:
-    """Build the message that starts a job."""
+    """Build the message that gives a job to a child."""
     run = running.run
     header = (run.header.task, run.header.key, run.header.carried)
     counters = (run.attempt, run.tries, run.epoch, run.enqueued_at_ms, run.number)
