@@ -212,6 +212,32 @@ def test_task_of_the_django_backend_runs_in_a_child(tmp_path: Path) -> None:
     assert output == ["True 11 1 other"]
 
 
+def test_timeout_of_a_django_task_is_logged_with_a_redacted_traceback(tmp_path: Path) -> None:
+    pytest.importorskip("django_tasks")
+    backend = 'TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"data_dir": "none"}}}'
+    jobs = """
+import logging, time, django_tasks.signals
+logging.basicConfig()
+@django_tasks.task(executor="process", timeout=1, sensitive=("token",))
+def hangs(token):
+    try:
+        time.sleep(1000)
+    finally:
+        raise ValueError(token)
+"""
+    main = """
+import time, django.core.wsgi, jobs
+result = jobs.hangs.enqueue(token="s3cret-token")
+while not result.is_finished:
+    time.sleep(0.02)
+    result.refresh()
+"""
+    _, log = run(tmp_path, settings=SETTINGS + backend, jobs=jobs, main=DJANGO_MAIN + main)
+    assert "state=FAILED\nTraceback" in log
+    assert "in hangs" in log.partition("RedactedError: ")[2].partition("JobTimedOut")[0]
+    assert "s3cret-token" not in log
+
+
 FLASK_JOBS = """
 import flask, zhero
 @zhero.task
