@@ -82,8 +82,20 @@ def run_task(
             task_finished.send_robust(sender, task_result=result)
             return to_record(result, redacted_call, node.payload_max_bytes)
         # Outside the except block, because Django's own receiver logs the current exception with its raw text.
-        task_finished.send_robust(sender, task_result=result)
+        _send_redacted_failure(sender, result)
         raise failed
+
+
+class RedactedError(Exception):
+    """A substitute for the error of a task with sensitive arguments. Its message is the redacted traceback."""
+
+
+def _send_redacted_failure(sender: type, result: Any) -> None:
+    """Send `task_finished` with a current exception that receivers can log without revealing sensitive arguments."""
+    try:
+        raise RedactedError(result.errors[-1].traceback.rstrip())
+    except RedactedError:
+        task_finished.send_robust(sender, task_result=result)
 
 
 def _call(task: Any, call: Call, result: Any, definition: TaskDefinition) -> Any:
@@ -131,7 +143,7 @@ def _stop_error(definition: TaskDefinition) -> Exception:
 def _fail(result: Any, error: BaseException, redactor: Redactor, definition: TaskDefinition) -> None:
     is_timed_out = RUNNING.get().stop is RunStatus.TIMED_OUT
     if isinstance(error, Interrupted) or (is_timed_out and not isinstance(error, JobTimedOut)):
-        error = _stop_error(definition)
+        error = _stop_error(definition).with_traceback(error.__traceback__)
     text = redactor.redact("".join(traceback.format_exception(error)))
     result.errors.append(TaskError(exception_class_path=class_path(type(error)), traceback=text))
     update(result, status=Status.FAILED, finished_at=datetime.now(UTC))
