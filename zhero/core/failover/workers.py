@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 
 from ..dispatch.failure_handlers import append_final
 from ..dispatch.occurrences import is_superseded
@@ -111,16 +111,10 @@ def release_worker(
         _reassign(log, worker, current)
         return
     final_state, dispatcher = context.members.final_state(worker), context.dispatcher
+    dispatcher.return_unsent(log, now_ms, worker)
     if final_state is MemberState.DEAD and any(record.worker == worker for record in log.shard.assigned_suspects()):
         dispatcher.reruns.handle_suspect_crashed(now_ms)
-    events = requeue_jobs_of(
-        log,
-        worker,
-        now_ms,
-        final_state=final_state,
-        unsent=dispatcher.unsent_jobs,
-        is_progress_unknown=is_progress_unknown,
-    )
+    events = requeue_jobs_of(log, worker, now_ms, final_state=final_state, is_progress_unknown=is_progress_unknown)
     for event in events:
         context.outbox.emit(event)
 
@@ -190,14 +184,12 @@ def requeue_jobs_of(
     now_ms: int,
     *,
     final_state: MemberState | None,
-    unsent: Container[JobId] = (),
     is_progress_unknown: bool = False,
 ) -> list[JobRetried]:
     """Requeue the jobs of a member that has died or left. Jobs that cannot run again are finished instead.
 
     Args:
         final_state: DEAD or LEFT, or None if that is not known. Only a death counts against a job.
-        unsent: The assigned jobs that were never sent to the member.
         is_progress_unknown: Whether this node has just become the primary, and so does not know which jobs had started.
 
     Returns:
@@ -226,7 +218,7 @@ def requeue_jobs_of(
     suspects = [record.job for record in assigned if is_suspect(record)]
     for record in assigned:
         # The job need not be RUNNING: a job that blocks the event loop kills its worker before the start is reported.
-        may_have_killed = final_state is MemberState.DEAD and record.job not in unsent and can_kill(record.header)
+        may_have_killed = final_state is MemberState.DEAD and can_kill(record.header)
         if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
             append_final(log, Done([record.job], [_LOST], now_ms))
         elif record.cancel_requested:

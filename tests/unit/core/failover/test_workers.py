@@ -42,20 +42,17 @@ def test_broadcast_that_was_on_its_way_to_a_leaving_member_is_skipped(
 
 
 @pytest.mark.parametrize(
-    ("task", "final_state", "unsent", "state"),
+    ("task", "final_state", "state"),
     [
-        ("t", MemberState.DEAD, (), JobState.DELAYED),
-        ("t", MemberState.DEAD, (JOB,), JobState.READY),
-        ("t", MemberState.LEFT, (), JobState.READY),
-        (WORKFLOW_TASK, MemberState.DEAD, (), JobState.READY),
+        ("t", MemberState.DEAD, JobState.DELAYED),
+        ("t", MemberState.LEFT, JobState.READY),
+        (WORKFLOW_TASK, MemberState.DEAD, JobState.READY),
     ],
-    ids=["died", "never sent", "left", "built-in"],
+    ids=["died", "left", "built-in"],
 )
-def test_job_waits_only_if_it_may_have_killed_two_workers(
-    task: str, final_state: MemberState, unsent: tuple[JobId, ...], state: JobState
-) -> None:
+def test_job_waits_only_if_it_may_have_killed_two_workers(task: str, final_state: MemberState, state: JobState) -> None:
     log = log_with(TaskSpec(task))
     for _ in range(2):
         log.append(Assigned([JOB], WORKER))
-        requeue_jobs_of(log, WORKER, 2_000, final_state=final_state, unsent=unsent)
+        requeue_jobs_of(log, WORKER, 2_000, final_state=final_state)
     assert log.shard.state(JOB) is state
