@@ -11,8 +11,7 @@ from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost,
 from ..views.attempts import AttemptView
 from ..views.log import printable
 from ..views.models import JobView
-from ..views.redaction import safe_repr
-from .job_text import format_progress, format_reason, return_value, state_label
+from .job_text import format_progress, format_reason, format_value, return_value, shorten, state_label
 from .output import format_duration, format_time, printable_lines, report_if_failed, show_fields, show_json
 from .workflows import show_steps
 
@@ -73,7 +72,9 @@ async def _show_outcome(client: Client, args: argparse.Namespace) -> None:
     if args.json:
         show_json(fields)
     else:
-        show_fields((key, value if isinstance(value, str) else safe_repr(value)) for key, value in fields.items())
+        show_fields(
+            (key, shorten(value) if isinstance(value, str) else format_value(value)) for key, value in fields.items()
+        )
 
 
 def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
@@ -90,10 +91,10 @@ def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
     yield "schedule", job.schedule
     yield "expires", job.expires_at
     yield "attempts", job.attempt
-    yield from ((f"param {key}", safe_repr(value)) for key, value in job.params.items())
+    yield from ((f"param {key}", format_value(value)) for key, value in job.params.items())
     yield "part of", job.parent
     if job.state == "succeeded":
-        yield "result", safe_repr(return_value(job.result))
+        yield "result", format_value(return_value(job.result))
     yield "error", job.error
     if job.is_truncated:
         yield "note", "the history has stored only a part of the arguments or the result"

@@ -11,6 +11,9 @@ from ..views.reasons import WaitReason
 from ..views.redaction import safe_repr
 from .output import format_time
 
+VALUE_MAX_LENGTH = 2_000
+"""The number of characters of an argument or result that the text output shows."""
+
 _LABEL_BY_TASK = {WORKFLOW_TASK: "(workflow)", SCHEDULE_TASK: "(schedule)"}
 _LABEL_BY_STATE = {"lent": "assigned", "ready": "waiting", "spread": "running", "timed_out": "timed out"}
 
@@ -34,7 +37,25 @@ def format_params(job: JobView) -> str:
     """Format the arguments of a job on one line."""
     if job.name == SCHEDULE_TASK:  # Its arguments are an internal record. `zhero schedules` shows them properly.
         return ""
-    return " ".join(f"{key}={safe_repr(value)}" for key, value in job.params.items())
+    if job.omitted_params_bytes:
+        return f"({job.omitted_params_bytes:,} bytes, not listed)"
+    return " ".join(f"{key}={format_value(value)}" for key, value in job.params.items())
+
+
+def format_value(value: object) -> str:
+    """Format an argument or a result. A long value is shortened."""
+    if isinstance(value, bytes) and len(value) > VALUE_MAX_LENGTH:  # The whole `repr` can be four times as large.
+        return _cut(repr(value[:VALUE_MAX_LENGTH]), f"{len(value):,} bytes")
+    return shorten(safe_repr(value))
+
+
+def shorten(text: str) -> str:
+    """Return a short text unchanged. Of a long text, return the beginning and the length."""
+    return text if len(text) <= VALUE_MAX_LENGTH else _cut(text, f"{len(text):,} characters")
+
+
+def _cut(text: str, size: str) -> str:
+    return f"{text[:VALUE_MAX_LENGTH]}... ({size}; --json shows all)"
 
 
 def format_progress(job: JobView) -> str | None:

@@ -27,7 +27,7 @@ Two shortcuts reduce latency:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from ...errors import Bug
@@ -159,11 +159,6 @@ class Dispatcher:
         for key in [key for key in self._workers if key[0] == incarnation]:
             del self._workers[key]
         self._pool_usage.forget_member(incarnation)
-
-    @property
-    def unsent_jobs(self) -> Container[JobId]:
-        """The assigned jobs that have not been sent to their workers yet."""
-        return self._unsent
 
     # --- assigning ----------------------------------------------------------------------------------------------------
 
@@ -550,21 +545,26 @@ class Dispatcher:
         else:
             self._start(log, (worker, key[1]), [job])
 
-    def return_unsent(self, log: ShardLog, now_ms: int) -> None:
-        """Take back the job assignments that were not sent to their workers yet. Call this before a shard handoff.
+    def return_unsent(self, log: ShardLog, now_ms: int, worker: Incarnation | None = None) -> None:
+        """Take back the job assignments that were not sent to their workers yet. They do not count as attempts.
 
-        Otherwise the next primary would see an assigned job that no worker has, and could not know whether the job had
-        started.
+        Call this before a shard handoff, and when a worker has departed. Otherwise the shard would have an assigned job
+        that no worker has, and the job would be treated as if it might have started.
+
+        Args:
+            worker: If given, take back only the assignments to this worker.
         """
-        for job in reversed(self._unsent):  # in reverse, because each job goes to the front of the queue
+        for job in [*reversed(self._unsent)]:  # in reverse, because each job goes to the front of the queue
             record = log.shard.records.get(job)
-            if record is None or record.worker is None:
+            if record is None or record.worker is None or worker not in (None, record.worker):
                 continue
+            del self._unsent[job]
             if record.cancel_requested:
                 log.append(Done([job], [Outcome(Status.CANCELLED)], now_ms))
             else:
                 log.append(Unassigned([job]))
-        self._unsent = {job: index for job, index in self._unsent.items() if job not in log.shard}
+        if worker is None:
+            self._unsent = {job: index for job, index in self._unsent.items() if job not in log.shard}
 
     def _start(self, log: ShardLog, key: WorkerKey, jobs: list[JobId]) -> None:
         if not jobs:
