@@ -387,3 +387,16 @@ async def test_each_schedule_has_its_last_run() -> None:
         assert {name: view.state for name, view in runs.items()} == {"plan:customer 7": "succeeded", "tick": "failed"}
         assert len(await node.history(schedule="plan:customer 7")) == 2
         assert {view.name for view in await node.history()} == {"tick", "invoice"}
+
+
+@pytest.mark.parametrize("padding", [0, 10_000])
+async def test_sensitive_bytes_in_a_result_are_redacted(tmp_path: Path, padding: int) -> None:
+    @zhero.task(sensitive=["key"])
+    async def echo(key: bytes) -> list[bytes]:
+        return [key, b"x" * padding]
+
+    async with zhero.Node([echo], data_dir=tmp_path / "data") as node:
+        await finished(await echo.enqueue(b"\xff\xfe" + MARKER.encode()))
+        (view,) = await node.history(echo)
+        assert "(hidden)" in str(view.result)
+        assert MARKER.encode() not in file_bytes(tmp_path)

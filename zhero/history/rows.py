@@ -20,7 +20,7 @@ from ..errors import ParamsInvalid
 from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH
 from ..runtime.execution.failures import escape_surrogates
 from ..runtime.execution.redaction import redact_failure
-from ..views.redaction import HIDDEN, Redactor, redact_keys
+from ..views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
 from .buffer import Attempt, Ending
 from .large_arguments import DECODED_MAX_BYTES, large_placeholder, outline_arguments
 from .records import POSITION_SHIFT, Details, Row, pack_details, position_at
@@ -204,9 +204,10 @@ class _Shown:
         if not must_shorten:
             if self._redactor is None:
                 return value
-            text = text_of(value)
             # `redact_data` converts keys and containers, so keep a value that contains nothing sensitive as it is.
-            return value if self._redactor.redact(text) == text else self._redactor.redact_data(value)
+            # Only the `repr` shows bytes that are not valid UTF-8 in a form that the redactor recognizes.
+            is_public = all(self._redactor.redact(text) == text for text in (text_of(value), safe_repr(value)))
+            return value if is_public else self._redactor.redact_data(value)
         parts: list[str] = []
         self._append_start(value, parts)
         return "".join(parts)[:VALUE_MAX_LENGTH] + "..."
@@ -228,7 +229,8 @@ class _Shown:
             parts.append("}" if is_dict else "]")
             return
         is_long = isinstance(value, str | bytes) and len(value) > VALUE_MAX_LENGTH
-        text = text_of(cast("Any", value)[:VALUE_MAX_LENGTH] if is_long else value)
+        start = cast("Any", value)[:VALUE_MAX_LENGTH] if is_long else value
+        text = repr(start)[2:-1] if isinstance(start, bytes) and self._redactor is not None else text_of(start)
         parts.append(text if self._redactor is None else self._redactor.redact(text, "end" if is_long else ""))
 
 

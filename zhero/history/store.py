@@ -111,6 +111,7 @@ class Store:
                     for statement in () if self._value("PRAGMA user_version") else _SCHEMA:
                         db.execute(statement)
             db.execute("PRAGMA synchronous = NORMAL")
+            db.execute("PRAGMA secure_delete = FAST")  # Overwrite deleted entries where that costs no extra I/O.
             db.execute(f"PRAGMA wal_autocheckpoint = {wal_bytes // _PAGE_BYTES}")
             db.execute(f"PRAGMA journal_size_limit = {wal_bytes}")
             db.create_function("add_cells", 2, counts.add_packed_cells, deterministic=True)
