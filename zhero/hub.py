@@ -295,21 +295,25 @@ class Hub(HistoryApi):
         call = ListJobs(name, dead=True, text=text, is_brief=True)
         return await group_failures(await self._list_jobs(call, None, None))
 
-    async def retry_failed(self, name: str | None = None, *, text: str = "", error: str | None = None) -> int:
+    async def retry_failed(self, name: str | None = None, *, text: str | None = None, error: str | None = None) -> int:
         """Retry all dead letters that `failed_jobs` lists for these arguments, and return how many were requeued.
 
         Raises:
+            ParamsInvalid: A filter is an empty string, which would select every dead letter.
             NotReached: A member did not reply. The dead letters of the other members have been retried.
         """
-        return await self._change_failed(ListJobs(name, dead=True, text=text), error, RetryDeadLetter)
+        return await self._change_failed(name, text, error, RetryDeadLetter)
 
-    async def discard_failed(self, name: str | None = None, *, text: str = "", error: str | None = None) -> int:
+    async def discard_failed(
+        self, name: str | None = None, *, text: str | None = None, error: str | None = None
+    ) -> int:
         """Delete all dead letters that `failed_jobs` lists for these arguments, and return how many were deleted.
 
         Raises:
+            ParamsInvalid: A filter is an empty string, which would select every dead letter.
             NotReached: A member did not reply. The dead letters of the other members have been deleted.
         """
-        return await self._change_failed(ListJobs(name, dead=True, text=text), error, DiscardDeadLetter)
+        return await self._change_failed(name, text, error, DiscardDeadLetter)
 
     async def job(self, job_id: str) -> JobView:
         """Return a snapshot of a job, with its attempts. A finished job comes from the history.
@@ -748,9 +752,15 @@ class Hub(HistoryApi):
             )
         return answer.jobs[0].job if answer.jobs else None
 
-    async def _change_failed(self, call: ListJobs, error: str | None, change: Callable[[JobId], Call]) -> int:
+    async def _change_failed(
+        self, name: str | None, text: str | None, error: str | None, change: Callable[[JobId], Call]
+    ) -> int:
+        for argument, value in {"name": name, "text": text, "error": error}.items():
+            if value == "":  # An unset variable must not select every dead letter.
+                raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all failed jobs")
+        call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
         check_text(call.text)
-        listed = await self._request(replace(call, is_brief=True), JobList)
+        listed = await self._request(call, JobList)
         count = await apply_to_all(listed.jobs, error, lambda job: self._request_action(change(job)))
         if listed.unreachable:
             silent = ", ".join(listed.unreachable)

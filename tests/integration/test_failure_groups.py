@@ -98,3 +98,11 @@ async def test_value_that_is_marked_later_is_hidden_in_groups(node: TestNode) ->
     node.set_tasks([marked])
     assert [group.error for group in await node.failure_groups("mail")] == ["OSError: (hidden)"]
     assert not await node.failure_groups(text="disk")
+
+
+@pytest.mark.parametrize("argument", ["name", "text", "error"])
+async def test_empty_filter_does_not_select_every_dead_letter(node: TestNode, argument: str) -> None:
+    for action in (node.retry_failed, node.discard_failed):
+        with pytest.raises(ParamsInvalid, match=f"`{argument}` is empty"):
+            await action(**{argument: ""})
+    assert len(await node.failed_jobs()) == 5

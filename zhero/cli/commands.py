@@ -260,7 +260,7 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
         print(f"{pluralize(await for_each_held_job(client, client.retry), 'held job')} will run")
         return True
     if args.id is None:
-        count = await client.retry_failed(args.all, text=args.text or "", error=args.error)
+        count = await client.retry_failed(args.all, text=args.text, error=args.error)
         print(f"{_count_of(count, args.all)} will run again")
         return True
     problem = f"job {args.id} is not in the list of failed jobs, or a newer unique job has replaced it"
@@ -272,7 +272,7 @@ async def discard(client: Client, args: argparse.Namespace) -> bool:
         print(f"{pluralize(await for_each_held_job(client, client.discard), 'held job')} discarded")
         return True
     if args.id is None:
-        count = await client.discard_failed(args.all, text=args.text or "", error=args.error)
+        count = await client.discard_failed(args.all, text=args.text, error=args.error)
         print(f"{_count_of(count, args.all)} discarded")
         return True
     return report_if_failed(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")

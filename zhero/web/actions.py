@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
+from difflib import get_close_matches
 from typing import Any, cast
 
 from ..diagnostics.logger import LOG
@@ -61,6 +62,9 @@ async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, A
 # --- jobs ---------------------------------------------------------------------------------------------------------
 
 
+_FILTERS = ("task", "text", "error")
+
+
 async def _retry(hub: Hub, payload: Payload) -> int:
     return await _apply_to_dead_letters(payload, hub.retry, hub.retry_failed)
 
@@ -75,8 +79,12 @@ async def _apply_to_dead_letters(
     """Act on the permanently failed jobs that the request selects. Return the number of affected jobs."""
     if payload.get("all") is not True:
         return await _apply_to_ids(payload, by_id)
-    task, text, error = (_string_field(payload, name, optional=True) for name in ("task", "text", "error"))
-    return await by_filter(task or None, text=text, error=error or None)
+    for field in payload.keys() - {"all", *_FILTERS}:
+        # A mistyped filter would select every dead letter. Other fields stay allowed, as in zhero 0.2.0.
+        if similar := get_close_matches(field.lower(), _FILTERS):
+            raise ParamsInvalid(f"unknown field {field!r}: did you mean {similar[0]!r}?")
+    task, text, error = (None if payload.get(name) is None else _string_field(payload, name) for name in _FILTERS)
+    return await by_filter(task, text=text, error=error)
 
 
 async def _run_again(hub: Hub, payload: Payload) -> str:

@@ -16,6 +16,8 @@ DETAIL_MAX_LENGTH = 20_000
 """The maximum number of characters of each string that the dashboard shows on a job's detail page."""
 ITEMS_MAX_COUNT = 200
 """The maximum number of items to show from a list or dict."""
+_LARGEST_EXACT_INTEGER = 2**53 - 1
+"""A browser rounds larger JSON numbers, so they are sent as strings."""
 
 
 def truncate(value: object, length: int, depth: int = 100) -> Any:
@@ -35,6 +37,8 @@ def truncate(value: object, length: int, depth: int = 100) -> Any:
     if isinstance(value, list | tuple):
         return _truncate_list(cast("Sequence[object]", value), length, depth - 1) if depth else "..."
     converted = to_json_value(value)
+    if isinstance(converted, int) and abs(converted) > _LARGEST_EXACT_INTEGER:
+        converted = safe_repr(converted)
     if isinstance(converted, str) and len(converted) > length:
         return f"{converted[:length]}… ({len(converted):,} characters)"
     return converted

@@ -375,6 +375,16 @@ def test_api_returns_the_data_for_each_dashboard_page(hub: EngineHub) -> None:
 # --- actions ----------------------------------------------------------------------------------------------------------
 
 
+def test_mistyped_filter_does_not_select_every_failed_job(hub: EngineHub) -> None:
+    hub.fail(hub.put({}))
+    assert post_action(app(hub), "discard", all=True, eror="OSError").status == 400
+    assert hub.node.status().dead == 1
+
+
+def test_integers_that_a_browser_would_round_are_sent_as_strings() -> None:
+    assert truncate([2**53 - 1, 2**53 + 1, -(2**63), True], 100) == [2**53 - 1, str(2**53 + 1), str(-(2**63)), True]
+
+
 def test_failed_jobs_are_retried_and_discarded_by_id_or_in_bulk(hub: EngineHub) -> None:
     jobs = [hub.put({}) for _ in range(5)]
     for job in jobs:
