@@ -65,3 +65,18 @@ first.enqueue(1), second.enqueue(2)
 print(sorted(reported.get(timeout=30) for _ in range(2)))
 """
     assert "[('__main__.first', {'order': 1}), ('__main__.second', {'order': 2})]" in run(project, PRELUDE + program)
+
+
+def test_expired_task_has_a_failed_result(project: Path) -> None:
+    program = """
+@task(expires=0.05, queue_name="mail")
+def late():
+    pass
+
+zhero.django.get_hub().pause_sync(queue="mail")
+result = ended(late.enqueue())
+print(result.status, result.errors[0].exception_class_path)
+"""
+    output = run(project, PRELUDE + program)
+    assert "FAILED zhero.errors.JobExpired" in output
+    assert "queue paused queue=mail " in output

@@ -14,7 +14,17 @@ from ..core.schema.ids import NO_JOB, format_job_id, parse_job_id
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import FindJob, JobList
 from ..diagnostics.logger import LOG
-from ..errors import ConfigError, JobFailed, JobLost, JobNotFound, NotAccepted, NotReached, TaskError, TaskNotFound
+from ..errors import (
+    ConfigError,
+    JobExpired,
+    JobFailed,
+    JobLost,
+    JobNotFound,
+    NotAccepted,
+    NotReached,
+    TaskError,
+    TaskNotFound,
+)
 from ..hub import Hub
 from ..producer.producer import Producer
 from ..settings.process_kind import is_test
@@ -43,7 +53,7 @@ from .definition import BackendTask
 from .duplicates import REDIRECT, TARGET, add_redirect, target_in
 from .process import Process, is_client, process_of
 from .queues import unusable_reason
-from .results import from_job, from_lost, from_record, mark_refused, new_result, update
+from .results import from_job, from_record, from_unfinished, mark_refused, new_result, update
 
 T = TypeVar("T")
 
@@ -388,10 +398,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             if job is None:
                 record = _record_in(returned, result_id)
                 return from_record(self._find(record["task"]).origin, result_id, record)
-        except JobLost as error:
+        except (JobLost, JobExpired) as error:
             # Django 6.0 has no defaults for these fields.
             fields: Any = {"backend": self.alias, "queue_name": "default", "priority": 0, "run_after": None}
-            return from_lost(cast("Any", Task)(func=unknown_task, **fields), result_id, error)
+            return from_unfinished(cast("Any", Task)(func=unknown_task, **fields), result_id, error)
         except (JobNotFound, JobFailed) as error:
             raise TaskResultDoesNotExist(result_id) from error
         except TimeoutError as error:

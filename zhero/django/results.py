@@ -18,7 +18,7 @@ from typing import Any
 from .. import errors as zhero_errors
 from ..codec.values import encode
 from ..diagnostics.logger import LOG
-from ..errors import JobFailed, JobLost, ParamsInvalid
+from ..errors import JobFailed, ParamsInvalid
 from ..runtime.execution.failures import failure_from_exception
 from ..views.models import JobView
 from .calls import Call
@@ -159,10 +159,10 @@ def from_job(task: Any, job: JobView, call: Call) -> Any:
     )
 
 
-def from_lost(task: Any, job_id: str, error: JobLost) -> Any:
-    """Build the `TaskResult` of a job that was lost when its node died. Its arguments and timestamps are unknown."""
+def from_unfinished(task: Any, job_id: str, error: JobFailed) -> Any:
+    """Build the `TaskResult` of a job that has expired or was lost. Its arguments and timestamps are unknown."""
     call = Call([], {}, task.backend, task.queue_name, task.priority, enqueued_at_s=0)
-    errors = [TaskError(exception_class_path=class_path(JobLost), traceback=str(error))]
+    errors = [TaskError(exception_class_path=class_path(type(error)), traceback=str(error))]
     return new_result(task, job_id, call, status=Status.FAILED, enqueued_at=None, errors=errors)
 
 

@@ -62,6 +62,7 @@ from ..core.schema.events import (
 )
 from ..core.schema.ids import display_id, format_job_id
 from ..core.schema.members import MemberInfo
+from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.values import Failure, Outcome, Status
 from ..diagnostics.logger import indented, printable
 from ..runtime.cron import format_timestamp, split_zone
@@ -173,12 +174,16 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
             if limit:
                 fields = f"limit={limit!r} task={task}{where_field} ends_in={ends_in_ms}ms"
                 return logging.WARNING, f"! limit paused {fields}: a job raised TooMany"
+            kind = "queue" if task.startswith(QUEUE_PAUSE_PREFIX) else "task"
+            fields = f"{kind}={task.removeprefix(QUEUE_PAUSE_PREFIX)}{where_field}"
             if is_resumed:
-                return logging.INFO, f"· task resumed task={task}{where_field}"
+                return logging.INFO, f"· {kind} resumed {fields}"
             end = (
-                f" ends_in={ends_in_ms}ms: its jobs wait" if ends_in_ms else ": its jobs wait until the task is resumed"
+                f" ends_in={ends_in_ms}ms: its jobs wait"
+                if ends_in_ms
+                else f": its jobs wait until the {kind} is resumed"
             )
-            return logging.WARNING, f"! task paused task={task}{where_field} since={since_ms}ms{end}"
+            return logging.WARNING, f"! {kind} paused {fields} since={since_ms}ms{end}"
         case OccurrenceSkipped(task, due_at_ms, reason):
             return logging.WARNING, f"! scheduled run skipped task={task} due={format_timestamp(due_at_ms)}: {reason}"
         case TaskUnscheduled(task, reason):
