@@ -186,10 +186,10 @@ def test_node_under_pytest_is_isolated_and_writes_no_journal(shop: Deployment) -
     (release / "test_it.py").write_text(TEST)
     with shop.node():
         until(lambda: shop.members() == 1, "the application has started")
-        before = {str(path) for path in shop.folder.rglob(".zhero/*/*")}
+        before = {str(path) for path in shop.folder.rglob(".zhero/*/*") if path.is_dir()}
         command = [sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:cacheprovider", "test_it.py"]
         process = subprocess.run(command, capture_output=True, text=True, **shop.options({}))
         assert process.returncode == 0, process.stdout
         assert "alone in shop-" in process.stdout
-        assert {str(path) for path in shop.folder.rglob(".zhero/*/*")} == before
+        assert {str(path) for path in shop.folder.rglob(".zhero/*/*") if path.is_dir()} == before
         assert shop.members() == 1

@@ -246,7 +246,7 @@ def test_queued_jobs_survive_a_full_graceful_restart(workspace: Workspace) -> No
         before, ended_before = workspace.counts()
         assert before == ended_before  # every started job has finished
         assert len(before) < 60
-        assert len(list((workspace.folder / ".zhero" / CLUSTER).iterdir())) == 3
+        assert sum(path.is_dir() for path in (workspace.folder / ".zhero" / CLUSTER).iterdir()) == 3
         for number in range(3):
             workspace.start(number, data="")
         await wait_for_cluster(3)

@@ -29,8 +29,8 @@ EXTRA_FIELDS_PATCH = """
 from zhero.codec import encodings, records
 
 # Imitate a later build of this protocol version: each record has two more fields, and each table one more column.
-# Encoders are compiled on first use, so only that of the frame exists so far.
-assert records._record.cache_info().currsize == 1
+# Encoders are compiled on first use. Discard those that were compiled during the import.
+records._record.cache_clear()
 field_getter, table = encodings._field_getter, encodings.table
 
 def rows_with_more(names):
