@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping
+from functools import cached_property
 from typing import Any, Literal, cast
 from urllib.parse import quote, quote_plus
 
@@ -24,6 +25,11 @@ SUBSTRING_MIN_LENGTH = 4
 """The minimum length at which a sensitive value is redacted even where it is part of a longer word.
 
 A shorter value is redacted only where it is a whole word. Otherwise, the value `1` would hide every digit 1 in a text.
+"""
+FRAGMENT_MIN_LENGTH = 16
+"""The minimum length at which a part of a sensitive value is redacted.
+
+Many exceptions quote only the start or the end of a long value, such as those of `int` and pydantic.
 """
 LEAVES_MAX_COUNT = 1_000
 """The maximum number of scalar values that a `Redactor` searches for in a text.
@@ -68,8 +74,8 @@ class Redactor:
     """A filter that hides the values of sensitive arguments in text.
 
     The filter searches for every scalar value in those arguments, including dict keys. It also recognizes common
-    encodings of each value, such as JSON and URL encoding. It cannot recognize a value that the task has computed from
-    a sensitive value.
+    encodings of each value, such as JSON and URL encoding, and long parts of it. It cannot recognize a value that the
+    task has computed from a sensitive value.
 
     Args:
         params: The arguments of a job.
@@ -78,6 +84,7 @@ class Redactor:
 
     def __init__(self, params: Mapping[str, Any], names: Collection[str]) -> None:
         texts: set[str] = set()
+        self._long_texts: list[str] = []
         self._hide_all, length = False, 0
         for count, leaf in enumerate(_leaves([params[name] for name in names if name in params])):
             length += len(leaf) if isinstance(leaf, str | bytes) else 0
@@ -85,6 +92,8 @@ class Redactor:
                 self._hide_all = True
                 break
             texts.update(_text_forms(leaf))
+            if isinstance(leaf, str | bytes) and len(leaf) > FRAGMENT_MIN_LENGTH:
+                self._long_texts += {leaf, repr(leaf)[1:-1]} if isinstance(leaf, str) else [repr(leaf)[2:-1]]
         texts.discard("")
         self._texts = sorted(texts, key=lambda text: (-len(text), text))
         self._pattern = re.compile("|".join(map(_pattern, self._texts))) if texts else None
@@ -102,11 +111,23 @@ class Redactor:
         if self._pattern is None:
             return text
         if not truncated_at:
-            return self._pattern.sub(HIDDEN, text)
+            return self._redact_fragments(self._pattern.sub(HIDDEN, text))
         partial_length = max(_partial_match_length(text, value, truncated_at) for value in self._texts)
         ranges = [match.span() for match in self._pattern.finditer(text)]
         ranges.append((0, partial_length) if truncated_at == "begin" else (len(text) - partial_length, len(text)))
-        return _replace_ranges(text, sorted(ranges))
+        return self._redact_fragments(_replace_ranges(text, sorted(ranges)))
+
+    def _redact_fragments(self, text: str) -> str:
+        if len(text) < FRAGMENT_MIN_LENGTH or not self._long_texts:
+            return text
+        found = [begin for begin, fragment in enumerate(_fragments_of(text)) if fragment in self._fragments]
+        return _replace_ranges(text, [(begin, begin + FRAGMENT_MIN_LENGTH) for begin in found])
+
+    @cached_property
+    def _fragments(self) -> frozenset[str]:
+        # Indentation and separator lines occur in many texts, and reveal nothing.
+        fragments = {fragment for text in self._long_texts for fragment in _fragments_of(text)}
+        return frozenset(fragment for fragment in fragments if fragment.strip(" -=_^~"))
 
     def redact_data(self, value: object, depth: int = DATA_MAX_DEPTH) -> Any:
         """Return a copy of nested data in which sensitive values are hidden.
@@ -128,6 +149,10 @@ class Redactor:
             return HIDDEN
         redacted = self.redact(text)
         return value if redacted == text else redacted
+
+
+def _fragments_of(text: str) -> Iterator[str]:
+    return (text[begin : begin + FRAGMENT_MIN_LENGTH] for begin in range(len(text) - FRAGMENT_MIN_LENGTH + 1))
 
 
 def _pattern(text: str) -> str:

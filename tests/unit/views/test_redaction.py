@@ -161,3 +161,10 @@ class StubHub:
 
     def __getattr__(self, name: str) -> Any:
         raise AssertionError(f"unexpected access to {name}")
+
+
+def test_value_that_an_exception_has_shortened_is_redacted() -> None:
+    token = "FAKE-abcdefghijklmnopqrstuvwxyz0123456789ABCDEFGHIJ"
+    redactor = Redactor({"token": token}, ["token"])
+    assert redactor.redact(f"input_value='{token[:24]}...{token[-23:]}'") == "input_value='(hidden)...(hidden)'"
+    assert redactor.redact(f"a short part such as {token[:8]} stays") == "a short part such as FAKE-abc stays"
