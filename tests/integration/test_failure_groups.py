@@ -106,3 +106,10 @@ async def test_empty_filter_does_not_select_every_dead_letter(node: TestNode, ar
         with pytest.raises(ParamsInvalid, match=f"`{argument}` is empty"):
             await action(**{argument: ""})
     assert len(await node.failed_jobs()) == 5
+
+
+async def test_group_of_an_error_without_a_message_is_selected_by_its_visible_text(node: TestNode) -> None:
+    await mail.enqueue(1, "")
+    await node.advance()
+    assert "OSError:" in [group.error for group in await node.failure_groups()]
+    assert await node.discard_failed(error="OSError:") == 1

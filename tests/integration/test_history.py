@@ -400,3 +400,12 @@ async def test_sensitive_bytes_in_a_result_are_redacted(tmp_path: Path, padding:
         (view,) = await node.history(echo)
         assert "(hidden)" in str(view.result)
         assert MARKER.encode() not in file_bytes(tmp_path)
+
+
+async def test_jobs_whose_custom_ids_are_sensitive_stay_distinct(node: zhero.Node) -> None:
+    for card in ("first-card", "second-card"):
+        await finished(await pay.options(id=f"pay-{card}").enqueue(card, "4711"))
+    found = await node.search("4711")
+    assert len(found) == 2
+    assert [(await node.job(job_id)).state for job_id in found] == ["succeeded"] * 2
+    assert (await node.job("pay-first-card")).id in found

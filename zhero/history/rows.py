@@ -75,7 +75,9 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
         parent = step.flow if step.flow != job else parent
         step = StepSpec(step.flow, step.number, step.needs, (), step.each, step.is_element, step.is_cleanup)
     shown = _Shown(params, sensitive) if is_ending or sensitive else _Shown(b"\x80", ())
-    failure, key, words, fields = shown.failure(outcome.failure), shown.text(header.key), "", b""
+    failure, key, words, fields = shown.failure(outcome.failure), header.key, "", b""
+    if shown.text(key) != key:  # Redacted ids would not be unique, so the job is stored under its generated id.
+        key = ""
     stored_params = result = b""
     if is_ending:
         stored_params, values, fields = shown.arguments()

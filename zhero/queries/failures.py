@@ -77,7 +77,7 @@ def error_pattern(job: JobView) -> str:
 def _pattern(error: str) -> str:
     kind, separator, message = error.partition(": ")
     # Status codes stay, because HTTP 404 and HTTP 503 call for different actions.
-    return kind + separator + _PART.sub(lambda found: found[1] or "*", message)
+    return (kind + separator + _PART.sub(lambda found: found[1] or "*", message)).rstrip()
 
 
 async def group_failures(dead_letters: JobViews) -> FailureGroups:
@@ -101,7 +101,7 @@ async def group_failures(dead_letters: JobViews) -> FailureGroups:
 
 def has_error(job: JobInfo, error: str | None) -> bool:
     """Return whether a dead letter belongs to a group with this `FailureGroup.error`. None matches every error."""
-    return error is None or error_pattern(JobView.of(job)) == error
+    return error is None or error_pattern(JobView.of(job)) == error.rstrip()
 
 
 async def apply_to_all(jobs: Sequence[JobInfo], error: str | None, action: Callable[[JobId], Awaitable[bool]]) -> int:
