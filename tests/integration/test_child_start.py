@@ -34,9 +34,9 @@ def record():
     with open(HERE / "runs", "a") as file:
         file.write("x")
     return os.getpid()
-@zhero.task(executor="process", timeout=1)
+@zhero.task(executor="process", timeout=1, jobs_per_child=50)
 def quick(): return record()
-@zhero.task(executor="process", delivery="at_most_once")
+@zhero.task(executor="process", delivery="at_most_once", jobs_per_child=50)
 def once(): return record()
 """
 

@@ -6,7 +6,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import signal
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from contextvars import Context, copy_context
 from functools import partial
@@ -51,7 +51,7 @@ class Child(asyncio.Protocol):
     ) -> None:
         self.process = process
         self.memory = MemoryUse(0, 0)
-        self.job_counts: dict[str, int] = {}
+        self.job_counts: Counter[str] = Counter()
         self.is_usable = True
         self._loop = loop
         self._node = node
@@ -172,7 +172,7 @@ class Child(asyncio.Protocol):
             case ["returned" | "raised", *_] if running is not None:
                 result, self.memory = unpack_result(message)
                 task = running.run.header.task
-                self.job_counts[task] = self.job_counts.get(task, 0) + 1
+                self.job_counts[task] += 1
                 self._finish(result)
             case ["progress", done, total, text] if running is not None:
                 self._context[ON_PROGRESS](running, Progress(done, total, text))
