@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 import zhero
+from zhero.cluster.private_files import try_lock
 from zhero.cluster.secrets import generate
 from zhero.producer import session
 from zhero.runtime.inbox import reader
@@ -365,15 +366,29 @@ def test_delay_counts_from_the_enqueue_call(inbox: Path) -> None:
 
 
 def test_ordered_jobs_run_before_those_that_the_next_server_enqueues(inbox: Path) -> None:
-    for number in range(20):
+    count = 2 * reader.BATCH_COUNT + 20
+    for number in range(count):
         in_order.enqueue_sync(number)
 
     async def main() -> None:
         async with zhero.Node([in_order], solo_after=0.1):
-            await (await in_order.enqueue(20)).result(TIMEOUT_S)
+            await (await in_order.enqueue(count)).result(TIMEOUT_S)
 
     asyncio.run(main())
-    assert list(range(21)) == RUNS
+    assert list(range(count + 1)) == RUNS
+
+
+def test_start_waits_only_for_a_limited_time_while_another_node_reads_the_inbox(
+    inbox: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(reader, "START_WAIT_S", 0.3)
+    job = note.enqueue_sync("late")
+    lock = os.open(inbox, os.O_RDONLY)
+    assert try_lock(lock)
+    with running() as node:
+        os.close(lock)
+        assert "inbox is not empty yet" in caplog.text
+        assert node.result_sync(job.id, TIMEOUT_S) == "late"
 
 
 def test_file_that_survives_a_crash_of_its_reader_creates_no_second_job(inbox: Path) -> None:

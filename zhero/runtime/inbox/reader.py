@@ -34,6 +34,9 @@ SCAN_INTERVAL_S = 4.0
 
 The first scans find the jobs of a process that looked for a node just before this node started.
 """
+START_WAIT_S = 10.0
+"""How long a starting node waits for the calls in the inbox. Web servers kill a worker that takes too long to boot."""
+LOCK_POLL_S = 0.05
 RETRY_INTERVAL_S = 3.0
 """The time after which a refused call is submitted again."""
 _REFUSALS_OF_ONE_CALL = (Refusal.UNKNOWN_TASK, Refusal.TOO_LARGE, Refusal.PARAMS_INVALID)
@@ -69,10 +72,21 @@ class InboxReader:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Start reading. Return once the oldest calls are submitted, so that they precede those of this process."""
+        """Start reading. Return once the waiting calls are submitted, so that they precede those of this process.
+
+        Otherwise, the old arguments of a unique job in the inbox could replace newer ones.
+        """
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-inbox")
-        if self._inbox.has_entries():
-            await self._submitted.wait()
+        if not self._inbox.has_entries():
+            return
+        try:
+            async with asyncio.timeout(START_WAIT_S):
+                await self._submitted.wait()
+        except TimeoutError:
+            LOG.warning(
+                "! inbox is not empty yet path=%s: the node starts now, so new jobs can overtake the remaining ones",
+                self._inbox.folder,
+            )
 
     async def close(self) -> None:
         """Stop reading. The calls that have not been removed stay for the next node."""
@@ -114,7 +128,7 @@ class InboxReader:
         has_entries = self._inbox.has_entries()
         self._expect_jobs(has_entries)
         # Nodes that start together can each be the owner for a moment, so only one of them may read.
-        if not has_entries or not self._try_lock():
+        if not has_entries or not await self._acquire_lock():
             return
         entries = await in_thread("zhero-inbox", self._inbox.entries)
         now = time.monotonic()
@@ -124,7 +138,8 @@ class InboxReader:
         while waiting and not self._is_stopping():
             batch = await in_thread("zhero-inbox", partial(self._read_batch, waiting, problems))
             submitted = [(entry, call, self._submit(_with_remaining_delay(call, entry))) for entry, call in batch]
-            self._submitted.set()
+            if not waiting:
+                self._submitted.set()
             finished, may_continue = await self._wait_for_answers(submitted, problems)
             await in_thread("zhero-inbox", partial(self._inbox.remove, finished))
             accepted_count += len(finished)
@@ -135,6 +150,15 @@ class InboxReader:
         if accepted_count:
             await in_thread("zhero-inbox", self._inbox.remove_incomplete)
             LOG.info("· jobs taken from the inbox path=%s calls=%d", self._inbox.folder, accepted_count)
+
+    async def _acquire_lock(self) -> bool:
+        """Try to lock the inbox. In its first scan, a node waits until another node has finished reading."""
+        while not self._try_lock():
+            self.unlock()
+            if self._submitted.is_set() or self._is_stopping():
+                return False
+            await asyncio.sleep(LOCK_POLL_S)
+        return True
 
     def _try_lock(self) -> bool:
         self._lock = os.open(self._inbox.folder, os.O_RDONLY | os.O_CLOEXEC)
