@@ -378,6 +378,19 @@ def test_ordered_jobs_run_before_those_that_the_next_server_enqueues(inbox: Path
     assert list(range(count + 1)) == RUNS
 
 
+def test_start_waits_for_jobs_that_do_not_fit_into_the_queue_yet(inbox: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader, "RETRY_INTERVAL_S", 0.1)
+    for number in range(60):
+        in_order.enqueue_sync(number)
+
+    async def main() -> None:
+        async with zhero.Node([in_order], solo_after=0.1, max_jobs=50):
+            await (await in_order.enqueue(60)).result(TIMEOUT_S)
+
+    asyncio.run(main())
+    assert list(range(61)) == RUNS
+
+
 def test_start_waits_only_for_a_limited_time_while_another_node_reads_the_inbox(
     inbox: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -68,11 +68,12 @@ class InboxReader:
         self._expect_jobs = expect_jobs
         self._retry_at: dict[InboxEntry, float] = {}
         self._last_problems: set[str] = set()
-        self._submitted = asyncio.Event()
+        self._caught_up = asyncio.Event()
+        self._is_refused = False  # whether the cluster has refused the last batch, for example because it is full
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Start reading. Return once the waiting calls are submitted, so that they precede those of this process.
+        """Start reading. Return once the waiting calls are accepted, so that they precede those of this process.
 
         Otherwise, the old arguments of a unique job in the inbox could replace newer ones.
         """
@@ -81,7 +82,7 @@ class InboxReader:
             return
         try:
             async with asyncio.timeout(START_WAIT_S):
-                await self._submitted.wait()
+                await self._caught_up.wait()
         except TimeoutError:
             LOG.warning(
                 "! inbox is not empty yet path=%s: the node starts now, so new jobs can overtake the remaining ones",
@@ -115,18 +116,20 @@ class InboxReader:
                 problems.add(str(error))
             finally:
                 self.unlock()
-                self._submitted.set()
+                if not self._is_refused:
+                    self._caught_up.set()
             for problem in sorted(problems - self._last_problems):
                 LOG.warning("! jobs stay in the inbox for now path=%s error=%s", self._inbox.folder, problem)
             self._last_problems = problems or (self._last_problems if self._retry_at else set())
             await asyncio.sleep(interval_s)
             interval_s = min(2 * interval_s, SCAN_INTERVAL_S)
-        self._submitted.set()
+        self._caught_up.set()
 
     async def _scan(self, problems: set[str]) -> None:
         """Submit the waiting calls. Add to `problems` the reasons why calls stay in the inbox."""
         has_entries = self._inbox.has_entries()
         self._expect_jobs(has_entries)
+        self._is_refused &= has_entries
         # Nodes that start together can each be the owner for a moment, so only one of them may read.
         if not has_entries or not await self._acquire_lock():
             return
@@ -138,11 +141,10 @@ class InboxReader:
         while waiting and not self._is_stopping():
             batch = await in_thread("zhero-inbox", partial(self._read_batch, waiting, problems))
             submitted = [(entry, call, self._submit(_with_remaining_delay(call, entry))) for entry, call in batch]
-            if not waiting:
-                self._submitted.set()
             finished, may_continue = await self._wait_for_answers(submitted, problems)
             await in_thread("zhero-inbox", partial(self._inbox.remove, finished))
             accepted_count += len(finished)
+            self._is_refused = not may_continue
             if not may_continue:
                 self._postpone(*waiting)  # so that later jobs do not overtake the refused ones
                 break
@@ -152,10 +154,10 @@ class InboxReader:
             LOG.info("· jobs taken from the inbox path=%s calls=%d", self._inbox.folder, accepted_count)
 
     async def _acquire_lock(self) -> bool:
-        """Try to lock the inbox. In its first scan, a node waits until another node has finished reading."""
+        """Try to lock the inbox. During its start, a node waits until another node has finished reading."""
         while not self._try_lock():
             self.unlock()
-            if self._submitted.is_set() or self._is_stopping():
+            if self._caught_up.is_set() or self._is_stopping():
                 return False
             await asyncio.sleep(LOCK_POLL_S)
         return True
