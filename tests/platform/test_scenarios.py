@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.timeout(TRIAL_S +
     "name",
     [
         *("rolling", "single", "blue-green", "autoscale", "versions", "frozen", "recreate", "lose-two"),
-        *("reload", "restart", "upgrade", "django"),
+        *("reload", "restart", "upgrade", "django", "celery-acks-late"),
     ],
 )
 def test_scenario_violates_no_guarantee(name):

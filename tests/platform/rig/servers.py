@@ -36,6 +36,7 @@ PROGRAMS = {
     **SERVERS,
     "django-wsgi": Server(f"{_GUNICORN} --threads 4 shop.django_site.wsgi", "--max-requests"),
     "django-asgi": Server(f"{_UVICORN} shop.django_site.asgi:application", "--limit-max-requests"),
+    "django-celery": Server(f"{_GUNICORN} --threads 4 shop.celery_site.wsgi", "--max-requests"),
     "zhero-command": Server("-m zhero"),
     "visiting-client": Server("-m shop.visitor client"),
     "visiting-node": Server("-m shop.visitor node"),

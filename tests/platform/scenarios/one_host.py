@@ -105,3 +105,23 @@ def django(cluster):
     cluster.reload(cluster.live()[0])
     time.sleep(2)
     kill_worker(cluster)
+
+
+# After each reload, a worker and then its fork server import Django and Celery, which is slow on a busy machine.
+with_celery = partial(
+    on_host, setup=web(1, workers=3), server="django-celery", servers=("django-celery",), drain_s=25, gap_s=60
+)
+
+
+@with_celery("celery")
+def celery(cluster):
+    """A Django project with Celery's tasks, chains, retries and `beat_schedule` is reloaded twice."""
+    for _ in range(2):
+        cluster.reload(cluster.live()[0])
+        time.sleep(2)
+
+
+@with_celery("celery-acks-late", env={"SHOP_ACKS_LATE": "1"})
+def celery_acks_late(cluster):
+    """A Django project with Celery and `acks_late` is reloaded, and then loses a worker."""
+    django(cluster)

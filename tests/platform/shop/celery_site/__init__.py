@@ -1,0 +1,1 @@
+"""A Django project whose tasks are written for Celery."""

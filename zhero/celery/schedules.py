@@ -1,0 +1,112 @@
+"""Run `beat_schedule` without a beat process: each entry becomes a periodic task that sends the entry's message."""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Collection, Mapping
+from datetime import timedelta
+from hashlib import blake2b
+from typing import Any, cast
+
+from ..errors import ConfigError, Skip
+from ..runtime.execution.context import current
+from ..tasks.decorator import task as zhero_task
+from ..tasks.task import Task
+from .contract import backends, beat, defaults, schedules
+from .messages import default_queue
+from .sending import JOB_ID, PRIORITY_MAX
+
+_NAME_LENGTH = 150
+_SEND_RETRIES = 5
+
+
+def runs_schedule(app: Any) -> bool:
+    """Return whether the nodes run `beat_schedule`. Other schedulers read it too, and both would send each task."""
+    if (chosen := app.conf.get("zhero_beat")) is not None:
+        return bool(chosen)
+    has_own_scheduler = app.conf.beat_scheduler != defaults.DEFAULTS["beat_scheduler"]
+    return not has_own_scheduler and "django_celery_beat.models" not in sys.modules
+
+
+def define_schedules(app: Any) -> list[Task]:
+    """Return a periodic task for each entry of `beat_schedule`, and for the cleanup that beat would add.
+
+    Raises:
+        ConfigError: An entry is invalid, or has a kind of schedule that only `celery beat` can run.
+    """
+    entries: dict[str, Mapping[str, Any]] = dict(app.conf.beat_schedule)
+    has_backend = not isinstance(app.backend, backends.DisabledBackend)
+    if has_backend and app.conf.result_expires and not app.backend.supports_autoexpire:
+        cleanup = {"task": "celery.backend_cleanup", "schedule": schedules.crontab(0, 4), "options": {"expires": 43200}}
+        entries.setdefault("celery.backend_cleanup", cleanup)
+    return [_define(app, name, fields) for name, fields in entries.items()]
+
+
+def _define(app: Any, name: str, fields: Mapping[str, Any]) -> Task:
+    if not fields.get("task") or not isinstance(
+        fields.get("schedule"), int | float | timedelta | schedules.BaseSchedule
+    ):
+        raise ConfigError(
+            f"beat_schedule[{name!r}] needs a `task`, and a `schedule` that is a number of seconds, a timedelta or a "
+            "crontab"
+        )
+    try:
+        entry = beat.ScheduleEntry(**{**fields, "name": name, "app": app})
+    except (TypeError, AttributeError) as error:
+        raise ConfigError(f"beat_schedule[{name!r}]: {error}") from None
+    schedule, target = entry.schedule, app.tasks.get(entry.task)
+
+    def send() -> str:
+        job = current()
+        if job.planned_at is not None and job.planned_at.isoweekday() % 7 not in schedule.day_of_week:
+            raise Skip("the day of the week does not match")
+        JOB_ID.set(f"{job.job_id} {job.number if job.planned_at else job.enqueued_at_ms}")
+        args, kwargs = beat._evaluate_entry_args(entry.args), beat._evaluate_entry_kwargs(entry.kwargs)
+        options = copy.copy(entry.options)
+        options["headers"] = {**(options.get("headers") or {}), "celery_beat_task": True}
+        if target is None:
+            return str(app.send_task(entry.task, args, kwargs, **options).id)
+        return str(getattr(target.apply_async(args, kwargs, **options), "id", ""))
+
+    send.__doc__ = f"Send {entry.task}: {schedule!r}"
+    # The nodes that serve the task's queue also send it. Another queue might have no node.
+    queue = entry.options.get("queue") or (app.conf.task_default_queue if target is None else default_queue(target))
+    options: dict[str, Any] = {"queue": getattr(queue, "name", queue), **_timing(app, name, schedule)}
+    options.update(name=_task_name(name), priority=PRIORITY_MAX, announce=False, retries=_SEND_RETRIES)
+    return cast("Task", zhero_task(**options)(send))
+
+
+def _task_name(entry: str) -> str:
+    name = " ".join(entry.split())
+    if name != entry or len(name) > _NAME_LENGTH:
+        name = f"{name[:_NAME_LENGTH]} {blake2b(entry.encode(), digest_size=4).hexdigest()}"
+    return f"beat:{name}"
+
+
+def _timing(app: Any, name: str, schedule: Any) -> dict[str, Any]:
+    """Return zhero's options for a schedule."""
+    is_due = getattr(schedule.__class__, "is_due", None)
+    if is_due is schedules.crontab.is_due:
+        zone = getattr(schedule.tz, "key", None) or str(schedule.tz)
+        return {"cron": cron_expression(schedule), "tz": zone, "max_late": app.conf.beat_cron_starting_deadline or None}
+    if is_due is schedules.schedule.is_due and not schedule.relative and schedule.run_every > timedelta(0):
+        return {"frequency": schedule.run_every, "fixed_rate": True}
+    raise ConfigError(
+        f"beat_schedule[{name!r}]: zhero runs only `crontab` schedules and plain intervals, and not {schedule!r}. "
+        "Replace it, or set zhero_beat = False and keep `celery beat` running"
+    )
+
+
+def cron_expression(crontab: Any) -> str:
+    """Convert a `crontab` to a cron expression that matches at least the same times."""
+    day, weekday = _field(crontab.day_of_month, 31), _field(crontab.day_of_week, 7)
+    # Celery requires both day fields to match, and cron either. In that case, the task checks the weekday.
+    weekday = weekday if day == "*" else "*"
+    return (
+        f"{_field(crontab.minute, 60)} {_field(crontab.hour, 24)} {day} {_field(crontab.month_of_year, 12)} {weekday}"
+    )
+
+
+def _field(values: Collection[int], count: int) -> str:
+    return "*" if len(values) == count else ",".join(map(str, sorted(values)))

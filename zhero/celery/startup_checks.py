@@ -1,0 +1,77 @@
+"""The checks of a Celery application when its node starts: what cannot work, and what has no effect."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..errors import ConfigError
+from .contract import TESTED_VERSIONS, celery, defaults, signals
+from .moving import has_moved_queues, has_zhero_broker
+from .options import executor_of
+
+_IGNORED_PREFIXES = ("worker_", "broker_", "event_", "control_queue_", "beat_")
+_IGNORED_SETTINGS = (
+    *("task_send_sent_event", "task_queue_max_priority", "task_default_delivery_mode", "task_default_queue_type"),
+    "task_create_missing_queue_type",
+)
+_EFFECTIVE_SETTINGS = (
+    *("broker_url", "broker_write_url", "broker_pool_limit", "broker_pool_acquire_timeout"),
+    *("beat_schedule", "beat_scheduler", "beat_cron_starting_deadline"),
+    *("worker_concurrency", "worker_disable_rate_limits", "worker_deduplicate_successful_tasks"),
+)
+_CHILD_SETTINGS = ("worker_max_tasks_per_child", "worker_max_memory_per_child")
+_LOG_SETTINGS = (
+    *("worker_hijack_root_logger", "worker_log_color", "worker_log_format", "worker_log_datefmt"),
+    *("worker_task_log_format", "worker_task_log_datefmt"),
+)
+_UNSENT_SIGNALS = (
+    *("celeryd_init", "celeryd_after_setup", "worker_before_create_process", "worker_shutting_down"),
+    *("heartbeat_sent", "task_unknown", "task_rejected"),
+)
+_LOG_SIGNALS = ("setup_logging", "after_setup_logger", "after_setup_task_logger")
+_BEAT_SIGNALS = ("beat_init",)
+
+
+def check(app: Any) -> None:
+    """Raise `ConfigError` if the application cannot run on zhero."""
+    if not (has_zhero_broker(app) or has_moved_queues(app)):
+        raise ConfigError(
+            'the Celery application sends its tasks to another broker: set broker_url = "zhero://" (the variable '
+            "CELERY_BROKER_URL overrides it), or call zhero.celery.move_queues"
+        )
+    if not isinstance(app.conf.get("zhero_beat"), bool | None):
+        raise ConfigError(f"zhero_beat={app.conf.zhero_beat!r}: expected True or False")
+    if app.conf.task_protocol != 2:
+        raise ConfigError("zhero supports only Celery's task_protocol = 2: remove the setting")
+    if has_zhero_broker(app) and str(app.conf.result_backend).startswith("rpc"):
+        raise ConfigError("the result backend rpc:// needs a broker: choose another one, such as a database")
+
+
+def without_effect(app: Any, *, runs_schedule: bool, has_celery_logging: bool) -> list[str]:
+    """Describe the application's settings, options and signal receivers that have no effect on zhero."""
+    tasks = [task for name, task in app.tasks.items() if not name.startswith("celery.")]
+    in_threads = [task for task in tasks if executor_of(task) == "thread"]
+    effective = {
+        *_EFFECTIVE_SETTINGS,
+        *(_LOG_SETTINGS if has_celery_logging else ()),
+        *(_CHILD_SETTINGS if len(in_threads) < len(tasks) else ()),
+        *(["worker_pool"] if app.conf.worker_pool == "threads" else ()),
+    }
+    found = [
+        name
+        for name, default in defaults.DEFAULTS.items()
+        if (name.startswith(_IGNORED_PREFIXES) or name in _IGNORED_SETTINGS)
+        and name not in effective
+        and (runs_schedule or not name.startswith("beat_"))
+        and app.conf.get(name) != default
+    ]
+    unsent = (*_UNSENT_SIGNALS, *(() if has_celery_logging else _LOG_SIGNALS), *(_BEAT_SIGNALS * runs_schedule))
+    found += [f"the signal {name}" for name in unsent if getattr(signals, name).receivers]
+    found += [f"the boot steps of the {kind}" for kind in ("worker", "consumer") if app.steps[kind]]
+    if limited := [task.name for task in in_threads if task.time_limit or task.soft_time_limit]:
+        found.append(f"the time limits of tasks that run in threads ({', '.join(limited[:5])})")
+    return found
+
+
+def is_tested_version() -> bool:
+    return tuple(celery.VERSION[:2]) in TESTED_VERSIONS
