@@ -75,7 +75,7 @@ LINES: dict[str, LineMutation] = {
     "a takeover merges no jobs": LineMutation(
         "P1",
         "failover.replica_import",
-        "item.job_count += item.merge.add(chunk, now_ms, is_source_current=is_current)",
+        "item.job_count += item.merge.add(chunk, now_ms, is_source_current=item.is_current)",
         "pass",
         "deaths",
     ),
@@ -92,8 +92,7 @@ LINES: dict[str, LineMutation] = {
     "an enqueue is accepted before it is replicated": LineMutation(
         "P1",
         "replication.log",
-        "return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= "
-        "self.shard.last_index",
+        "return self.commit_index(replica_count) >= self.shard.last_index",
         "return True",
         "far",
     ),
@@ -110,7 +109,7 @@ LINES: dict[str, LineMutation] = {
     "a promoted backup imports no jobs": LineMutation(
         "P1",
         "failover.offers",
-        "chain(export_all(shard), (export_schedules(shard),))",
+        "chain(export_all(shard, chunk_bytes), (export_schedules(shard),))",
         "(export_schedules(shard),)",
         "calm",
     ),
@@ -157,12 +156,15 @@ LINES: dict[str, LineMutation] = {
     "a promoted backup uses the wrong clock offset": LineMutation(
         "P3", "failover.offers", "chunk.shifted(self.clock_offset_ms)", "chunk.shifted(-20_000)", "calm"
     ),
+    "omitted arguments are not read from the replica": LineMutation(
+        "P3", "dispatch.assignments", "message.omits_params and not", "False and not", "batched"
+    ),
     # --- P4: one occurrence per period ---
     "an occurrence number is reused": LineMutation(
         "P4",
         "dispatch.scheduler",
-        "        number = schedule.number + 1\n        due_at_ms = 0",
-        "        number = schedule.number + (schedule.number % 4 > 0)\n        due_at_ms = 0",
+        "        number = schedule.number + 1\n",
+        "        number = schedule.number + (schedule.number % 4 > 0)\n",
     ),
     "merging two schedules keeps the lower number": LineMutation(
         "P4", "failover.schedule_merge", "ahead = max(sides", "ahead = min(sides"
@@ -251,7 +253,7 @@ LINES: dict[str, LineMutation] = {
         "P6", "failover.workers", "    requeue_orphans(context, target, now_ms)\n", ""
     ),
     "a successor does not announce that a shard moved": LineMutation(
-        "P6", "failover.offers", "context.broadcast(ShardMoved(shard_id, target.id))", "pass", "calm"
+        "P6", "failover.offers", "context.broadcast(moved)", "pass", "calm"
     ),
     "a successor does not confirm a handoff": LineMutation(
         "P6",
@@ -262,7 +264,7 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P7: replies are true ---
     "a replication timeout gets no reply": LineMutation(
-        "P7", "api.replies", 'self.send(caller, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))', "pass"
+        "P7", "api.replies", "self.send(caller, _timed_out(answer))", "pass"
     ),
     "a member that died during a query is not named": LineMutation(
         "P7",
@@ -278,7 +280,10 @@ LINES: dict[str, LineMutation] = {
         "self._reply(request.caller, ActionResult(True))",
     ),
     "waiters are dropped when a job moves": LineMutation(
-        "P7", "api.calls", "self.jobs.route(caller, CancelJob(job) if cancel else AwaitResult(job), now_ms)", "pass"
+        "P7",
+        "api.calls",
+        "self.jobs.route(caller, CancelJob(job, is_resent=True) if cancel else AwaitResult(job), now_ms)",
+        "pass",
     ),
     # --- P9: older state never overrides newer state ---
     "the gate admits a superseded primary": LineMutation(

@@ -94,12 +94,14 @@ SCENARIOS = {
     "changing": HARD,
     "zones": ZONES,
     "routed": DEATHS,
+    "batched": DEATHS,
 }
 FEATURES: dict[str, tuple[Feature, ...]] = {
     "calendar": ("cron",),
     "limited": ("limits",),
     "flowing": ("flows",),
     "zones": ("zones",),
+    "batched": ("batching",),
     "routed": ("queues", "expiry", "handlers"),
     "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),
     "changing": ("unique", "checkpoints", "pauses", "deploys", "schedules"),

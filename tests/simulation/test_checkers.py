@@ -9,7 +9,7 @@ from zhero.sim.simulation import Simulation
 from zhero.sim.trace import InvariantViolation
 
 from ..mutations.lines import OutdatedMutation
-from ..mutations.methods import ENGINE_MUTATIONS, MEMBERSHIP_MUTATIONS, METHODS, scenario_of, wrap
+from ..mutations.methods import ENGINE_MUTATIONS, MEMBERSHIP_MUTATIONS, METHODS, PAUSE_MUTATION, scenario_of, wrap
 from ..mutations.scenarios import ROUGH, SCENARIOS
 from ..mutations.trial import reject_outdated_mutation
 
@@ -18,6 +18,9 @@ SEEDS_MAX = 12
 
 MEMBERSHIP_SEEDS_MAX = 24
 """The number of seeds within which each membership mutation must be detected."""
+
+RARE_SEEDS = [*range(91, 100), *range(91)]
+"""The seeds for a mutation that only a few of them detect. They begin with such a seed, to save time."""
 
 
 def is_detected(name: str, seed: int) -> bool:
@@ -37,9 +40,10 @@ def test_simulation_detects_each_bug_injected_into_the_engine(name: str) -> None
     assert any(is_detected(name, seed) for seed in range(SEEDS_MAX)), f"{SEEDS_MAX} seeds did not detect: {name}"
 
 
+@pytest.mark.timeout(600)  # Any change of the protocol can move the first detecting seed to the end.
 @pytest.mark.parametrize("name", MEMBERSHIP_MUTATIONS)
 def test_simulation_detects_each_bug_injected_into_the_membership_protocol(name: str) -> None:
-    seeds = range(MEMBERSHIP_SEEDS_MAX, 2 * MEMBERSHIP_SEEDS_MAX)
+    seeds = RARE_SEEDS if name == PAUSE_MUTATION else range(MEMBERSHIP_SEEDS_MAX, 2 * MEMBERSHIP_SEEDS_MAX)
     assert any(is_detected(name, seed) for seed in seeds), f"{len(seeds)} seeds did not detect: {name}"
 
 

@@ -114,6 +114,7 @@ def test_simulator_can_rerun_the_random_seeds_that_failed_in_the_past(
     assert "3 seeds, 0 failed" in capsys.readouterr().out
     monkeypatch.setattr(Waiters, "handle_job_finished", lambda *args: None)
     monkeypatch.setattr(command, "FAILED_SEEDS", {"none": (5,)})
+    monkeypatch.setattr(command, "FAILED_WITH_FEATURES", ())
     assert main(["--failed", "--jobs", "1"]) == 1
     assert "python -m zhero.sim --seed 5 --trace --disks none" in capsys.readouterr().out
 

@@ -48,7 +48,7 @@ class NodeEntry:
         boot: The node's boot time, which increases with each start.
         endpoint: The endpoint that the node has bound, such as "tcp://127.0.0.1:40123".
         version: The node's zhero version.
-        started_at_ms: The start time on the node's own clock, for display and sorting.
+        started_at_ms: The wall clock time of the registration. New nodes contact the earliest nodes first.
         key: The public identifier of the secret that the node listens with (see `secrets.py`), or "" without
             encryption.
         door: An additional endpoint on which the node listens for other hosts, or "".

@@ -8,7 +8,7 @@ Without `join`, the seeds are all nodes that are registered in the runtime direc
 the member list is probed. If the connection is refused, the node was killed, and its registration file is removed.
 
 The seeds are refreshed often just after startup, when many nodes may start together. Later they are refreshed every
-`REFRESH_INTERVAL_S` seconds.
+`REFRESH_INTERVAL_S` seconds, or less often if many members run on this host.
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ from .discovery import LocalDiscovery
 
 INITIAL_REFRESH_DELAYS_S = (0.5, 1.0, 2.0)
 REFRESH_INTERVAL_S = 5.0
+SCANNING_NODES_COUNT = 8
+"""The number of nodes on a host above which each of them scans the files of all others less often."""
 LONE_REFRESH_INTERVAL_S = 1.0
 """The interval between refreshes while a node with `join` knows no other member, during its first `LONE_REFRESH_S`."""
 LONE_REFRESH_S = 30.0
@@ -39,8 +41,16 @@ PROBE_BATCH_COUNT = 8
 """The number of nodes on this host that are probed concurrently, to check whether they are still running."""
 OLDEST_COUNT, RANDOM_COUNT = 4, 4
 """How many of the oldest nodes on this host, and how many random ones, receive this node's join requests."""
+STARTING_S = 20.0
+"""For how long after its registration a node on this host is assumed to be searching for the cluster by itself."""
 PROBE_CACHE_S = 30.0
 """How long a node on this host is assumed to be running after a successful probe, before it is probed again."""
+
+
+def scan_interval_s(base_s: float, local_count: int, rng: Random) -> float:
+    """Return the interval of a scan that reads one file for each of the `local_count` nodes on this host."""
+    # The interval is random, so that some node of a crowded host still scans about every `base_s`.
+    return base_s * rng.uniform(1.0, max(1.0, 2 * local_count / SCANNING_NODES_COUNT - 1))
 
 
 class Seeds:
@@ -78,11 +88,12 @@ class Seeds:
         self._warned: set[str] = set()  # seeds whose lookup failure has been logged
         self._warn_at = time.monotonic() + UNRESOLVED_WARN_S
         self._has_refreshed = False
+        self._local_member_count = 0
         self.has_older_local_node = False  # whether the last refresh found a local node that started earlier
 
     def next_delay_s(self, *, is_alone: bool) -> float:
         """Return the time until the next refresh."""
-        delay_s = next(self._initial_delays_s, REFRESH_INTERVAL_S)
+        delay_s = next(self._initial_delays_s, scan_interval_s(REFRESH_INTERVAL_S, self._local_member_count, self._rng))
         if self._join and is_alone and time.monotonic() < self._started_at + LONE_REFRESH_S:
             delay_s = min(delay_s, LONE_REFRESH_INTERVAL_S)
         return delay_s * self._rng.uniform(0.8, 1.2)
@@ -146,7 +157,9 @@ class Seeds:
         ]
 
     async def _find_local_nodes(self, known: Collection[tuple[NodeId, int]]) -> list[str]:
-        others = {(entry.node, entry.boot): entry for entry in self._local_entries()}
+        entries = self._local_entries()
+        self._local_member_count = sum((entry.node, entry.boot) in known for entry in entries)
+        others = {(entry.node, entry.boot): entry for entry in _without_starting_crowd(entries)}
         now = time.monotonic()
         self._probed_at = {
             key: probed_at
@@ -182,12 +195,21 @@ class Seeds:
         # All new nodes contact the same oldest nodes, which keeps them from forming separate clusters.
         candidates = sorted(
             (entry for entry in entries if (entry.node, entry.boot) not in known),
-            key=lambda entry: (entry.boot, entry.node),
+            key=lambda entry: (entry.started_at_ms, entry.node),
         )
         # A few nodes are enough: only one node must accept the request, and each connection costs milliseconds of CPU
         # time. The random nodes help if the oldest nodes are stuck or run another version.
         rest = candidates[OLDEST_COUNT:]
         return candidates[:OLDEST_COUNT] + self._rng.sample(rest, min(RANDOM_COUNT, len(rest)))
+
+
+def _without_starting_crowd(entries: list[NodeEntry]) -> list[NodeEntry]:
+    """Leave out the nodes that have just started, except the oldest nodes. `entries` is sorted by age."""
+    # The other nodes meet at the oldest ones. If they also contacted each other, each would admit some of the others
+    # and announce that to all members, and the host would be too busy to answer any of them.
+    now_s = time.time()
+    starting = {entry.node for entry in entries[OLDEST_COUNT:] if abs(entry.started_at_ms / 1000 - now_s) < STARTING_S}
+    return entries if len(starting) <= RANDOM_COUNT else [entry for entry in entries if entry.node not in starting]
 
 
 def _host(endpoint: str) -> str:

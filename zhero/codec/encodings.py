@@ -365,17 +365,19 @@ def as_tuple(encoding: Encoding) -> Encoding:
     Decoding returns a tuple, which is hashable, instead of a list.
     """
     pack_list, unpack_list = encoding.pack, encoding.unpack
+    empty: Any = [] if pack_list is None else pack_list([])
 
     def unpack(raw: Any) -> tuple[Any, ...]:
-        return tuple(unpack_list(raw))
+        return () if raw == empty else tuple(unpack_list(raw))
 
+    # Most tuples in a job's header are empty, and msgpack encodes an empty tuple like an empty list.
     if pack_list is None:
-        return Encoding(list, unpack)
+        return Encoding(list, unpack, passthrough=())
 
     def pack(value: tuple[Any, ...]) -> Any:
         return pack_list(list(value))
 
-    return Encoding(pack, unpack)
+    return Encoding(pack, unpack, passthrough=() if empty == [] else _SENTINEL)
 
 
 def plain_list(kind: type, where: str) -> Encoding:

@@ -40,8 +40,6 @@ _MAGIC = b"zh"
 _HEADER = _MAGIC + bytes([VERSION])
 _HEADER_BYTES = len(_HEADER)
 _TAG_BYTES = 8
-_CONTAINER_MARKERS = bytes((*range(0x80, 0xA0), *range(0xDC, 0xE0)))
-"""The byte values that can start a msgpack array or map."""
 
 
 class WireVersion(WireError):
@@ -108,7 +106,7 @@ def decode(data: bytes, cluster: bytes, value_of: Callable[[bytes], bytes] | Non
         if size < _HEADER_BYTES or not data.startswith(_MAGIC):
             raise WireInvalid("not a zhero frame")
         raise WireVersion(data[len(_MAGIC)])
-    body, hook = data[_HEADER_BYTES:], ExtType if value_of is None else reference_hook(value_of)
+    body, hook = memoryview(data)[_HEADER_BYTES:], ExtType if value_of is None else reference_hook(value_of)
     try:
         row = unpackb(body, ext_hook=hook) if size <= ARRAYS_MAX_COUNT else unpack_bounded(body, hook)
     except Exception as error:  # Arbitrary bytes can raise many kinds of error.
@@ -125,11 +123,9 @@ def decode(data: bytes, cluster: bytes, value_of: Callable[[bytes], bytes] | Non
     return _unpack_frame(rest)
 
 
-def unpack_bounded(body: bytes, ext_hook: Callable[[int, bytes], Any] = ExtType) -> Any:
+def unpack_bounded(body: bytes | memoryview, ext_hook: Callable[[int, bytes], Any] = ExtType) -> Any:
     """Deserialize untrusted msgpack data. Raise an exception if it is malformed or has too many arrays."""
-    # These bytes also occur inside strings and ids, so their count is only an upper bound on the number of arrays and
-    # maps.
-    if len(body) <= ARRAYS_MAX_COUNT or len(body) - len(body.translate(None, _CONTAINER_MARKERS)) <= ARRAYS_MAX_COUNT:
+    if len(body) <= ARRAYS_MAX_COUNT:
         return unpackb(body, ext_hook=ext_hook)
     remaining = ARRAYS_MAX_COUNT
 

@@ -95,6 +95,7 @@ TYPE_IDS: dict[type, int] = {
     exports.ExportState: 77,
     exports.ExportPage: 78,
     exports.RestoreState: 95,
+    requests.EnqueueResults: 127,
     # entries
     entries.Put: 96,
     entries.Due: 97,

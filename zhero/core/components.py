@@ -76,7 +76,7 @@ class Components:
         pools: Sequence[str],
     ) -> None:
         self._limits = limits
-        outbox = self.outbox = Outbox()
+        outbox = self.outbox = Outbox(limits.warm_up_count)
         member_list = self.member_list = MemberList(me, matches, pools)
         self.membership = Membership(
             member_list,
@@ -107,7 +107,7 @@ class Components:
             member_list.signatures,
         )
         self.starts = StartGate(outbox, self.replicas.is_acked)
-        self.assignments = Assignments(member_list, majority, outbox, shards, self.starts)
+        self.assignments = Assignments(member_list, majority, outbox, shards, self.replicas, self.starts)
         self.scheduler = Scheduler(
             shards,
             member_list.specs,
@@ -165,6 +165,7 @@ class Components:
             profile,
             limits,
             outbox,
+            self.assignments.shard_of,
             lambda job: placement.is_moving(job) or self.transfers.has_just_moved(job),
             self._may_be_outdated,
             self.task_tables.refresh,

@@ -281,8 +281,10 @@ class Draining:
     def _leave(self, now_ms: int) -> None:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
         self._placement.imports.finish(now_ms)
+        self._handoffs.flush()
         self._lifecycle.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)
+        self._journal.finish()
         lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
         if self._has_vanishing_journal and (left_behind := self._inspection.count_lost_on_leave(has_journal=True)):
             self._outbox.emit(JobsLeftBehind(left_behind))

@@ -10,7 +10,7 @@ The runtime, which is the ZeroMQ driver or the simulator, must:
 - call `tick` soon after `deadline_ms()`; early or repeated calls do no harm;
 - perform all effects in order; a `Send` may be lost, but a `Reply` or a `Start` may not;
 - call `handle_probe_result` once for each `Probe`, and deliver frames to the members named in `Connect`;
-- call `handle_started` and later `handle_finished` for each run in a `Start`;
+- call `handle_started` and later `handle_finished` for each run in a `Start`, or else `handle_returned`;
 - call `handle_finished` soon after a `Stop`, or else `handle_cannot_stop`;
 - call `set_wall_clock_offset` whenever the wall clock is set, if there are cron tasks;
 - call `set_capacity` whenever the number of jobs that the executor wants to hold changes;
@@ -29,7 +29,7 @@ The path of a job:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from random import Random
 
@@ -37,6 +37,7 @@ from ..errors import Bug
 from .api.history_port import HistoryPort
 from .components import Components
 from .dispatch.calendar import NextCronTime, no_cron_times
+from .dispatch.shard_moves import ShardMoves
 from .dispatch.step_inputs import NO_VALUE_CODEC, ValueCodec
 from .dispatch.unique import EarlierKeysOf, KeyFunctions, KeyOf, key_of_bytes, no_earlier_keys
 from .jobs.permits import ReadParam, read_no_param
@@ -60,6 +61,7 @@ from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId, ShardName
 from .schema.messages import Frame
+from .schema.pacing import GAP_MS
 from .schema.queues import ANY_QUEUE
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
 from .schema.schedule_records import NO_SCHEDULE_CODEC, ScheduleCodec
@@ -130,6 +132,7 @@ class Engine:
         )
         self._router = MessageRouter(components, limits)
         self._pending_work = components.outbox.pending_work
+        self.pacing = components.outbox.pacing
         self._outbox = components.outbox
         self._member_list = components.member_list
         self._membership = components.membership
@@ -227,6 +230,11 @@ class Engine:
         return self._replicas
 
     @property
+    def moves(self) -> ShardMoves:
+        """The moves of shards that this node knows about; exposed for the simulator and the tests."""
+        return self._assignments.moves
+
+    @property
     def has_old_members(self) -> bool:
         """Whether a member runs a release that can receive only the payloads that fit into one frame."""
         return find_old_member(self._member_list) is not None
@@ -263,6 +271,11 @@ class Engine:
         ]
         return job.has_signature and bool(candidates) and self.me.incarnation not in candidates
 
+    @property
+    def is_failover_pending(self) -> bool:
+        """Whether a shard is between two primaries, or this node has yet to confirm that a shard was lost."""
+        return not self._placement.is_idle
+
     def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
         """Return a `(waiting node, awaited node)` pair for each shard whose failover waits for another node."""
         return self._placement.wait_edges()
@@ -278,6 +291,10 @@ class Engine:
     def set_stack_source(self, stack_of: Callable[[JobId], str]) -> None:
         """Set the function that returns the stack trace of a running job, or "" if the job does not run here."""
         self._inspection.stack_of = stack_of
+
+    def set_unreported_source(self, unreported_jobs: Callable[[], Collection[JobId]]) -> None:
+        """Set the function that returns the jobs whose start or result the runtime has yet to pass to the engine."""
+        self._assignments.unreported_jobs = unreported_jobs
 
     def set_loop_lag_source(self, lags_ms: Sequence[int]) -> None:
         """Give the engine a reference to the runtime's recent measurements of event loop lag, for the statistics."""
@@ -424,7 +441,7 @@ class Engine:
 
         Args:
             ahead: How many of the `count` jobs are prefetched. The executor accepts more jobs than it can run at once
-                if the jobs are short.
+                if it finishes jobs quickly.
             waiting: How many running jobs, in all pools, are waiting for another job's result.
         """
         self._detect_pause(now_ms)
@@ -443,7 +460,7 @@ class Engine:
     def handle_started(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
         """Record that the executor has started these jobs."""
         self._detect_pause(now_ms)
-        own = self._assignments.handle_started(jobs)
+        own = self._assignments.handle_started(jobs, now_ms)
         if own:
             self._reports.handle_local_started(own, now_ms)
         return self._defer_processing() if more else self.process_pending(now_ms)
@@ -462,6 +479,17 @@ class Engine:
             self._reports.handle_local_reports(own, now_ms)
         for report in unknown:
             self._outbox.emit(ReportIgnored(report.job, report.attempt))
+        return self._defer_processing() if more else self.process_pending(now_ms)
+
+    def can_return(self, job: JobId) -> bool:
+        """Return whether a job that the executor has not started may go back to its primary now."""
+        return self._assignments.can_return(job)
+
+    def handle_returned(self, jobs: Sequence[JobId], now_ms: int, *, more: bool = False) -> list[Effect]:
+        """Requeue prefetched jobs that the executor has dropped without starting them. `can_return` must allow each."""
+        self._detect_pause(now_ms)
+        for log, own in self._assignments.return_unstarted(jobs):
+            self._dispositions.handle_returned(log, self.me.incarnation, own, now_ms)
         return self._defer_processing() if more else self.process_pending(now_ms)
 
     def handle_cannot_stop(self, job: JobId, now_ms: int) -> list[Effect]:
@@ -522,7 +550,28 @@ class Engine:
         """Return when `tick` must be called next, or None if no timer is set."""
         if self.has_more:
             return 0
-        return earliest(self._job_deadline_ms(), self._membership.deadline_ms(), self._journal.deadline_ms())
+        return earliest(
+            self._job_deadline_ms(),
+            self._membership.deadline_ms(),
+            self._journal.deadline_ms(),
+            self.pacing.deadline_ms(),
+        )
+
+    @property
+    def has_postponed(self) -> bool:
+        """Whether steady load has postponed work by a few milliseconds. `deadline_ms` includes that work."""
+        return self.pacing.has_postponed
+
+    def may_delay_reports(self, now_ms: int, *, frees_slots: bool) -> bool:
+        """Return whether the executor's reports may wait a few milliseconds (see `schema/pacing.py`).
+
+        Args:
+            frees_slots: Whether the reports are for `handle_finished`, and not only for `handle_started`.
+        """
+        pending_work = self._pending_work
+        if pending_work.cluster or (frees_slots and pending_work.assignments):  # A primary may be waiting for a slot.
+            return False
+        return self.pacing.may_delay_reports(now_ms, frees_slots=frees_slots)
 
     def _is_due(self, now_ms: int) -> bool:
         """Return whether `tick` has any work to do. The timers of the membership protocol are not considered."""
@@ -628,9 +677,16 @@ class Engine:
     def _process_jobs(self, now_ms: int) -> None:
         """Assign jobs, process job results and replicate log entries, and repeat until nothing changes."""
         pending_work, shards, dispatcher = self._pending_work, self._shards, self._dispatcher
-        is_single = False
-        if not pending_work.cluster:  # While the cluster changes, it is not known yet which backups count.
-            if shards.own.shard.uncommitted.queues and not pending_work.dispatch:
+        pacing = self.pacing
+        if pacing.has_waiters and not self._waiters.by_job:
+            pacing.has_waiters = False
+        is_steady = pacing.has_postponed = (
+            pacing.is_warm and not pending_work.cluster and pacing.is_steady(now_ms, GAP_MS)
+        )
+        is_single, may_dispatch = False, not is_steady or pacing.is_dispatch_due(now_ms)
+        # While the cluster changes, it is not known yet which backups count.
+        if not (pending_work.cluster and self._member_list.others):
+            if shards.own.shard.uncommitted.queues and not (pending_work.dispatch or pending_work.cluster or is_steady):
                 is_single = dispatcher.dispatch_single(now_ms)
             for log in shards.logs:
                 if log.commit_waiters or log.shard.uncommitted.queues:
@@ -639,24 +695,28 @@ class Engine:
         while has_progressed:
             has_progressed = False
             if pending_work.cluster:
+                for report in self._assignments.send_repeated_starts(now_ms):
+                    self._reports.handle_started(self._member_list.local.incarnation, report, now_ms)
                 self._reports.handle_local_reports(self._assignments.take_local_reports(), now_ms)
             if pending_work.cluster or shards.own.shard.misplaced:
                 has_progressed = self._transfers.process_pending(now_ms)
             for log in shards.logs:
                 shard = log.shard
                 if shard.dead or shard.results.bytes:
-                    self._eviction.process_pending(now_ms)
+                    has_progressed |= self._eviction.process_pending(now_ms)
                 if shard.unique.is_dirty:
                     self._unique.process_pending(log, now_ms)
                 if shard.has_deadlines and not dispatcher.is_unconfirmed:
                     self._expiry.process_pending(log, now_ms)
                 if shard.steps.changed or shard.steps.deferred:
                     self._flows.process_pending(log, now_ms)
-                if shard.has_queued or (shard.uncommitted.queues and not is_single):
+                has_work = shard.has_queued or (shard.uncommitted.queues and not is_single)
+                if has_work and (may_dispatch or (shard.finished and pacing.has_backlog)):
                     pending_work.dispatch = True
             if pending_work.dispatch and not dispatcher.is_unconfirmed:
                 self._fanout.process_pending(now_ms)
                 dispatcher.process_pending(now_ms)
+                pacing.record_dispatch(now_ms, has_backlog=shards.has_queued)
             for log in shards.logs:
                 if log.shard.finished or log.shard.moved_jobs:
                     has_progressed |= self._reports.process_pending(log, now_ms)
@@ -667,12 +727,14 @@ class Engine:
                 has_progressed |= self._replication.process_pending(now_ms)
                 continue
             for log in shards.logs:
-                if log.unsent_entries:
-                    self._replication.flush(log, now_ms)
-                if log.unjournaled_entries:
-                    pending_work.journal = True
+                if pacing.must_flush or not is_steady:
+                    if log.unsent_entries:
+                        self._replication.flush(log, now_ms)
+                    if log.unjournaled_entries:
+                        pending_work.journal = True
                 if log.shard.uncommitted.queues:
                     has_progressed |= log.release_committed()
+        pacing.must_flush = False
         if pending_work.assignments:
             self._assignments.process_pending(dispatcher.has_local_work)
         if self._scheduler.skipped:
@@ -743,7 +805,9 @@ class Engine:
         self._pause_checked_at_ms = now_ms
         # After a stall, this node has not read its peers' messages yet, so it must not suspect the peers of being dead.
         # The cluster might also have elected a new leader meanwhile.
-        paused_ms = self._membership.detect_pause(now_ms)
+        paused_ms = self._membership.detector.detect_pause(now_ms)
+        if self._majority.is_enabled:
+            self._majority.update_lease(now_ms)
         if paused_ms:
             self._pending_work.cluster = True
             self._draining.handle_process_pause(paused_ms, now_ms)

@@ -44,6 +44,10 @@ class Limits:
             has no `join` setting.
         join_call_wait_ms: How long a call may wait for `join_timeout_ms` to pass, or None for no limit.
         crash_delay_ms: How long a job waits before it runs again, after two members have died while running it.
+        repeated_params_bytes: The size above which a job's arguments are not sent again to a worker that has them in
+            its replica.
+        warm_up_count: The number of closely spaced enqueues, in different milliseconds, after which the load counts as
+            steady (see `schema/pacing.py`). A shorter burst is not delayed.
         at_once_count: The maximum number of jobs and results in a shard that is transferred in one step. A larger shard
             is transferred in chunks.
         chunk_bytes: The approximate size of one chunk of a shard transfer. The default holds a few hundred jobs.
@@ -72,6 +76,8 @@ class Limits:
     join_timeout_ms: int | None = None
     join_call_wait_ms: int | None = None
     crash_delay_ms: int = 30_000
+    repeated_params_bytes: int = 16 * 1024
+    warm_up_count: int = 8
     at_once_count: int = 500
     chunk_bytes: int = 16 * 1024
     journal_wait_ms: int = 0
@@ -222,6 +228,8 @@ FRAME_MAX_BYTES = 2 * MIB
 """The maximum size of a frame. libzmq closes a connection that sends a larger one."""
 LARGE_BYTES = MIB
 """The size above which a payload is never copied, is sent in chunks, and has its own file in the journal."""
+UNPACKED_BYTES = 64 * 1024
+"""The size above which a shard stores a job's arguments as they are, instead of copying them into a packed form."""
 INLINE_MAX_BYTES = FRAME_MAX_BYTES - 64 * 1024
 """The size of the largest payload that fits into a frame. zhero 0.2.0 cannot receive a larger one."""
 MESSAGES_MAX_COUNT = 10_000

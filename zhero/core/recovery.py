@@ -30,9 +30,10 @@ from ..errors import Bug
 from .api.routing import Routing
 from .dispatch.assignments import Assignments
 from .failover.placement import Placement
-from .jobs.lineage import log_id_of
+from .jobs.lineage import INDEX_MASK, log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
+from .journal.damaged_entries import applicable_part
 from .journal.writer import JournalWriter
 from .limits import Limits
 from .membership.member_list import MemberList
@@ -41,7 +42,7 @@ from .replication.backup import Replica, Replicas
 from .replication.log import LocalShards, ShardLog
 from .replication.roles import BackupRole, Role
 from .schema.effects import Outbox
-from .schema.entries import Imported, PrimaryRejoined
+from .schema.entries import Imported, PrimaryRejoined, Put, Revived, ScheduleAdvanced
 from .schema.events import Recovered
 from .schema.ids import NodeId
 from .schema.journal import JournalContents, StoredSegment
@@ -158,7 +159,9 @@ class Recovery:
             self._isolation.absent.update(absent)
             # In a minority, wait: the majority may have taken the shards over.
             if self._shards.has_role(Role.RECOVERED) and self._majority.has_lease:
-                self._rejoin.start_after_restart(now_ms, has_absent_peers=bool(absent))
+                endpoints = {member.info.endpoint for member in self._member_list.others}
+                may_have_missed_starts = bool(absent) and self._founding.may_have_hidden_peer(endpoints)
+                self._rejoin.start_after_restart(now_ms, may_have_missed_starts=may_have_missed_starts)
             if has_timed_out or not self._former_peers:
                 self._ownership.awaits_previous_owner = False
         for shard_id in list(self._waiting_replicas):
@@ -242,8 +245,11 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     shard.last_index = max(0, segment.last_index)
     shard.requested_replica_counts.update(segment.backup_counts)
     for entry in segment.entries:
+        if segment.is_damaged and isinstance(entry, Put | Revived | ScheduleAdvanced) and 0 < entry.index <= INDEX_MASK:
+            # Earlier entries may be missing. With too low an index, a copy that never had the job would claim it.
+            shard.last_index = entry.index - 1
         try:
-            shard.apply(entry)
+            shard.apply(applicable_part(entry, shard) if segment.is_damaged else entry)
         except (Bug, LookupError):
             if not segment.is_damaged:
                 raise

@@ -154,6 +154,8 @@ RARE_SITUATIONS = (
     "idle",
     "heartbeat queue overflow",
     "takeover in chunks",
+    "handoff in chunks",
+    "prefetched job returned",
     "degraded",
     "P2: a job started again after it finished",
     "P2: a job started while it was running",
@@ -189,6 +191,7 @@ ADDED_SITUATIONS = {
     "queues": ("queue: job in a pool of its own", "queue: all slots taken", "limit: all permits of a host taken"),
     "expiry": ("job expired", "retry expired", "job started by its deadline"),
     "handlers": ("failure handler enqueued",),
+    "batching": ("work postponed under steady load", "assignment without arguments"),
 }
 """For each of `ADDED_FEATURES`, the situations that must occur if `FEATURES_MIN_SEEDS` or more simulations use it."""
 

@@ -51,6 +51,7 @@ CRASH_DELAY_MS = 2_000
 """The simulated `crash_delay`. It is short, so that the longest wait of a suspect fits into a simulation."""
 TRACE_CONTEXT_EVERY = 5
 """One in this many enqueue calls carries a trace context."""
+_RETURNS_EVERY = 5
 _SMALL_CHUNKS_EVERY = 4
 """One in this many simulations splits shard transfers into tiny chunks, to test transfers of several messages."""
 _SMALL_CHUNKS_REMAINDER = 1
@@ -65,6 +66,7 @@ class SimOptions:
         call_interval_ms: The mean time between two calls of one caller.
         workers: The number of slots of each executor.
         window: The number of jobs that an executor prefetches beyond its slots.
+        returns_jobs: Whether executors sometimes give prefetched jobs back to their primaries.
         clients: The number of network clients, in addition to the local callers.
         reload_every_ms: The mean time between two changes of the task definitions. 0 means never.
         restores_tasks: Whether removed task definitions are restored when the load phase ends.
@@ -81,6 +83,7 @@ class SimOptions:
     restores_tasks: bool
     node_leaves: bool
     limits: Limits
+    returns_jobs: bool = False
 
     @classmethod
     def draw(cls, rng: Random, seed: int) -> SimOptions:
@@ -110,6 +113,7 @@ class SimOptions:
             call_interval_ms=rng.choice((100, 150, 250)),
             workers=rng.choice((1, 1, 2, 4, 8)),
             window=rng.choice((0, 0, 1, 4)),
+            returns_jobs=seed % _RETURNS_EVERY == _RETURNS_EVERY - 1,
             clients=rng.randint(1, 3),
             reload_every_ms=rng.choice((0, 4_000, 10_000)),
             restores_tasks=rng.random() < 0.5,
@@ -223,7 +227,8 @@ class Workload:
         if self._limited:
             generators.append((self._enqueue_over_limit, 4))
         self._features = features
-        added = [task.spec.name for feature in ADDED_FEATURES if feature in features for task in FEATURE_TASKS[feature]]
+        added_features: list[Feature] = [feature for feature in ADDED_FEATURES if feature in features]
+        added = [task.spec.name for feature in added_features for task in FEATURE_TASKS.get(feature, ())]
         self._with_options = [name for name in added if name not in handlers]
         if self._with_options:
             generators.append((self._enqueue_with_options, 3 * len(self._with_options) + 4))

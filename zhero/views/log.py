@@ -345,8 +345,8 @@ def _format_cluster_event(event: ClusterEvent) -> tuple[int, str]:
         case AtMostOnceJobsHeld(jobs):
             return (
                 logging.WARNING,
-                f"! at-most-once jobs held jobs={jobs}: a former peer has not returned, and may have started these "
-                "jobs while this node was down; decide with `zhero retry` or `zhero discard` (ID or --held)",
+                f"! at-most-once jobs held jobs={jobs}: another node may have started these jobs while this node "
+                "was down; decide with `zhero retry` or `zhero discard` (ID or --held)",
             )
         case ShardLost(loss):
             level, phrase = (

@@ -32,7 +32,7 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
         "retried, because it must not start twice (delivery='at_most_once'). Check whether the job took effect before "
         "you enqueue it again",
     ),
-    Status.SKIPPED: (JobFailed, "was skipped, because no member could start it"),
+    Status.SKIPPED: (JobFailed, "was skipped"),
 }
 
 

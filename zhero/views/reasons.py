@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Literal
 
 from ..core.lazy_dataclass import dataclass
@@ -70,12 +71,16 @@ class WaitReason:
 def reason_of(info: JobInfo) -> WaitReason | None:
     """Return why a job is waiting, or None if it is running or has finished."""
     wait = _wait_of(info)
-    if wait is None:
-        return None
+    return None if wait is None else _describe(wait, info.task, info.queue, info.attempt, info.waits_for)
+
+
+# The jobs of a long listing share a few reasons, so the garbage collector has half as many objects to scan.
+@lru_cache(maxsize=256)
+def _describe(wait: Wait, task: str, queue: str, attempt: int, waits_for: tuple[str, ...]) -> WaitReason:
     kind, template = _REASON_BY_CAUSE.get(wait.cause, _UNKNOWN)
     limit = wait.limit
-    values: dict[str, object] = {"task": info.task, "queue": info.queue, "attempt": info.attempt}
-    values["steps"] = ", ".join(info.waits_for) or "other steps"
+    values: dict[str, object] = {"task": task, "queue": queue, "attempt": attempt}
+    values["steps"] = ", ".join(waits_for) or "other steps"
     if limit is not None:
         keys = f" for each {limit.by}" if limit.by else f" per {limit.per}" if limit.per else ""
         values |= {"limit": describe_limit(limit.name), "running": limit.running, "keys": keys}

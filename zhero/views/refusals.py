@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..core.schema.ids import JobId, format_job_id, parse_job_id
-from ..core.schema.requests import Refusal, Refused
+from ..core.schema.requests import IN_DOUBT, Refusal, Refused
 from ..errors import (
     AlreadyQueued,
     JobNotFound,
@@ -74,10 +74,16 @@ def _not_accepted_error(detail: str, jobs: Sequence[JobId]) -> NotAccepted:
     single = f"job {ids[0]} was" if ids else "the job was"
     subject = single if len(ids) < 2 else f"{len(ids)} jobs, of which the first is {ids[0]}, were"
     reason = f" ({detail})" if reported_id is None and detail else ""
-    return NotAccepted(
-        f"{subject} not replicated to the configured number of backups within accept_timeout{reason}. Such a job may "
-        "still run after replication completes. Use the job's id to wait for the result or to cancel the job. If you "
-        "enqueue the job again, it may run twice, unless you set its id with options(id=...)",
-        job_id=ids[0] if ids else "",
-        job_ids=tuple(ids),
-    )
+    if detail == IN_DOUBT.detail:
+        message = (
+            f"{subject} sent to a node that no longer responds. An at-most-once job is not sent to a second node, "
+            "because both could start it. It runs only if the first node received it. If you enqueue the job again "
+            "before that node is back, it may run twice, even with the same custom id"
+        )
+    else:
+        message = (
+            f"{subject} not replicated to the configured number of backups within accept_timeout{reason}. Such a job "
+            "may still run after replication completes. Use the job's id to wait for the result or to cancel the job. "
+            "If you enqueue the job again, it may run twice, unless you set its id with options(id=...)"
+        )
+    return NotAccepted(message, job_id=ids[0] if ids else "", job_ids=tuple(ids))

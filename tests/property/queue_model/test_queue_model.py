@@ -14,7 +14,9 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from tests.property.searching import TIMES, search_settings
-from zhero.runtime.execution import executor
+from zhero.core.schema.values import Run
+from zhero.runtime.execution import prefetch
+from zhero.runtime.execution.executor import Executor
 
 from .machine import QueueMachine
 from .regressions import REGRESSIONS, Regression
@@ -26,8 +28,17 @@ STEP_COUNT = 20
 
 @pytest.fixture(autouse=True)
 def deterministic_executor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Turn prefetching off, because it depends on how long jobs really take. Also silence the log."""
-    monkeypatch.setattr(executor, "SHORT_JOB_S", 0)
+    """Turn off what depends on real time: prefetching, and expiry inside the executor. Also silence the log."""
+    submit = Executor.submit
+
+    def submit_without_deadlines(executor: Executor, runs: list[Run]) -> bool:
+        for run in runs:
+            if run.expires_in_ms is not None and run.expires_in_ms > 0:
+                run.expires_in_ms = None
+        return submit(executor, runs)
+
+    monkeypatch.setattr(Executor, "submit", submit_without_deadlines)
+    monkeypatch.setattr(prefetch, "ROUND_TRIPS", 0)
     monkeypatch.delenv("ZHERO_TIMES", raising=False)  # A node refuses variables that are not settings.
     logging.disable(logging.CRITICAL)
     yield

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import time
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -51,6 +53,30 @@ def test_other_nodes_on_this_host_are_used_as_seeds(own_runtime_dir: Path) -> No
         directory = write(own_runtime_dir, entry(0, "tcp://127.0.0.1:1"), entry(1, endpoint))
         assert asyncio.run(seeds(directory).refresh(())) == [endpoint]
         assert len(directory.entries()) == 2
+
+
+@pytest.mark.parametrize(("age_s", "count"), [(0, 4), (3600, 8)])
+def test_nodes_that_start_together_contact_only_the_first_ones(own_runtime_dir: Path, age_s: int, count: int) -> None:
+    with ExitStack() as stack:
+        listeners = [listener() for _ in range(12)]
+        for sock, _ in listeners:
+            stack.enter_context(sock)
+        endpoints, at_ms = [endpoint for _, endpoint in listeners], round(1000 * (time.time() - age_s))
+        entries = [
+            replace(entry(100 - number, endpoint), started_at_ms=at_ms + number)
+            for number, endpoint in enumerate(endpoints)
+        ]
+        found = asyncio.run(seeds(write(own_runtime_dir, *entries)).refresh(()))
+        assert (found[:4], len(found)) == (endpoints[:4], count)
+
+
+def test_members_of_a_crowded_host_refresh_their_seeds_less_often(own_runtime_dir: Path) -> None:
+    entries = [entry(number, f"tcp://127.0.0.1:{number}") for number in range(1, 33)]
+    crowded = seeds(write(own_runtime_dir, *entries))
+    assert asyncio.run(crowded.refresh({(item.node, item.boot) for item in entries})) == []
+    delays_s = [crowded.next_delay_s(is_alone=False) for _ in range(100)][len(module.INITIAL_REFRESH_DELAYS_S) :]
+    assert sum(delays_s) / len(delays_s) > 3 * module.REFRESH_INTERVAL_S
+    assert min(delays_s) < 1.5 * module.REFRESH_INTERVAL_S, "some member must still notice a change soon"
 
 
 def test_entries_of_dead_nodes_are_removed(own_runtime_dir: Path) -> None:

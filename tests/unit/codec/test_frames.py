@@ -146,6 +146,7 @@ from zhero.core.schema.requests import (
     CountJobs,
     DiscardDeadLetter,
     Enqueue,
+    EnqueueResults,
     FindJob,
     GetStats,
     GetStatus,
@@ -358,6 +359,7 @@ ANSWERS: list[Answer] = [
     ExportPage(CHUNK, "delayed", True, [PAUSE], ["web-2"]),
     RestoreState(JobId(13), 2),
     HistoryReplies([HistoryReply(MEMBER, b"reply")], ["web-2"]),
+    EnqueueResults([JOB, JobId(7), JobId(8)], [0], [(2, Refused(Refusal.QUEUE_FULL, "full"))]),
 ]
 MESSAGES: list[Message] = [
     AbandonRequest(3),
@@ -420,7 +422,7 @@ MESSAGES: list[Message] = [
     KnownLogs(SHARD_ID, [7, 1 << 62]),
     RequestHandoff(SHARD_ID),
     AssignJobs(SHARD_ID, [BATCH], True, 12),
-    RunsStarted(SHARD_ID, [JOB], [Progress(40, 200, "page 40")]),
+    RunsStarted(SHARD_ID, [JOB], [Progress(40, 200, "page 40")], [5_000]),
     RunsFinished(SHARD_ID, [REPORT], 2),
     ReturnJobs(SHARD_ID, [JOB], None),
     ReportsAcked(SHARD_ID, [JOB]),

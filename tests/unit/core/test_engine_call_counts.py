@@ -19,16 +19,16 @@ from zhero.core.schema.requests import AwaitResult, JobResult
 
 BASELINE = {
     "memory": {
-        "call": 81,
+        "call": 87,
         "process_pending": 320,
         "encode": 110,
         "decode": 242,
-        "receive": 269,
+        "receive": 286,
         "handle_started": 8,
         "handle_finished": 15,
     },
     "journal": {
-        "call": 82,
+        "call": 88,
         "process_pending": 683,
         "encode": 127,
         "decode": 293,

@@ -185,6 +185,17 @@ class Admission:
         """Return whether all job ids in the enqueue call are new to this node."""
         return not self._known_ids(dict(call.jobs))
 
+    def can_put_together(self, call: Enqueue) -> bool:
+        """Return whether `put` gives each job of a merged call the result that it would get in a call of its own."""
+        spec = self._specs.get(call.task)
+        if spec is None or (spec.is_periodic and not call.is_extra) or call.task == WORKFLOW_TASK:
+            return False
+        rule = call.unique or spec.unique
+        # A job that replaces another one of the same call must observe that job's `max_wait`.
+        if rule is not None and rule.replaces and not call.keyed:
+            return False
+        return len(self._new_jobs(call.jobs)) == len(call.jobs)
+
     def _stopping_refusal(self) -> Refused:
         return Refused(Refusal.LEAVING, f"node {self._name} is stopping")
 
@@ -200,9 +211,13 @@ class Admission:
     def put(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         """Append all jobs of a validated enqueue call to the log, or refuse the call and append nothing.
 
+        A merged call with custom ids must contain only distinct new jobs, and the jobs of a merged call all get the
+        delay `call.delay_ms`.
+
         Returns:
             A pair `(answer, number of new jobs)`. Do not send the answer until the jobs are replicated.
         """
+        self._outbox.pacing.record_enqueue(now_ms)
         new = self._new_jobs(call.jobs)
         if not new:
             return Accepted([*map(_ID, call.jobs)], call.keyed), 0
@@ -212,7 +227,8 @@ class Admission:
         # A job with a custom id is deduplicated by that id alone.
         if rule is not None and not (call.keyed or call.replaces):
             return self._put_unique(log, call, rule, dict(new), now_ms)
-        count, size = len(new), params_bytes(new)
+        count = len(new)
+        size = len(new[0][1]) if count == 1 else params_bytes(new)
         refused = self.check_capacity(count, size + (count * carried_size(call.carried) if call.carried else 0), log)
         if refused is not None:
             return refused, 0
@@ -220,12 +236,20 @@ class Admission:
         due_at_ms = deadline_after(now_ms, call.delay_ms) if call.delay_ms > 0 else 0
         # A returning primary may bring an at-most-once job or a resent job back much later, so remember its id.
         keyed = call.keyed or header.once or call.is_resent
-        batches = [new] if count == 1 else split_batch(new, size)
-        for batch in batches:
-            log.append(Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]))
+        if call.merged is not None and call.merged.keys:
+            pairs = zip(new, call.merged.keys, strict=True)
+            puts = [Put(header.with_key(key), [job], now_ms, due_at_ms, keyed) for job, key in pairs]
+        elif count == 1:
+            puts = [Put(header, new, now_ms, due_at_ms, keyed)]
+        else:
+            batches = split_batch(new, size)
+            puts = [Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]) for batch in batches]
+        for put in puts:
+            log.append(put)
         if self._outbox.listening:
-            for job, _ in new:
-                self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms, header.key))
+            for put in puts:
+                for job, _ in put.jobs:
+                    self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms, put.header.key))
         return Accepted([*map(_ID, call.jobs)]), count
 
     def _put_flow(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
@@ -338,8 +362,10 @@ class Admission:
                 function=call.function,
                 definition=required.text if definition else "",
             )
-        if call.key or call.carried:
-            header = replace(header, key=call.key, carried=call.carried)
+        if call.carried:
+            header = replace(header, carried=call.carried)
+        if call.key:
+            header = header.with_key(call.key)
         if call.queue and call.queue not in self.chosen_queues:
             self.chosen_queues[call.queue] = None
             if len(self.chosen_queues) > CHOSEN_QUEUES_MAX_COUNT:

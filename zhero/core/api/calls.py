@@ -25,7 +25,7 @@ from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.exports import CommitRestore, DecodePart, FindRestore, StageRestore
 from ..schema.history import AskHistory
 from ..schema.ids import JobId
-from ..schema.members import Incarnation
+from ..schema.members import Incarnation, ShardId
 from ..schema.requests import (
     AwaitResult,
     Call,
@@ -63,7 +63,7 @@ _RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)
 _OWNER_CALLS = (Enqueue, StopTask, StartTask, PauseJobs, *_RESTORE_CALLS)
 _ALIAS_CALLS = (AwaitResult, CancelJob, RetryDeadLetter, DiscardDeadLetter)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
-_FAST_PATH_CALLS = (Enqueue, AwaitResult)
+_FAST_PATH_CALLS = (Enqueue, AwaitResult, SaveCheckpoint)
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
 
 
@@ -92,6 +92,7 @@ class Calls:
         profile: Profile,
         limits: Limits,
         outbox: Outbox,
+        shard_of: Callable[[JobId], ShardId | None],
         is_moving: Callable[[JobId], bool],
         may_be_outdated: Callable[[], bool],
         on_paused: Callable[[int], None],
@@ -120,7 +121,14 @@ class Calls:
             member_list, limits, outbox, lambda caller, answer: self.routing.correct_refusal(caller, answer)
         )
         routing = self.routing = Routing(
-            member_list, limits, outbox, lambda: ownership.owner, self._try_locally, self._has_job, replies.send
+            member_list,
+            limits,
+            outbox,
+            lambda: ownership.owner,
+            self._try_locally,
+            self._has_job,
+            shard_of,
+            replies.send,
         )
         jobs = self.jobs = JobCalls(member_list, shards, scheduler, waiters, routing, replies, limits, outbox, stop)
         enqueues = EnqueueCalls(member_list, shards, ownership, scheduler, admission, waiters, routing, replies, limits)
@@ -328,7 +336,7 @@ class Calls:
         if isinstance(caller, PeerCaller):
             self._outbox.reply(caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
         else:
-            self.jobs.route(caller, CancelJob(job) if cancel else AwaitResult(job), now_ms)
+            self.jobs.route(caller, CancelJob(job, is_resent=True) if cancel else AwaitResult(job), now_ms)
 
     def process_pending(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""

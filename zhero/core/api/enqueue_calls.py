@@ -4,10 +4,13 @@ An ordinary job goes to this node's own shard. A job that needs cluster-wide coo
 shard on the elected leader. A job needs coordination if it has a delay, a custom id, a rate or concurrency limit, a
 deduplication rule, a schedule or workflow steps.
 
-The caller receives `Accepted` once the job is replicated.
+The caller receives `Accepted` once the job is replicated. A merged call that needs coordination carries the jobs of
+many callers to the owner, which gives each job the answer that it would have got alone.
 """
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
@@ -17,11 +20,12 @@ from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.oversize import find_old_member
 from ..schema.effects import Caller
+from ..schema.merged_enqueues import check_merged, single_call, split_by_delay
 from ..schema.payloads import NO_PARAMS
-from ..schema.requests import Accepted, Enqueue, Refusal, Refused
+from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
-from .flows import check_releases, total_params_bytes
+from .flows import check_releases, has_at_most_once_job, total_params_bytes
 from .job_options import refuse_in_mixed_cluster
 from .replies import Replies
 from .routing import Routing
@@ -65,7 +69,7 @@ class EnqueueCalls:
 
         The leader, which owns the delayed queue, gets the jobs that need cluster-wide coordination.
         """
-        refused = self._admission.validate(call)
+        refused = (call.merged and check_merged(call)) or self._admission.validate(call)
         if refused is None and type(caller) is tuple:
             refused = self._admission.check_client(call)
         if refused is None and call.steps and self._admission.is_new(call):
@@ -75,7 +79,7 @@ class EnqueueCalls:
             refused = refuse_in_mixed_cluster(f"the option `{option}`", [member.info for member in self._member_list])
         spec = self._member_list.specs.get(call.task)
         if refused is not None and refused.reason is Refusal.UNKNOWN_TASK and self._may_not_know_all_tasks():
-            self._routing.route(caller, call, now_ms, to_owner=True)
+            self._route_to_owner(caller, call, now_ms)
         elif refused is not None:
             self._replies.send(caller, refused)
         elif (
@@ -93,16 +97,29 @@ class EnqueueCalls:
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
             if not self._ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
                 text = (
-                    f"this call has {size} bytes, but the limit for the delayed queue is {RELAYED_MAX_BYTES} per call"
+                    f"this call has {size} bytes, but the limit for the delayed queue is {RELAYED_MAX_BYTES} per call; "
+                    "it also holds workflows, unique jobs and jobs with limits: enqueue fewer jobs in each call"
                 )
                 self._replies.send(caller, Refused(Refusal.TOO_LARGE, text))
             else:
-                self._routing.route(caller, call, now_ms, to_owner=True)
+                self._route_to_owner(caller, call, now_ms)
         elif self._admission.is_draining and self._can_relay(call):
             # In this node's shard, each job would need a handoff of its own.
-            self._routing.route(caller, call, now_ms, to_owner=True)
+            self._route_to_owner(caller, call, now_ms)
         else:
-            self._put(self._shards.own, caller, call, now_ms)
+            answer, log = self._store(self._shards.own, call, now_ms)
+            self._replies.accept(log, caller, answer, self._backups_for(call), now_ms)
+
+    def _route_to_owner(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
+        # Any member can become the owner, and zhero 0.2.0 has only one answer for all jobs of a call.
+        if call.merged is not None and find_old_member(self._member_list) is not None:
+            spec = self._member_list.specs.get(call.task)
+            if call.keyed or call.delay_ms or call.unique is not None or spec is None or spec.unique is not None:
+                text = "a member runs an earlier release, so these jobs must be enqueued one by one"
+                self._replies.send(caller, Refused(Refusal.PARAMS_INVALID, text))
+                return
+            call = replace(call, merged=None)
+        self._routing.route(caller, call, now_ms, to_owner=True)
 
     def foresee_refusal(self, call: Enqueue) -> Refused | None:
         """Return the refusal that `enqueue` would send now for one new job, or None if none is certain.
@@ -151,35 +168,83 @@ class EnqueueCalls:
         """
         log = self._shards.delayed
         assert log is not None
-        refused = self._admission.validate(call) or self._admission.validate_flow_steps(call)
-        spec = self._member_list.specs.get(call.task)
-        if refused is not None:
+        if call.merged is not None:
+            self._enqueue_merged(log, caller, call, now_ms)
+        elif (refused := self._validate_at_owner(call)) is not None:
             self._replies.send(caller, refused)
-        elif spec is not None and spec.is_periodic and not call.is_extra:
-            answer = self._enqueue_periodic(call, now_ms)
-            if isinstance(answer, Accepted):
-                self._replies.accept(log, caller, answer, self._limits.backups, now_ms)
-            else:
-                self._replies.send(caller, answer)
-        elif call.replaces:
+        elif call.replaces and not self._starts_schedule(call):
             self._runtime_schedules.handle(log, caller, call, now_ms)
         else:
-            self._put(log, caller, call, now_ms)
+            answer, log = self._store_at_owner(log, call, now_ms)
+            self._replies.accept(log, caller, answer, self._backups_for(call), now_ms)
 
-    def _put(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Append the jobs of an enqueue call to the log, and answer the caller."""
+    def _enqueue_merged(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
+        """Store the jobs of a merged call, and answer with a result for each. A refusal affects only its own job."""
+        admission = self._admission
+        if (refused := check_merged(call)) is not None:
+            self._replies.send(caller, refused)
+            return
+        results, logs = EnqueueResults([], [], []), dict[ShardLog, None]()
+        for part in split_by_delay(call):
+            if admission.can_put_together(part) and admission.validate(part) is None:
+                answer, holder = self._store(log, part, now_ms)
+                if type(answer) is Accepted:
+                    if answer.existed:
+                        pairs = enumerate(zip(answer.jobs, part.jobs, strict=True), len(results.jobs))
+                        results.existed += [index for index, (job, (requested, _)) in pairs if job != requested]
+                    results.jobs += answer.jobs
+                    logs[log] = logs[holder] = None
+                    continue
+            for index, (requested, _) in enumerate(part.jobs):
+                single = single_call(part, index)
+                refused = self._validate_at_owner(single)
+                answer, holder = (refused, log) if refused is not None else self._store_at_owner(log, single, now_ms)
+                if isinstance(answer, Refused):
+                    results.refusals.append((len(results.jobs), answer))
+                    results.jobs.append(requested)
+                    continue
+                if answer.existed:
+                    results.existed.append(len(results.jobs))
+                results.jobs += answer.jobs
+                logs[holder] = None
+        # An owner that has stopped has stored nothing, and the call must go to its successor.
+        if leaving := [refused for _, refused in results.refusals if refused.reason is Refusal.LEAVING]:
+            self._replies.send(caller, leaving[0])
+            return
+        corrected = self._routing.correct_refusal(caller, results)
+        assert isinstance(corrected, EnqueueResults)
+        self._replies.accept_merged([*logs], caller, corrected, self._backups_for(call), now_ms)
+
+    def _validate_at_owner(self, call: Enqueue) -> Refused | None:
+        if call.is_in_doubt and has_at_most_once_job(call, self._member_list.specs) and self._admission.is_new(call):
+            return IN_DOUBT
+        return self._admission.validate(call) or self._admission.validate_flow_steps(call)
+
+    def _starts_schedule(self, call: Enqueue) -> bool:
+        spec = self._member_list.specs.get(call.task)
+        return spec is not None and spec.is_periodic and not call.is_extra
+
+    def _store_at_owner(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, ShardLog]:
+        if self._starts_schedule(call):
+            return self._enqueue_periodic(call, now_ms), log
+        return self._store(log, call, now_ms)
+
+    def _store(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, ShardLog]:
+        """Append the jobs of an enqueue call to the log. Return the answer, and the log that has the jobs."""
         answer, count = self._admission.put(log, call, now_ms)
         self._waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
         for step in call.steps if count else ():
             self._waiters.by_task[step.task]["enqueued"] += 1
-        if type(answer) is Accepted:
-            spec = self._member_list.specs.get(call.task)
-            backups = self._limits.backups if spec is None or spec.backups is None else spec.backups
-            if not count:  # The first call may have gone to the other shard, if a deploy has changed the task since.
-                log = next(filter(None, map(self._shards.find_job, answer.jobs)), log)
-            self._replies.accept(log, caller, answer, backups, now_ms)
-        else:
-            self._replies.send(caller, answer)
+        # The first call may have gone to the other shard, if a deploy has changed the task since.
+        if not count and type(answer) is Accepted:
+            log = next(filter(None, map(self._shards.find_job, answer.jobs)), log)
+        return answer, log
+
+    def _backups_for(self, call: Enqueue) -> int:
+        spec = self._member_list.specs.get(call.task)
+        if spec is None or spec.backups is None or (spec.is_periodic and not call.is_extra):
+            return self._limits.backups
+        return spec.backups
 
     def _enqueue_periodic(self, call: Enqueue, now_ms: int) -> Accepted | Refused:
         """Handle an enqueue call for a periodic task by starting the task's schedule.

@@ -107,6 +107,11 @@ def total_params_bytes(call: Enqueue) -> int:
     return sum([len(params) for _, params in call.jobs]) + sum([len(item.params) for item in call.steps])
 
 
+def has_at_most_once_job(call: Enqueue, specs: Mapping[str, TaskSpec]) -> bool:
+    """Return whether the call's task, or the task of one of its steps, has at-most-once delivery."""
+    return any(task in specs and specs[task].once for task in (call.task, *(item.task for item in call.steps)))
+
+
 def flow_entries(
     call: Enqueue, specs: Mapping[str, TaskSpec], header_of: Callable[[Enqueue], Header], now_ms: int
 ) -> Iterator[Put]:

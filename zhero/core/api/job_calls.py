@@ -95,6 +95,8 @@ class JobCalls:
             delayed = self._shards.delayed
             if skipped and delayed is not None:
                 self._replies.send_when_replicated(delayed, caller, ActionResult(True))
+            elif call.is_resent and (holder := self._log_that_cancelled(job)) is not None:
+                self._replies.send_when_replicated(holder, caller, ActionResult(True))
             else:
                 self._replies.send(caller, ActionResult(False))
         elif self._scheduler.runtime.remove_by_row(log, job, now_ms):
@@ -105,6 +107,13 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         else:
             self._waiters.wait(caller, job, cancel=True)
+
+    def _log_that_cancelled(self, job: JobId) -> ShardLog | None:
+        """Return the log whose shard has a stored outcome that shows the job as cancelled, or None."""
+        for log in self._shards:
+            if (outcome := log.shard.results.outcome(job)) is not None and outcome.status is Status.CANCELLED:
+                return log
+        return None
 
     def cancel_now(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
         """Cancel an unfinished job, and return whether the cancellation is already complete.
@@ -139,13 +148,13 @@ class JobCalls:
                 self._waiters.wait(caller, call.job, cancel=False)
                 return
         is_next_occurrence = self._scheduler.next_occurrence(call.job) is not None
-        for log in self._shards:
-            if call.job in log.shard.results:
-                log.when_committed(
-                    self._limits.backups,
-                    partial(self._waiters.handle_await, caller, call.job, is_next_occurrence=is_next_occurrence),
-                )
-                return
+        holder = next((log for log in self._shards if call.job in log.shard.results), None)
+        if holder is not None and not holder.is_committed(self._limits.backups):
+            # Register the caller, so that it is redirected if the shard moves before the commit.
+            self._waiters.wait(caller, call.job, cancel=False)
+            resume = partial(self._waiters.resume_await, caller, call.job, is_next_occurrence=is_next_occurrence)
+            holder.add_commit_waiter(self._limits.backups, resume)
+            return
         self._waiters.handle_await(caller, call.job, is_next_occurrence=is_next_occurrence)
 
     def save(self, caller: Caller, call: SaveCheckpoint, now_ms: int) -> None:
@@ -164,6 +173,7 @@ class JobCalls:
             self._replies.send(caller, ActionResult(False))
         else:
             log.append(CheckpointSaved(call.job, call.state))
+            self._outbox.pacing.must_flush = True
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryDeadLetter, now_ms: int) -> None:

@@ -30,8 +30,12 @@ QUICK_SCAN_COUNT = 8_000
 The scan continues in order to count all jobs and to find jobs that sort earlier. This needs little work per job, so the
 number is higher than `SCAN_COUNT`.
 """
-BRIEF_PAGE_COUNT = 250
-"""The number of jobs on one page of a brief listing. Such jobs are too small for the size of a page to limit them."""
+PAGE_COUNT = 100
+"""The maximum number of jobs on one page of a listing.
+
+The objects of a larger page would start Python's garbage collector before they are freed. Repeated collections lead to
+a full collection, which blocks the event loop for tens of milliseconds.
+"""
 
 Pages = Iterator[tuple[JobList, bool]]
 """An iterator over the pages of a job listing. Each item is `(page, whether more pages follow)`."""
@@ -140,7 +144,7 @@ def _list_workflow(flow: JobId, shards: Sequence[Shard], page_bytes: int, explai
                 page.append(replace(info if job == flow else _brief(shard, info), step=step))
                 total += 1
                 size += estimate_job_bytes(page[-1])
-            if size >= page_bytes or len(page) == BRIEF_PAGE_COUNT:
+            if size >= page_bytes or len(page) == PAGE_COUNT:
                 yield JobList(page, 0), True
                 page, size = [], 0
     yield JobList(page, total), False
@@ -204,7 +208,7 @@ def _list_all(
                     page.append(info)
                     total += 1
                     size += estimate_job_bytes(info)
-                if size >= page_bytes or (call.is_brief and len(page) >= BRIEF_PAGE_COUNT):
+                if size >= page_bytes or len(page) >= PAGE_COUNT:
                     yield JobList(page, 0), True
                     page, size, scanned_count = [], 0, 0
     yield JobList(page, total), False

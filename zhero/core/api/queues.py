@@ -63,6 +63,8 @@ class NamedQueues:
 
     def report_unserved(self) -> None:
         """Emit `QueueUnserved` for each task whose jobs have begun to wait for a queue that no member serves."""
+        if not self._member_list.local.join_number:  # A node that recovers its journal has offered no slots yet.
+            return
         counts = defaultdict[tuple[str, str], int](int)
         for log in self._shards:
             for work, count in log.shard.waiting_work().items():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from ..limits import Limits
@@ -10,7 +10,8 @@ from ..membership.member_list import MemberList
 from ..replication.log import ShardLog
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.members import Incarnation
-from ..schema.requests import Accepted, Answer, Refusal, Refused
+from ..schema.merged_enqueues import not_accepted
+from ..schema.requests import Accepted, Answer, EnqueueResults, Refused
 
 
 class Replies:
@@ -34,7 +35,7 @@ class Replies:
         self._outbox = outbox
         self._correct_refusal = correct_refusal
         # Enqueues that wait for replication, with their deadlines.
-        self._accepting: dict[Caller, tuple[int, Accepted]] = {}
+        self._accepting: dict[Caller, tuple[int, Accepted | EnqueueResults]] = {}
 
     def send(self, caller: Caller, answer: Answer) -> None:
         """Send an answer to a caller, unless the caller is a member that has left."""
@@ -47,19 +48,37 @@ class Replies:
         """Send the answer once all current entries of the log are replicated."""
         log.when_committed(self._limits.backups, partial(self.send, caller, answer))
 
-    def accept(self, log: ShardLog, caller: Caller, answer: Accepted, backups: int, now_ms: int) -> None:
+    def accept(self, log: ShardLog, caller: Caller, answer: Accepted | Refused, backups: int, now_ms: int) -> None:
         """Answer an enqueue call with `Accepted` as soon as the given number of backups have stored the jobs.
 
         If replication takes longer than `accept_timeout`, answer `NOT_ACCEPTED` instead. A timeout does not remove the
-        jobs from the shard, so they may still run.
+        jobs from the shard, so they may still run. A refusal is sent at once.
         """
-        if log.is_committed(backups):
+        if type(answer) is not Accepted or log.is_committed(backups):
             self.send(caller, answer)
             return
         self._accepting[caller] = (now_ms + self._limits.accept_timeout_ms, answer)
         log.add_commit_waiter(backups, partial(self._finish_accept, caller, answer))
 
-    def _finish_accept(self, caller: Caller, answer: Accepted) -> None:
+    def accept_merged(
+        self, logs: Sequence[ShardLog], caller: Caller, results: EnqueueResults, backups: int, now_ms: int
+    ) -> None:
+        """Answer a merged enqueue call like `accept`. Its accepted jobs are in `logs`, which may be empty."""
+        uncommitted = [log for log in logs if not log.is_committed(backups)]
+        if not uncommitted:
+            self.send(caller, results)
+            return
+
+        def on_committed(log: ShardLog) -> None:
+            uncommitted.remove(log)
+            if not uncommitted:
+                self._finish_accept(caller, results)
+
+        self._accepting[caller] = (now_ms + self._limits.accept_timeout_ms, results)
+        for log in uncommitted:
+            log.add_commit_waiter(backups, partial(on_committed, log))
+
+    def _finish_accept(self, caller: Caller, answer: Accepted | EnqueueResults) -> None:
         pending = self._accepting.get(caller)
         if pending is not None and pending[1] is answer:
             del self._accepting[caller]
@@ -70,7 +89,7 @@ class Replies:
         for caller, (until_ms, answer) in list(self._accepting.items()):
             if now_ms >= until_ms:
                 del self._accepting[caller]
-                self.send(caller, Refused(Refusal.NOT_ACCEPTED, f"{answer.jobs[0]:032x}"))
+                self.send(caller, _timed_out(answer))
 
     def deadlines_ms(self) -> list[int]:
         """Return the deadline of each enqueue call that is waiting for its jobs to be replicated."""
@@ -93,3 +112,11 @@ class Replies:
             if isinstance(pending_caller, PeerCaller) and pending_caller.incarnation == incarnation
         ]:
             del self._accepting[caller]
+
+
+def _timed_out(answer: Accepted | EnqueueResults) -> Answer:
+    if isinstance(answer, Accepted):
+        return not_accepted(answer.jobs[0])
+    refusals = dict(answer.refusals)
+    pairs = [(index, refusals.get(index) or not_accepted(job)) for index, job in enumerate(answer.jobs)]
+    return EnqueueResults(answer.jobs, [], pairs)

@@ -22,9 +22,12 @@ from ..membership.member_list import MemberList
 from ..schema.effects import Caller, Outbox, PeerCaller
 from ..schema.exports import StageRestore
 from ..schema.ids import JobId, parse_job_id
-from ..schema.members import Incarnation, MemberState
-from ..schema.payloads import carried_size
+from ..schema.members import Incarnation, MemberState, ShardId
+from ..schema.merged_enqueues import not_accepted, results_fit, shorten_delay
+from ..schema.old_releases import is_old_release
+from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import (
+    IN_DOUBT,
     AbandonRequest,
     ActionResult,
     Answer,
@@ -32,12 +35,14 @@ from ..schema.requests import (
     Call,
     CancelJob,
     Enqueue,
+    EnqueueResults,
     PeerRequest,
     PeerResponse,
     Refusal,
     Refused,
     SaveCheckpoint,
 )
+from .flows import has_at_most_once_job
 
 UNSURE_MS = 6_000
 """The period after the loss of a member during which calls that fail with "unknown job" are retried.
@@ -69,6 +74,8 @@ class _PendingRequest:
         retry_at_ms: When to send the call again if there is no answer by then.
         unsure_since_ms: When this node began to suspect that the requested job is moving to a new primary, or None.
         may_run: True if a member received the call and never answered. That member might have executed the call.
+        unreachable: The members that never answered and may still be running, for example behind a partition.
+        is_direct: Whether the call was last sent only to the primary that has assigned the job to this node.
     """
 
     caller: Caller
@@ -80,6 +87,8 @@ class _PendingRequest:
     retry_at_ms: int | None = None
     unsure_since_ms: int | None = None
     may_run: bool = False
+    unreachable: list[Incarnation] = field(default_factory=list[Incarnation])
+    is_direct: bool = False
 
     def correct_refusal(self, answer: Answer) -> Answer:
         """Return the answer to send to the caller, replacing a refusal that might be untrue.
@@ -88,11 +97,19 @@ class _PendingRequest:
         jobs. In this case, a refusal becomes `NOT_ACCEPTED`, which means that the jobs may or may not run. Any other
         answer is returned unchanged.
         """
-        if not self.may_run or not isinstance(self.call, Enqueue) or not isinstance(answer, Refused):
+        if not self.may_run or not isinstance(self.call, Enqueue):
             return answer
-        if answer.reason is Refusal.ALREADY_QUEUED and parse_job_id(answer.detail) is None:
-            return answer  # A periodic task has only one schedule, no matter which owner created it.
-        return Refused(Refusal.NOT_ACCEPTED, f"{self.call.jobs[0][0]:032x}")
+        jobs = self.call.jobs
+        if isinstance(answer, EnqueueResults):
+            refusals = [(index, _as_uncertain(refused, jobs[index][0])) for index, refused in answer.refusals]
+            return replace(answer, refusals=refusals)
+        return _as_uncertain(answer, jobs[0][0]) if isinstance(answer, Refused) else answer
+
+
+def _as_uncertain(refused: Refused, job: JobId) -> Refused:
+    if refused.reason is Refusal.ALREADY_QUEUED and parse_job_id(refused.detail) is None:
+        return refused  # A periodic task has only one schedule, no matter which owner created it.
+    return not_accepted(job)
 
 
 class Routing:
@@ -102,6 +119,7 @@ class Routing:
         owner: Returns the elected leader, which owns the delayed queue, or None if the leader is unknown.
         try_locally: Handles a call on this node if possible, and returns whether the call was handled.
         has_job: Returns whether this node stores a job, even if the job's primary is not decided yet.
+        shard_of: Returns the shard of a job that runs on this node, or None.
         reply: Sends an answer to a caller.
     """
 
@@ -113,6 +131,7 @@ class Routing:
         owner: Callable[[], Incarnation | None],
         try_locally: Callable[[Caller, Call, bool, int], bool],
         has_job: Callable[[JobId], bool],
+        shard_of: Callable[[JobId], ShardId | None],
         reply: Callable[[Caller, Answer], None],
     ) -> None:
         self._member_list = member_list
@@ -121,6 +140,7 @@ class Routing:
         self._owner = owner
         self._try_locally = try_locally
         self._has_job = has_job
+        self._shard_of = shard_of
         self._reply = reply
         self._ref = FIRST_REF
         self._requests: dict[int, _PendingRequest] = {}
@@ -144,27 +164,67 @@ class Routing:
         call = request.call
         # A repeated enqueue keeps its original due time.
         if isinstance(call, Enqueue) and call.delay_ms and now_ms > request.since_ms:
-            call = replace(call, delay_ms=max(1, call.delay_ms - (now_ms - request.since_ms)))
-        if isinstance(call, Enqueue) and request.may_run:
+            call = shorten_delay(call, now_ms - request.since_ms)
+        if isinstance(call, Enqueue | CancelJob) and request.may_run:
             call = replace(call, is_resent=True)
+        is_held = bool(request.unreachable) and self._could_run_twice(request)
         self._local_attempt = request
-        answered = self._try_locally(request.caller, call, request.to_owner, now_ms)
+        answered = not is_held and self._try_locally(request.caller, call, request.to_owner, now_ms)
         self._local_attempt = None
         if answered:
             return
         self._ref += 1
         self._requests[self._ref] = request
+        primary = None if request.is_direct else self._known_primary(call)
+        request.is_direct = primary is not None
         if request.to_owner:
-            owner = self._owner()
-            # This node may still count as the owner while it hands the shard off. Another owner follows soon.
-            is_other = owner is not None and owner in self._member_list and owner != self._member_list.local.incarnation
-            request.awaiting = [owner] if owner is not None and is_other else []
+            request.awaiting = [] if is_held else self._owner_for(call)
+        elif primary is not None:
+            request.awaiting = [primary]
         else:
             request.awaiting = [member.incarnation for member in self._member_list.others]
         for incarnation in request.awaiting:
             self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
         if not request.awaiting:
             self._retry_or_refuse(self._ref, request, now_ms)
+
+    def _could_run_twice(self, request: _PendingRequest) -> bool:
+        """Return whether resending the call could give an at-most-once job to two owners, which would both start it."""
+        call, owner = request.call, self._owner()
+        if not isinstance(call, Enqueue) or not has_at_most_once_job(call, self._member_list.specs):
+            return False
+        process = None if owner is None else (owner.node, owner.boot)
+        # Resending is safe if the owner is the same process that received the call, because it recognizes the ids.
+        return any((earlier.node, earlier.boot) != process for earlier in request.unreachable)
+
+    def _give_up_on(self, request: _PendingRequest, incarnation: Incarnation) -> None:
+        """Stop waiting for a member's answer, although the member may have received the call."""
+        request.awaiting.remove(incarnation)
+        request.may_run = True
+        member = self._member_list.get(incarnation)
+        # A blocked owner asks all members about its shard before it starts another job.
+        if not (self._member_list.has_stopped_for_certain(incarnation) or (member is not None and member.is_lagging)):
+            request.unreachable.append(incarnation)
+
+    def _known_primary(self, call: Call) -> Incarnation | None:
+        """Return the member that has assigned the job of a checkpoint, or None if all members must be asked."""
+        if type(call) is not SaveCheckpoint or self._outbox.pending_work.cluster:
+            return None
+        shard_id = self._shard_of(call.job)
+        member = None if shard_id is None else self._member_list.get(shard_id.primary)
+        return None if member is None or member is self._member_list.local or member.is_lagging else member.incarnation
+
+    def _owner_for(self, call: Call) -> list[Incarnation]:
+        """Return the owner if it is another member that can handle the call, and otherwise an empty list."""
+        owner = self._owner()
+        member = None if owner is None else self._member_list.get(owner)
+        # This node may still count as the owner while it hands the shard off. Another owner follows soon.
+        if member is None or member is self._member_list.local:
+            return []
+        # Calls are not merged beside zhero 0.2.0, but such a member may have joined and taken over since the call.
+        if isinstance(call, Enqueue) and call.merged is not None and is_old_release(member.info):
+            return []
+        return [member.incarnation]
 
     def correct_refusal(self, caller: Caller, answer: Answer) -> Answer:
         """Return the answer to send to `caller`, replacing a local refusal that might be untrue.
@@ -184,9 +244,11 @@ class Routing:
         if message.ref < FIRST_REF:
             return False
         request = self._requests.get(message.ref)
+        answer = message.answer
         if request is None or sender not in request.awaiting:
             return True
-        answer = message.answer
+        if isinstance(answer, EnqueueResults) and not results_fit(request.call, answer):
+            return True  # The call times out, so its callers learn that the outcome is unknown.
         if not isinstance(answer, Refused) or answer.reason not in _TRY_ELSEWHERE:
             del self._requests[message.ref]
             self._reply(request.caller, request.correct_refusal(answer))
@@ -214,11 +276,15 @@ class Routing:
 
     def _retry_or_refuse(self, ref: int, request: _PendingRequest, now_ms: int) -> None:
         """Handle a request that no member could answer: schedule a retry, or refuse it."""
+        if request.is_direct:  # The job may have moved, so ask all members.
+            request.retry_at_ms = now_ms + RETRY_MS
+            return
         if request.to_owner:
             if now_ms - request.since_ms < self._limits.accept_timeout_ms:
                 request.retry_at_ms = now_ms + RETRY_MS
                 return
-            refused = Refused(Refusal.NOT_ACCEPTED, "the owner of the delayed queue is unknown or does not respond")
+            problem = "the owner of the delayed queue is unknown or does not respond"
+            refused = IN_DOUBT if self._could_run_twice(request) else Refused(Refusal.NOT_ACCEPTED, problem)
         else:
             has_recent_departure = self._gone_at_ms is not None and now_ms - self._gone_at_ms < UNSURE_MS
             if request.unsure_since_ms is None and has_recent_departure:
@@ -276,9 +342,8 @@ class Routing:
             if isinstance(request.caller, PeerCaller) and request.caller.incarnation == incarnation:
                 del self._requests[ref]
             elif incarnation in request.awaiting:
-                request.awaiting.remove(incarnation)
+                self._give_up_on(request, incarnation)
                 self._mark_unsure(request, now_ms, now_ms)
-                request.may_run = True
                 if not request.awaiting:
                     self._retry_or_refuse(ref, request, now_ms)
 
@@ -305,7 +370,8 @@ class Routing:
             # A responsive previous owner will still answer, so its requests are not repeated.
             if request.to_owner and (asked is None or asked.is_lagging):
                 del self._requests[ref]
-                request.may_run = request.may_run or bool(request.awaiting)
+                for incarnation in list(request.awaiting):
+                    self._give_up_on(request, incarnation)
                 self._send(request, now_ms)
 
     def reset_after_rejoin(self, now_ms: int) -> None:
@@ -313,8 +379,8 @@ class Routing:
         self._gone_at_ms = now_ms
         # Rejoining resets this node's connections, so the answers to the earlier requests will never arrive.
         for request in self._requests.values():
-            request.may_run = request.may_run or bool(request.awaiting)
-            request.awaiting.clear()
+            for incarnation in list(request.awaiting):
+                self._give_up_on(request, incarnation)
             request.unsure_since_ms = now_ms
             request.retry_at_ms = now_ms + RETRY_MS
 
@@ -358,5 +424,6 @@ class Routing:
 
 def _estimate_call_bytes(call: Call) -> int:
     if isinstance(call, Enqueue):
-        return 150 + carried_size(call.carried) + sum(len(params) + 25 for _, params in call.jobs)
+        keys_bytes = 0 if call.merged is None else len("".join(call.merged.keys).encode(errors="replace"))
+        return 150 + carried_size(call.carried) + keys_bytes + params_bytes(call.jobs) + 25 * len(call.jobs)
     return 150 + len(call.part) if isinstance(call, StageRestore) else 64

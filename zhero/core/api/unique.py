@@ -10,7 +10,7 @@ A resent enqueue call is not treated as a duplicate. It is recognized by its job
 from __future__ import annotations
 
 from collections.abc import Container
-from dataclasses import fields, replace
+from dataclasses import replace
 from typing import NamedTuple
 
 from ..dispatch.unique import KeyFunctions, rule_hash
@@ -73,9 +73,8 @@ def deduplicate(
         header: The header of all the jobs, without a deduplication key.
         new: The jobs whose ids the node has not seen before.
     """
-    # Read the fields once; `replace` would do it for each job.
-    header_fields = {field.name: getattr(header, field.name) for field in fields(header)}
-    header_fields["result_ttl_ms"] = max(header.result_ttl_ms, rule.per_ms)
+    if rule.per_ms > header.result_ttl_ms:
+        header = replace(header, result_ttl_ms=rule.per_ms)
     source = rule_hash(rule) if call.unique is None else CALLERS_RULE
     result = Deduplication([], {}, {}, [])
     by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
@@ -89,16 +88,15 @@ def deduplicate(
             return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
         target = existing or job
         if existing is None or rule.replaces:
-            header_fields["unique"] = UniqueKey(key, rule.per_ms, rule.then == "again", source)
+            own_header = header.with_unique(UniqueKey(key, rule.per_ms, rule.then == "again", source))
             if existing is None or existing in result.puts:
-                result.puts[target] = Header(**header_fields), params
+                result.puts[target] = own_header, params
             else:
                 due_at_ms = _due_at_ms(shard, rule, existing, now_ms, call.delay_ms)
-                replacing = Header(**header_fields)
-                if replacing.expires_ms:  # The job keeps the time at which it was enqueued.
+                if own_header.expires_ms:  # The job keeps the time at which it was enqueued.
                     due_after_ms = (due_at_ms or now_ms) - shard.record_of(existing).enqueued_at_ms
-                    replacing = replace(replacing, due_after_ms=due_after_ms)
-                result.replaced[existing] = Replaced(existing, params, due_at_ms, header=replacing)
+                    own_header = replace(own_header, due_after_ms=due_after_ms)
+                result.replaced[existing] = Replaced(existing, params, due_at_ms, header=own_header)
         if rule.replaces and key not in by_key:
             result.successors.extend((older, target) for older in shard.unique.jobs_with(key) if older != target)
         if target != job and call.is_id_exposed:

@@ -20,8 +20,10 @@ from ..limits import LARGE_BYTES
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
 from ..membership.slot_pools import SlotPool
-from ..replication.log import LocalShards
+from ..replication.backup import Replicas
+from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
+from ..schema.gossip import PROTOCOL, REPEATED_STARTS_PROTOCOL
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import (
@@ -65,6 +67,8 @@ class Assignment:
 
     Attributes:
         shard_id: The shard of the job, or None if no primary needs the job's result any more.
+        started_at_ms: When the executor started the job, or None if it has not.
+        progress: The progress that the job has reported last, or None.
         report: The result of the finished job. It is kept until the primary acknowledges it.
         started_as_attempt: The attempt number with which the executor started the job. This field is 0 unless the job
             was assigned again, with a new attempt number, while it was running.
@@ -74,11 +78,16 @@ class Assignment:
 
     shard_id: ShardId | None
     run: Run
-    has_started: bool = False
+    started_at_ms: int | None = None
     report: RunReport | None = None
     started_as_attempt: int = 0
     is_orphaned: bool = False
     is_unstoppable: bool = False
+    progress: Progress | None = None
+
+    @property
+    def has_started(self) -> bool:
+        return self.started_at_ms is not None
 
 
 class Assignments:
@@ -90,13 +99,22 @@ class Assignments:
 
     Attributes:
         moves: A record of the shards that have moved to a new primary.
+        unreported_jobs: Returns the jobs that the executor has started or finished, but not reported yet.
     """
 
     def __init__(
-        self, member_list: MemberList, majority: Majority, outbox: Outbox, shards: LocalShards, start_gate: StartGate
+        self,
+        member_list: MemberList,
+        majority: Majority,
+        outbox: Outbox,
+        shards: LocalShards,
+        replicas: Replicas,
+        start_gate: StartGate,
     ) -> None:
+        self._replicas = replicas
         self.start_gate = start_gate
         self.moves = ShardMoves()
+        self.unreported_jobs: Callable[[], Collection[JobId]] = tuple
         self._flows = {name: FlowControl(pool, outbox) for name, pool in member_list.local.pools.items()}
         self._member_list = member_list
         self._majority = majority
@@ -112,6 +130,7 @@ class Assignments:
         self._reports: dict[tuple[ShardId, str], list[RunReport]] = {}  # by shard and slot pool
         self._started: dict[ShardId, list[JobId]] = {}
         self._progress: dict[ShardId, dict[JobId, Progress]] = {}
+        self._repeated_starts: dict[JobId, None] = {}  # jobs whose primary may not know that they are running
         # Shard -> the node that is taking it over; its assignments are rejected.
         self._fenced: dict[ShardId, Incarnation] = {}
         self.accepts_jobs = True  # a graceful shutdown decides this anew in each step
@@ -175,6 +194,33 @@ class Assignments:
         if assignment.shard_id is not None and assignment.report is not None:
             self._reports.setdefault((assignment.shard_id, assignment.run.pool), []).append(assignment.report)
 
+    def _repeat_starts(self, shard_id: ShardId) -> None:
+        """Schedule new start reports for the jobs of a shard. Its log records only that they are assigned."""
+        self._repeated_starts.update((job, None) for job, item in self._in_flight.items() if item.shard_id == shard_id)
+        self._pending_work.cluster = True
+
+    def send_repeated_starts(self, now_ms: int) -> list[RunsStarted]:
+        """Send the scheduled start reports to the primaries. Return those whose primary is this node."""
+        jobs, self._repeated_starts = self._repeated_starts, {}
+        running = [item for item in map(self._in_flight.get, jobs) if item is not None]
+        reports: dict[ShardId, RunsStarted] = {}
+        for item in sorted(running, key=lambda item: item.progress is None):  # The jobs with a progress come first.
+            if item.shard_id is not None and item.started_at_ms is not None:
+                report = reports.setdefault(item.shard_id, RunsStarted(item.shard_id, []))
+                report.jobs.append(item.run.job)
+                report.elapsed_ms.append(now_ms - item.started_at_ms)
+                report.progress += [] if item.progress is None else [item.progress]
+        local: list[RunsStarted] = []
+        for shard_id, report in reports.items():
+            primary = self._member_list.get(shard_id.primary)
+            if primary is self._member_list.local:
+                local.append(report)
+            # The protocol of a new member is unknown until its first heartbeat has arrived.
+            elif primary is not None and (primary.protocol or PROTOCOL) >= REPEATED_STARTS_PROTOCOL:
+                size = 60 + 30 * len(report.jobs) + sum([60 + 4 * len(update.text) for update in report.progress])
+                self._outbox.send_reliable(shard_id.primary, report, size)
+        return local
+
     def _drop_reports(self, shard_id: ShardId) -> None:
         for pool in self._flows:
             self._reports.pop((shard_id, pool), None)
@@ -234,6 +280,7 @@ class Assignments:
         Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
         """
         shard_id = message.shard_id
+        self._outbox.pacing.record_assignment(now_ms, is_steady=message.is_steady, has_backlog=message.more)
         flow_control = self._flows[message.pool] if message.pool in self._flows else self.flow_of(message.pool)
         pool = flow_control.pool
         flow_control.offered.pop(sender, None)
@@ -247,7 +294,8 @@ class Assignments:
             self.take_rejected([run.job for run in runs])
         for run in runs:
             job = run.job
-            if is_fenced or job in queued or run.header.task not in specs:
+            lacks_params = message.omits_params and not self._restore_params(shard_id, run)
+            if is_fenced or lacks_params or job in queued or run.header.task not in specs:
                 returned.append(job)
             elif job in in_flight and self._adopt_running(shard_id, run):
                 continue
@@ -271,6 +319,13 @@ class Assignments:
         wants_slots = returned or (message.more and (flow_control.waiting or sender in flow_control.throttled))
         if wants_slots and self.accepts_jobs:
             flow_control.waiting[sender] = None
+
+    def _restore_params(self, shard_id: ShardId, run: Run) -> bool:
+        """Read a run's omitted arguments from the replica. Return False if this node has dropped that replica."""
+        if not run.params and (replica := self._replicas.get(shard_id)) is not None:
+            record = replica.shard.peek_record(run.job)
+            run.params = b"" if record is None else record.params
+        return bool(run.params)
 
     def reject_jobs(self, sender: Incarnation, message: AssignJobs) -> None:
         """Drop the jobs that the former primary of a shard has assigned. The new primary learns that by asking."""
@@ -324,12 +379,13 @@ class Assignments:
         assignment.shard_id, assignment.run = shard_id, run
         if assignment.has_started:
             self._started.setdefault(shard_id, []).append(run.job)
-            self._pending_work.assignments = True
+            self._repeated_starts[run.job] = None
+            self._pending_work.assignments = self._pending_work.cluster = True
         return True
 
     # --- running and finishing ----------------------------------------------------------------------------------------
 
-    def handle_started(self, jobs: Sequence[JobId]) -> list[JobId]:
+    def handle_started(self, jobs: Sequence[JobId], now_ms: int) -> list[JobId]:
         """Record that the executor has started `jobs`.
 
         Return the jobs whose primary is this node. For every other job, queue a notification to the job's primary.
@@ -339,7 +395,7 @@ class Assignments:
             assignment = self._in_flight.get(job)
             if assignment is None or assignment.shard_id is None:
                 continue
-            assignment.has_started = True
+            assignment.started_at_ms = now_ms
             if assignment.shard_id.primary.node == self._member_list.local.incarnation.node:
                 local.append(job)
             else:
@@ -357,6 +413,7 @@ class Assignments:
             assignment = self._in_flight.get(job)
             if assignment is None or assignment.shard_id is None:
                 continue
+            assignment.progress = progress
             if assignment.shard_id.primary.node == self._member_list.local.incarnation.node:
                 local[job] = progress
             else:
@@ -419,6 +476,39 @@ class Assignments:
             for job in expired:
                 del self._unacked[job]
         return local, unknown
+
+    def can_return(self, job: JobId) -> bool:
+        """Return whether an unstarted job may go back to its primary now."""
+        assignment = self._in_flight.get(job)
+        if assignment is None or assignment.shard_id is None or assignment.started_as_attempt or job in self._queued:
+            return False
+        shard_id, run = assignment.shard_id, assignment.run
+        if shard_id.primary.node == self._member_list.local.incarnation.node:
+            return self._active_log(shard_id) is not None
+        # A primary that is being replaced would not pass the message on. Its successor would notice only seconds later
+        # that the job is missing, and would regard a later attempt of an at-most-once job as lost.
+        primary = self._member_list.get(shard_id.primary)
+        is_settled = primary is not None and not primary.is_leaving and shard_id not in self._fenced
+        return is_settled and not (run.header.once and run.attempt > 1)
+
+    def return_unstarted(self, jobs: Sequence[JobId]) -> list[tuple[ShardLog, list[JobId]]]:
+        """Send jobs back to their primaries. Return the jobs of this node's own shards, which the caller requeues."""
+        groups: dict[tuple[ShardId, str], list[Run]] = {}
+        for job in jobs:
+            assignment = self._in_flight.pop(job)
+            assert assignment.shard_id is not None
+            self._decrease_count(assignment)
+            groups.setdefault((assignment.shard_id, assignment.run.pool), []).append(assignment.run)
+        local: list[tuple[ShardLog, list[JobId]]] = []
+        for (shard_id, pool), runs in groups.items():
+            returned = [run.job for run in runs]
+            if (log := self._active_log(shard_id)) is not None:
+                local.append((log, returned))
+            else:
+                self._remember_rejected(runs, returned)
+                self._return_jobs(shard_id.primary, shard_id, returned, pool)
+                self._pending_work.assignments = True
+        return local
 
     def _start_queued(self, job: JobId) -> None:
         """Start a job that had to wait until its previous attempt on this worker ended."""
@@ -526,6 +616,7 @@ class Assignments:
         results.
         """
         self._newly_local.add(shard_id)
+        self._repeat_starts(shard_id)
 
     # --- changes of primary -------------------------------------------------------------------------------------------
 
@@ -577,6 +668,7 @@ class Assignments:
             del self._fenced[shard_id]
         if requester == shard_id.primary:  # the primary ignored reports while it was unsure of its role
             self._drop_reports(shard_id)
+            self._repeat_starts(shard_id)
             for assignment in self._unacked.values():
                 if assignment.shard_id == shard_id:
                     self._report_again(assignment)
@@ -589,6 +681,15 @@ class Assignments:
         """
         source = message.shard_id
         destination = self.moves.record(source, message.into, is_partial=message.more)
+        # After an outdated `ShardMoved`, some jobs may name an earlier shard that has been merged into `source`.
+        tables = (self._in_flight, self._queued, self._unacked)
+        held = dict.fromkeys(assignment.shard_id for table in tables for assignment in table.values())
+        earlier = [item for item in held if item and item != destination and self.moves.resolve(item) == destination]
+        for shard_id in dict.fromkeys([source, *earlier]):
+            self._redirect(shard_id, destination)
+
+    def _redirect(self, source: ShardId, destination: ShardId) -> None:
+        self._repeat_starts(source)
         for table in (self._in_flight, self._queued):
             for assignment in table.values():
                 if assignment.shard_id == source:
@@ -657,6 +758,7 @@ class Assignments:
         # not start here. A running job continues unless its primary replies `RunsObsolete`, or unless this node has
         # declared its primary dead.
         returned: dict[ShardId, list[JobId]] = {}
+        unreported = self.unreported_jobs()
         for table in (self._in_flight, self._queued):
             for job, assignment in list(table.items()):
                 shard_id = assignment.shard_id
@@ -665,6 +767,8 @@ class Assignments:
                 if assignment.has_started and not assignment.is_orphaned:
                     self._started.setdefault(shard_id, []).append(job)
                     continue
+                if table is self._in_flight and job in unreported and not assignment.is_orphaned:
+                    continue  # The executor's report follows.
                 returned.setdefault(shard_id, []).append(job)
                 if table is self._queued:
                     del table[job]
@@ -721,6 +825,7 @@ class Assignments:
             self._reports,
             self._queued,
             self._newly_local,
+            self._repeated_starts,
             *[table for flow in self._flows.values() for table in (flow.waiting, flow.throttled)],
         )
         if any(pending) and not (self._pending_work.assignments or self._pending_work.cluster):

@@ -42,10 +42,11 @@ from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.events import FunctionMissing
-from ..schema.gossip import PROTOCOL
+from ..schema.gossip import OMITTED_PARAMS_PROTOCOL, PROTOCOL
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
+from ..schema.payloads import params_bytes
 from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES, InFlightBatch, JobRecord
 from ..schema.timestamps import earliest
@@ -55,7 +56,7 @@ from .balancing import RESPONSIVE_MS, STRIDE, WorkerStates
 from .host_limits import HostLimits
 from .pool_usage import PoolUsage
 from .reruns import Reruns
-from .run_batches import batch_runs, split_into_messages
+from .run_batches import batch_runs, split_into_messages, without_params_above
 from .wait_times import WaitTimes
 
 BATCH_DIVISOR = 32
@@ -219,7 +220,7 @@ class Dispatcher:
         self._flush_entries(log, now_ms)
         batch = AssignmentBatch([(job, params)], in_flight.header, 1, 1, shard.epoch, in_flight.enqueued_at_ms)
         message = AssignJobs(log.id, [batch], False, after_index, pool.name)
-        self._outbox.send_reliable(worker, message, 325 + len(params))
+        self._send(log, worker, message, 325 + len(params))
         worker_state.has_offered = False
 
     def process_pending(self, now_ms: int) -> None:
@@ -323,19 +324,6 @@ class Dispatcher:
 
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
-        if not self._member_list.others:  # a single node needs no load balancing
-            local = self._member_list.local
-            for pool in local.pool_list:
-                capacity = self._free_capacity(local, pool)
-                while capacity > 0 and (
-                    count := self._assign_from_shards(logs, pool, min(capacity, ASSIGN_MAX_COUNT), now_ms)
-                ):
-                    capacity -= count
-                    if self._has_placed_reruns:
-                        self._has_placed_reruns, capacity = False, self._free_capacity(local, pool)
-                    if not any(log.shard.has_ready for log in logs):
-                        return
-            return
         members, capacities = self._member_list.members, self._free_capacities(waiting)
         while capacities:
             key = self._workers.next_worker(capacities)
@@ -404,7 +392,7 @@ class Dispatcher:
 
     def _batch_size(self, key: WorkerKey, capacities: dict[WorkerKey, int]) -> int:
         """Return how many jobs to assign to a worker in one turn."""
-        # Only a worker that prefetches short jobs has enough capacity to get more than one job per turn.
+        # Only a worker that prefetches, or has many slots, has enough capacity to get more than one job per turn.
         return min(
             capacities[key], ASSIGN_MAX_COUNT if len(capacities) == 1 else max(1, capacities[key] // BATCH_DIVISOR)
         )
@@ -577,6 +565,22 @@ class Dispatcher:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
+    def _send(self, log: ShardLog, worker: Incarnation, message: AssignJobs, size: int) -> None:
+        """Send an assignment, without the large arguments that the worker has as a backup of the shard."""
+        threshold = log.shard.limits.repeated_params_bytes
+        if size > threshold and self._has_replica(log, worker):
+            self._flush_entries(log, self.now_ms)  # The replica must be up to date when the assignment arrives.
+            batches = without_params_above(message.batches, threshold)
+            size -= sum([params_bytes(batch.jobs) for batch in message.batches])
+            size += sum([params_bytes(batch.jobs) for batch in batches])
+            message.batches, message.omits_params = batches, True
+        self._outbox.send_reliable(worker, message, size)
+
+    def _has_replica(self, log: ShardLog, worker: Incarnation) -> bool:
+        backup, member = log.backups.get(worker), self._member_list.get(worker)
+        is_in_sync = backup is not None and backup.acked_index >= 0
+        return is_in_sync and member is not None and (member.protocol or 0) >= OMITTED_PARAMS_PROTOCOL
+
     def _send_assignments(self, waiting: set[WorkKey]) -> None:
         outgoing, self._outgoing = self._outgoing, {}
         served = {key for key, _ in outgoing}
@@ -584,8 +588,10 @@ class Dispatcher:
             member = self._member_list.get(key[0])
             has_more = bool(waiting) and member is not None and self._can_run_any(member.pool_for(key[1]), waiting)
             after_index = self._after_indexes.pop((key, log.name), 0)
+            is_steady = self._outbox.pacing.is_steady(self.now_ms)
             for part, size in split_into_messages(batches):
-                self._outbox.send_reliable(key[0], AssignJobs(log.id, part, has_more, after_index, key[1]), size)
+                message = AssignJobs(log.id, part, has_more, after_index, key[1], is_steady)
+                self._send(log, key[0], message, size)
         for member in self._member_list.others:
             for pool in member.pool_list:
                 worker_state = self._workers.get(pool.key)

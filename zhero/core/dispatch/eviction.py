@@ -40,15 +40,21 @@ class Eviction:
         self._unreported = ResultsEvicted(0, 0)
         self._report_at_ms = 0
 
-    def process_pending(self, now_ms: int) -> None:
-        """Evict results and dead letters if the node's shards hold more than `max_bytes`."""
+    def process_pending(self, now_ms: int) -> bool:
+        """Evict results and dead letters if the node's shards hold more than `max_bytes`.
+
+        Returns:
+            Whether the engine must call this method again, after it has processed the jobs that have just finished.
+        """
         shards = [log.shard for log in self._shards.logs]
         excess = sum([shard.total_bytes for shard in shards]) - self._max_bytes
         if excess <= 0:
-            return
+            return False
         excess -= sum([shard.steps.sizes[flow].total_bytes for shard in shards for flow in shard.steps.evicted])
         if excess <= 0:
-            return
+            return False
+        if any(shard.finished and shard.broadcasts for shard in shards):
+            return True  # A broadcast may finish with its last child job, and free the space.
         excess += max(0, self._max_bytes - sum([shard.live_bytes for shard in shards])) * HEADROOM_PERCENT // 100
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
         while excess > 0 and (freed := self._evict_next(logs, excess)):
@@ -56,6 +62,7 @@ class Eviction:
         if self._unreported.count and now_ms >= self._report_at_ms:
             self._outbox.emit(self._unreported)
             self._unreported, self._report_at_ms = ResultsEvicted(0, 0), now_ms + REPORT_INTERVAL_MS
+        return False
 
     def _evict_next(self, logs: list[ShardLog], excess: int) -> int:
         """Evict some results or one dead letter, and return the number of bytes that this frees."""

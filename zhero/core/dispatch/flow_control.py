@@ -70,7 +70,7 @@ class FlowControl:
         """
         pool = self.pool
         remaining, share = free_count, 1
-        # Capacity exceeds slots while jobs are short. Offering one slot at a time would then cost a round trip per job.
+        # The pool is prefetching. Offering one slot at a time would then cost a round trip per job.
         if pool.capacity > pool.slots and self.waiting:
             share = max(1, remaining // (len(self.waiting) + has_local_work))
         while remaining > 0 and self.waiting:

@@ -102,6 +102,12 @@ class ReportRouter:
         for job, progress in zip(message.jobs, message.progress, strict=False):
             if is_valid_progress(progress):
                 log.shard.set_progress(job, sender, progress)
+        if message.elapsed_ms:
+            for job, elapsed_ms in zip(message.jobs, message.elapsed_ms, strict=False):
+                record = log.shard.records.get(job)
+                if record is not None and record.worker == sender and 0 <= elapsed_ms < now_ms:
+                    record.started_at_ms = now_ms - elapsed_ms
+            return  # A repeated report never stops a run, because a merge of shards lets each run continue.
         obsolete = [job for job in message.jobs if self._is_obsolete(log.shard, job, sender)]
         if obsolete:
             self._outbox.send_reliable(sender, RunsObsolete(message.shard_id, obsolete), 60 + 20 * len(obsolete))
@@ -257,9 +263,9 @@ class ReportRouter:
             for record, outcome in zip(batch.records, outcomes, strict=False):
                 self.record_ending(record, outcome, 0)
         if self._outbox.listening or status is not Status.SUCCEEDED:
-            runs = [(record.attempt, record.started_at_ms) for record in batch.records] or [(1, 0)] * len(jobs)
-            for job, outcome, (attempt, started_at_ms) in zip(jobs, outcomes, runs, strict=True):
-                self._emit_finished(job, header, attempt, started_at_ms, outcome, batch.at_ms)
+            runs = [(record.header, record.attempt, record.started_at_ms) for record in batch.records]
+            for job, outcome, run in zip(jobs, outcomes, runs or [(header, 1, 0)] * len(jobs), strict=True):
+                self._emit_finished(job, *run, outcome, batch.at_ms)
         for job, outcome in self._waiters.filter_awaited(jobs, outcomes):
             self._notify_waiters(log, job, batch.worker, outcome, None)
 

@@ -50,6 +50,14 @@ def batch_runs(shard: Shard, jobs: list[JobId], now_ms: int) -> list[AssignmentB
     return batches
 
 
+def without_params_above(batches: list[AssignmentBatch], size_bytes: int) -> list[AssignmentBatch]:
+    """Return a copy of `batches` in which the arguments that are larger than `size_bytes` are empty."""
+    return [
+        replace(batch, jobs=[(job, b"" if len(params) > size_bytes else params) for job, params in batch.jobs])
+        for batch in batches
+    ]
+
+
 def split_into_messages(batches: list[AssignmentBatch]) -> list[tuple[list[AssignmentBatch], int]]:
     """Split `batches` into messages of limited size, and return each message's batches and approximate size."""
     size = 100 + sum(

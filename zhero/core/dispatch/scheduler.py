@@ -312,6 +312,10 @@ class Scheduler:
             self._cron.advance(spec, now_ms)
             return
         number = schedule.number + 1
+        job, shard = occurrence_id(spec.name, number), self._log.shard
+        if job in shard or shard.is_gone(job):  # A worker has reported this run, which the replica did not have yet.
+            self._put_schedule(spec, number, deadline_after(now_ms, schedule.frequency_ms))
+            return
         due_at_ms = 0
         if spec.scope == "all":
             period = schedule.frequency_ms
@@ -319,7 +323,7 @@ class Scheduler:
                 due_at_ms = schedule.due_at_ms + ((now_ms - schedule.due_at_ms) // period + 1) * period
             else:
                 due_at_ms = deadline_after(now_ms, period)
-        self._append(ScheduleAdvanced(spec.header(), occurrence_id(spec.name, number), number, now_ms, due_at_ms))
+        self._append(ScheduleAdvanced(spec.header(), job, number, now_ms, due_at_ms))
 
     def deadline_ms(self, *, run_schedules: bool) -> int | None:
         if (owned := self._owned_log) is not None and owned.shard.runtime_schedules.unchecked:

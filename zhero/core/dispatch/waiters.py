@@ -32,7 +32,7 @@ class Waiters:
         self._shards = shards
         self._limits = limits
         self._outbox = outbox
-        self._waiters: dict[JobId, list[tuple[Caller, bool]]] = {}  # job -> (caller, is a cancel request)
+        self.by_job: dict[JobId, list[tuple[Caller, bool]]] = {}  # job -> (caller, is a cancel request)
         self._job_by_caller: dict[Caller, JobId] = {}
         # task -> counter name -> count
         self.by_task = defaultdict[str, dict[str, int]](lambda: dict.fromkeys(COUNTERS, 0))
@@ -54,6 +54,12 @@ class Waiters:
             return
         self.wait(caller, job, cancel=False)
 
+    def resume_await(self, caller: Caller, job: JobId, *, is_next_occurrence: bool) -> None:
+        """Reply to a caller that has waited for the commit of a stored result, unless it no longer waits here."""
+        if self._job_by_caller.get(caller) == job:
+            self.remove(caller)
+            self.handle_await(caller, job, is_next_occurrence=is_next_occurrence)
+
     def wait(self, caller: Caller, job: JobId, *, cancel: bool) -> None:
         """Register `caller` for a reply when `job` finishes.
 
@@ -67,26 +73,27 @@ class Waiters:
                 caller, Refused(Refusal.QUEUE_FULL, "too many callers are waiting for job results on this node")
             )
             return
-        self._waiters.setdefault(job, []).append((caller, cancel))
+        self.by_job.setdefault(job, []).append((caller, cancel))
         self._job_by_caller[caller] = job
+        self._outbox.pacing.record_wait()
 
     def remove(self, caller: Caller) -> None:
         """Unregister a caller that was waiting for a job, without sending it a reply."""
         job = self._job_by_caller.pop(caller, None)
         if job is not None:
-            remaining = [waiter for waiter in self._waiters.pop(job) if waiter[0] != caller]
+            remaining = [waiter for waiter in self.by_job.pop(job) if waiter[0] != caller]
             if remaining:
-                self._waiters[job] = remaining
+                self.by_job[job] = remaining
 
     def filter_awaited(self, jobs: Sequence[JobId], outcomes: Sequence[Outcome]) -> list[tuple[JobId, Outcome]]:
         """Return the `(job, outcome)` pairs of those `jobs` for which a caller is waiting."""
-        if not self._waiters:
+        if not self.by_job:
             return []
-        return [*compress(zip(jobs, outcomes, strict=True), map(self._waiters.__contains__, jobs))]
+        return [*compress(zip(jobs, outcomes, strict=True), map(self.by_job.__contains__, jobs))]
 
     def is_awaited(self, job: JobId) -> bool:
         """Return whether any caller is waiting for `job`."""
-        return job in self._waiters
+        return job in self.by_job
 
     def take_waiters(self, log: ShardLog) -> list[tuple[Caller, JobId, bool]]:
         """Remove and return all callers that are waiting for a job in this shard, because the shard has moved.
@@ -94,13 +101,11 @@ class Waiters:
         Each item is `(caller, job, cancel)`. `cancel` is true if the caller waits for a cancellation and not for a
         result.
         """
-        return self.take_waiters_of(
-            [job for job in self._waiters if job in log.shard or log.shard.results.outcome(job)]
-        )
+        return self.take_waiters_of([job for job in self.by_job if job in log.shard or log.shard.results.outcome(job)])
 
     def take_waiters_of(self, jobs: Sequence[JobId]) -> list[tuple[Caller, JobId, bool]]:
         """Remove and return the callers that are waiting for `jobs`, in the same form as `take_waiters`."""
-        taken = [(caller, job, cancel) for job in jobs for caller, cancel in self._waiters.get(job, ())]
+        taken = [(caller, job, cancel) for job in jobs for caller, cancel in self.by_job.get(job, ())]
         for caller, _, _ in taken:
             self.remove(caller)
         return taken
@@ -121,7 +126,7 @@ class Waiters:
 
         This node does not know the job's outcome, so a caller that waits for the result receives "unknown job".
         """
-        for caller, cancel in self._waiters.pop(job, ()):
+        for caller, cancel in self.by_job.pop(job, ()):
             del self._job_by_caller[caller]
             self._outbox.reply(caller, ActionResult(True) if cancel else Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
@@ -129,7 +134,7 @@ class Waiters:
         self, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None
     ) -> None:
         """Reply to the callers that wait for `job`. Call this once the outcome is committed."""
-        for caller, cancel in self._waiters.pop(job, ()):
+        for caller, cancel in self.by_job.pop(job, ()):
             del self._job_by_caller[caller]
             if cancel:
                 self._outbox.reply(caller, ActionResult(outcome.status is Status.CANCELLED))
@@ -155,7 +160,7 @@ class Waiters:
         self._refuse_cancel(job)
 
     def _refuse_cancel(self, job: JobId) -> None:
-        for caller, cancel in self._waiters.get(job, [])[:]:
+        for caller, cancel in self.by_job.get(job, [])[:]:
             if cancel:
                 self.remove(caller)
                 self._outbox.reply(caller, ActionResult(False))
@@ -196,7 +201,7 @@ class Waiters:
         Raises:
             Bug: The maps differ, or there are too many callers.
         """
-        job_by_caller = {caller: job for job, waiters in self._waiters.items() for caller, _ in waiters}
+        job_by_caller = {caller: job for job, waiters in self.by_job.items() for caller, _ in waiters}
         if job_by_caller != self._job_by_caller or len(job_by_caller) > self._limits.waiters_max_count:
             raise Bug(
                 "the job-to-callers map and the caller-to-job map differ, or have more than `waiters_max_count` "

@@ -6,8 +6,8 @@ ago. They get the state DOUBTFUL, in which they wait until an operator retries o
 
 The limit counts merges and not time, so a cluster that was only switched off resumes all jobs.
 
-An at-most-once job is also held when a node with `join` resumes its journal although former peers have not returned.
-One of them may have taken the shard over, started the job, and vanished with its disk.
+An at-most-once job is also held when a node resumes its journal although former peers have not returned. One of them
+may have taken the shard over and started the job, and may have vanished with its disk or be suspended.
 """
 
 from __future__ import annotations

@@ -7,21 +7,23 @@ A handoff happens when a node leaves, and when two nodes turn out to have copies
 3. The successor confirms that the merged jobs are replicated. Only then does the source drop the shard and its
    replicas. If either node dies before that, the other node still has all jobs.
 
+The source exports one chunk per loop iteration. That is safe because a shard does not change while it is handed off.
+
 This module is the source's side.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.members import Incarnation, ShardName
+from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
 from ..schema.records import Chunk
 from .context import FailoverContext
-from .replica_import import ReplicaImports
-from .returns import send_shard
+from .replica_import import JOB_CHUNK_FACTOR, ReplicaImports
+from .returns import shard_messages
 
 
 class Handoffs:
@@ -41,6 +43,9 @@ class Handoffs:
         self._imports = imports
         self._on_handed_off = on_handed_off
         self._successors: dict[ShardName, Incarnation] = {}  # Valid while the role is HANDING_OFF.
+        self._unsent: dict[ShardLog, Iterator[HandoffChunk]] = {}  # The chunks that the successor still needs.
+        self._next_at_ms = 0
+        self._chunk_bytes = JOB_CHUNK_FACTOR * context.limits.chunk_bytes
         self.refused_by: set[Incarnation] = set()
 
     def hand_off(self, log: ShardLog, successor: Incarnation, now_ms: int) -> None:
@@ -58,6 +63,7 @@ class Handoffs:
 
     def _offer(self, log: ShardLog, successor: Incarnation | None, now_ms: int) -> None:
         context = self._context
+        self._unsent.pop(log, None)
         if successor is None or successor not in context.members:  # Only a member would reply.
             log.become(Role.VERIFYING)
             return
@@ -67,7 +73,43 @@ class Handoffs:
             offer = HandoffChunk(log.id, Chunk(), True, now_ms, replica_index=log.last_index)
             context.outbox.send_reliable(successor, offer)
         else:
-            send_shard(context.outbox, successor, log.id, log.shard, now_ms)
+            self._start_sending(log, now_ms)
+
+    def _start_sending(self, log: ShardLog, now_ms: int) -> None:
+        # All chunks carry the time of the first, from which the successor computes the age of the offer.
+        self._unsent[log] = shard_messages(log.id, log.shard, now_ms, size_bytes=self._chunk_bytes)
+        self._next_at_ms = now_ms + 1
+        if len(log.shard) + len(log.shard.results) <= self._context.limits.at_once_count:
+            self._send_rest(log)
+
+    def process_pending(self, now_ms: int) -> None:
+        """Send the next chunk of each shard that is being handed off."""
+        if now_ms >= self._next_at_ms:
+            self._next_at_ms = now_ms + 1
+            for log in list(self._unsent):
+                self._send_next(log)
+
+    def flush(self, shard_id: ShardId | None = None) -> None:
+        """Send all remaining chunks of a shard, or else of all shards, ahead of the messages that follow."""
+        for log in list(self._unsent):
+            if shard_id in (None, log.id):
+                self._send_rest(log)
+
+    def _send_rest(self, log: ShardLog) -> None:
+        while log in self._unsent:
+            self._send_next(log)
+
+    def _send_next(self, log: ShardLog) -> None:
+        successor = self.successor_of(log)  # None after a rejoin, which also resets the link.
+        message = None if successor is None else next(self._unsent[log])
+        if successor is not None and message is not None:
+            self._context.outbox.send_reliable(successor, message, 100 if message.last else self._chunk_bytes)
+        if message is None or message.last:
+            del self._unsent[log]
+
+    def deadline_ms(self) -> int | None:
+        """Return when the next chunk must be sent, or None."""
+        return self._next_at_ms if self._unsent else None
 
     def successor_of(self, log: ShardLog) -> Incarnation | None:
         """Return the member to which a local shard is being handed off, or None."""
@@ -89,8 +131,9 @@ class Handoffs:
         log = self._context.shards.get(message.shard_id)
         if log is None or self.successor_of(log) != sender:
             return
+        self._send_rest(log)  # Otherwise the successor would add the chunks of the next offer to those of this one.
         if message.lacks_replica:
-            send_shard(self._context.outbox, sender, log.id, log.shard, now_ms)
+            self._start_sending(log, now_ms)
             return
         if not message.is_outdated:
             self.refused_by.add(sender)

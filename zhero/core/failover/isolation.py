@@ -4,6 +4,8 @@ A node that restarts, or wakes from a long stall, may find its peers gone. It mu
 although they may have newer state in their journals. When a member joins later, the shards that overlap with that
 member's are merged (see `duplicates.py` and `owner.py`), but that takes a few round trips. Until then, this node
 assigns no job, because the member may know that the job has finished or was cancelled.
+
+A node waits in the same way when it resumes a shard that a live member has taken over (see `rejoin.py`).
 """
 
 from __future__ import annotations
@@ -56,7 +58,11 @@ class Isolation:
 
     def handle_member_added(self, now_ms: int) -> None:
         if self.absent:
-            self._wait_ends_at_ms, self._ask_at_ms = now_ms + MERGE_WAIT_MS, now_ms
+            self.wait_for_merge(now_ms)
+
+    def wait_for_merge(self, now_ms: int) -> None:
+        """Assign no job until the members' shards that overlap with this node's are merged."""
+        self._wait_ends_at_ms, self._ask_at_ms = now_ms + MERGE_WAIT_MS, now_ms
 
     def process_pending(self, now_ms: int) -> None:
         """Ask the members whether their shards overlap with this node's, until none does or the wait has ended."""

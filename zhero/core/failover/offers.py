@@ -1,7 +1,11 @@
 """The successor's side of a handoff (see `handoff.py`): receiving an offered shard, and accepting or refusing it.
 
-The successor merges either the whole shard or nothing. If it is not the leader yet and receives a large delayed shard,
-it builds a new shard, one chunk per loop iteration, and serves that shard only when it is complete.
+The successor accepts either the whole shard or nothing. It merges a large shard one chunk per loop iteration:
+
+- If it is not the leader yet and receives the delayed shard, it builds a new shard, and serves that shard only when it
+  is complete.
+- It merges a node's own shard into a shard that it is serving, as in a takeover (see `replica_import.py`). The source
+  and its backups keep their copies until the last chunk is replicated.
 """
 
 from __future__ import annotations
@@ -11,6 +15,8 @@ from dataclasses import field
 from functools import partial
 from itertools import chain
 
+from ..jobs.lineage import log_id_of
+from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.lifecycle import Stage
@@ -28,7 +34,7 @@ from .handoff import Handoffs
 from .in_doubt import finish_in_doubt_as_lost
 from .owner import Ownership
 from .recovery_query import SLOW_MEMBER_TIMEOUT_MS, RecoveryQueries, RecoveryQuery, barrier_id
-from .replica_import import ReplicaImports
+from .replica_import import JOB_CHUNK_FACTOR, Import, ReplicaImports
 from .shard_merge import ShardMerge
 from .takeover import Takeover
 from .workers import requeue_orphans
@@ -50,7 +56,8 @@ class _Offer:
         fresh_until_ms: After this time, this node must ask the members whether one has taken the shard over.
         is_checked: Whether this node has asked the members.
         merge: For a large delayed shard, the merge into the new local shard.
-        remaining_chunks: The chunks that `merge` has not received yet.
+        copy: For a large own shard without a replica, the shard that is being assembled from `chunks`.
+        remaining_chunks: The chunks that `merge` or `copy` has not received yet.
         next_at_ms: When to merge the next of those chunks.
     """
 
@@ -62,8 +69,13 @@ class _Offer:
     fresh_until_ms: int = 0
     is_checked: bool = False
     merge: ShardMerge | None = None
+    copy: Shard | None = None
     remaining_chunks: Iterator[Chunk] = iter(())
     next_at_ms: int = 0
+
+    @property
+    def is_building(self) -> bool:
+        return self.merge is not None or self.copy is not None
 
     def job_count(self) -> int:
         return sum(len(chunk.jobs) for chunk in self.chunks) if self.replica is None else len(self.replica.shard)
@@ -78,17 +90,17 @@ class _Offer:
             return job in self.replica.shard or job in self.replica.shard.results
         return any(chunk.mentions(job) for chunk in self.chunks)
 
-    def start_merge(self, target: ShardLog, shard_id: ShardId) -> ShardMerge:
+    def start_merge(self, target: ShardLog, shard_id: ShardId) -> None:
         """Begin a merge into `target`, and set `remaining_chunks` to the whole shard, on the local clock."""
         if self.replica is None:
             self.remaining_chunks, known = iter(self.chunks), self.chunks[-1].known_logs
         else:
             shard = self.replica.shard
-            chunks = chain(export_all(shard), (export_schedules(shard),))
+            chunk_bytes = JOB_CHUNK_FACTOR * shard.limits.chunk_bytes
+            chunks = chain(export_all(shard, chunk_bytes), (export_schedules(shard),))
             self.remaining_chunks = (chunk.shifted(self.clock_offset_ms) for chunk in chunks)
             known = list(shard.lineage.known.items())
         self.merge = ShardMerge(target, shard_id, known)
-        return self.merge
 
 
 class Offers:
@@ -185,14 +197,16 @@ class Offers:
                     self._refuse(shard_id)
             elif may_wait and now_ms < offer.arrived_at_ms + WORKER_WAIT_MS and self._has_unknown_worker(offer):
                 self.check_at_ms = earliest(self.check_at_ms, offer.arrived_at_ms + WORKER_WAIT_MS)
-            elif may_wait and target is None and self._build_next_chunk(shard_id, offer, now_ms):
+            elif may_wait and self._imports.is_merging_into(target):
+                continue  # Accepting this offer would complete the other merge in one step.
+            elif may_wait and self._build_next_chunk(shard_id, offer, target, now_ms):
                 self.check_at_ms = earliest(self.check_at_ms, offer.next_at_ms)
             elif now_ms >= offer.fresh_until_ms:
                 self._check_with_members(shard_id, offer, now_ms)
             elif self._is_outdated(shard_id, offer):
                 self._refuse(shard_id, is_outdated=True)
             else:
-                self._accept(shard_id, offer, now_ms)
+                self._accept(shard_id, offer, now_ms, may_split=may_wait)
 
     def _check_with_members(self, shard_id: ShardId, offer: _Offer, now_ms: int) -> None:
         """Wait for a reply from every member, and so for all messages that the members have sent before."""
@@ -213,7 +227,7 @@ class Offers:
         return is_claimed or (offer.is_checked and into != shard_id and into.primary in self._members)
 
     def _has_unknown_worker(self, offer: _Offer) -> bool:
-        return offer.merge is None and any(
+        return not offer.is_building and any(
             record.worker is not None and self._members.current_incarnation(record.worker) is None
             for record in offer.records()
         )
@@ -228,49 +242,102 @@ class Offers:
         neighbours = self._members.get(sender), self._members.get(successor)
         return successor == sender or all(member is not None and member.is_leaving for member in neighbours)
 
-    def _build_next_chunk(self, shard_id: ShardId, offer: _Offer, now_ms: int) -> bool:
-        """Merge the next chunk of a large delayed shard. Return False if the offer is ready for the decision."""
-        if offer.merge is None and offer.job_count() <= self._context.limits.at_once_count:
-            return False
-        merge = offer.merge or offer.start_merge(self._ownership.prepare_shard(shard_id.term + 1), shard_id)
+    def _build_next_chunk(self, shard_id: ShardId, offer: _Offer, target: ShardLog | None, now_ms: int) -> bool:
+        """Prepare the next chunk of a large shard. Return False if the offer is ready for the decision."""
+        if not offer.is_building:
+            if offer.job_count() <= self._context.limits.at_once_count:
+                return False
+            if target is None:
+                log = self._ownership.prepare_shard(shard_id.term + 1)
+                # Otherwise all jobs would be compared with the policies in the step that activates the shard.
+                log.shard.set_policies(self._context.shards.policies)
+                offer.start_merge(log, shard_id)
+            elif shard_id.name == "own" and offer.replica is None:
+                offer.copy = Shard("own", shard_id.primary, 0, self._context.limits, can_dispatch=False)
+                offer.remaining_chunks = iter(offer.chunks)
+            else:
+                return False
         if now_ms >= offer.next_at_ms:
             chunk = next(offer.remaining_chunks, None)
             if chunk is None:
                 return False
-            self._merge(shard_id, merge, [chunk], now_ms)
+            self._merge(shard_id, offer, [chunk], now_ms)
             offer.next_at_ms = now_ms + 1
         return True
 
-    def _merge(self, shard_id: ShardId, merge: ShardMerge, chunks: Iterable[Chunk], now_ms: int) -> bool:
+    def _merge(self, shard_id: ShardId, offer: _Offer, chunks: Iterable[Chunk], now_ms: int) -> bool:
         """Merge chunks and return whether that succeeded. If not, refuse the offer, and the sender keeps its shard."""
+        merge = offer.merge
         try:
             for chunk in chunks:
-                merge.add(chunk, now_ms)
+                if merge is not None:
+                    merge.add(chunk, now_ms)
+                elif offer.copy is not None:
+                    offer.copy.import_chunk(chunk)
         except Exception as error:
             message = HandoffChunk(shard_id, Chunk(), True)
-            self._context.outbox.emit(misbehavior_event(self.pending[shard_id].sender, message, error))
+            self._context.outbox.emit(misbehavior_event(offer.sender, message, error))
             self._refuse(shard_id)
             return False
         return True
 
-    def _accept(self, shard_id: ShardId, offer: _Offer, now_ms: int) -> None:
+    def _accept(self, shard_id: ShardId, offer: _Offer, now_ms: int, *, may_split: bool) -> None:
         context, prepared = self._context, None if offer.merge is None else offer.merge.target
         is_own = shard_id.name == "own"
         target = context.shards.own if is_own else self._ownership.become_owner(shard_id, prepared)
-        self._takeover.drop(shard_id, now_ms)
-        self._imports.finish(now_ms)
-        merge = offer.merge if offer.merge is not None and target is prepared else offer.start_merge(target, shard_id)
-        if not self._merge(shard_id, merge, offer.remaining_chunks, now_ms):
-            return
-        merge.finish()
+        self._imports.finish(now_ms, into=target)
+        is_split = is_own and may_split and self._start_import(shard_id, offer, now_ms)
+        if not is_split:
+            self._takeover.drop(shard_id, now_ms)
+            if target is not prepared:
+                offer.start_merge(target, shard_id)
+            assert offer.merge is not None
+            if not self._merge(shard_id, offer, offer.remaining_chunks, now_ms):
+                return
+            offer.merge.finish()
+            finish_in_doubt_as_lost(target, offer.sender.node, now_ms)
         self._discard(shard_id)
-        finish_in_doubt_as_lost(target, offer.sender.node, now_ms)
-        context.broadcast(ShardMoved(shard_id, target.id))
+        moved = ShardMoved(shard_id, target.id, is_split)
+        context.broadcast(moved)
         requeue_orphans(context, target, now_ms)
-        context.assignments.handle_shard_moved(ShardMoved(shard_id, target.id))
-        # The source may be the only other member.
-        replica_count = min(context.limits.backups, sum(not member.is_leaving for member in self._members.peers))
-        target.when_committed(replica_count, partial(self._confirm, offer.sender, shard_id, target.id))
+        context.assignments.handle_shard_moved(moved)
+        if not is_split:
+            target.when_committed(self._replica_count, partial(self._confirm, offer.sender, shard_id, target.id))
+
+    @property
+    def _replica_count(self) -> int:
+        """The number of backups that must have the merged jobs. The source may be the only other member."""
+        return min(self._context.limits.backups, sum(not member.is_leaving for member in self._members.peers))
+
+    def _start_import(self, shard_id: ShardId, offer: _Offer, now_ms: int) -> bool:
+        """Merge the first part of a node's own shard. Return False, and do nothing, if the shard cannot be split."""
+        context, target, replica = self._context, self._context.shards.own, offer.replica
+        shard = offer.copy if replica is None else replica.shard
+        if shard is None or offer.sender != shard_id.primary or offer.sender not in self._members:
+            return False
+        # If the shards overlap, local jobs may have finished in the source. They must not start between two parts.
+        known = shard.lineage.known
+        overlaps = not target.shard.lineage.known.keys().isdisjoint([*known, log_id_of(shard_id)])
+        if overlaps or shard_id in context.moves.destinations:
+            return False
+        merge = ShardMerge(target, shard_id, known.items())
+        offset_ms = 0 if replica is None else offer.clock_offset_ms
+        if replica is None:
+            self._takeover.drop(shard_id, now_ms)
+        item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, self._replica_count, self._handle_imported)
+        is_started = self._imports.start_handoff(item, now_ms)
+        if is_started and replica is not None:
+            replica.become(BackupRole.IMPORTING)
+        return is_started
+
+    def _handle_imported(self, item: Import, now_ms: int) -> None:
+        """Reply to the source after the last part of its shard has been merged."""
+        shard_id, target = item.shard_id, item.merge.target
+        if not item.has_failed:
+            finish_in_doubt_as_lost(target, shard_id.primary.node, now_ms)
+            target.when_committed(self._replica_count, partial(self._confirm, shard_id.primary, shard_id, target.id))
+        elif shard_id.primary in self._members:
+            self._context.outbox.send_reliable(shard_id.primary, HandoffRefused(shard_id))
 
     def _confirm(self, sender: Incarnation, shard_id: ShardId, into: ShardId) -> None:
         if sender in self._members:

@@ -89,17 +89,19 @@ class Placement:
         self.takeover = Takeover(context, queries, imports)
         self.handoffs = Handoffs(context, imports, on_handed_off)
         self.offers = Offers(context, queries, self.takeover, imports, self.handoffs, self.ownership)
-        self.rejoin = Rejoin(context, queries, self.takeover, imports, self.handoffs, self.ownership, on_resumed)
+        self.isolation = Isolation(context, queries)
+        self.rejoin = Rejoin(
+            context, queries, self.takeover, imports, self.handoffs, self.ownership, self.isolation, on_resumed
+        )
         self.responder = QueryResponder(context, self.takeover, imports, self.rejoin)
         self._salvage = Salvage(context, queries, self.handoffs, self.ownership)
-        self.isolation = Isolation(context, queries)
         self._duplicates = Duplicates(context, self.handoffs)
         self._durable_owner = DurableOwner(context, self.handoffs, self.ownership)
         self._in_doubt = InDoubtJobs(context.members, context.shards)
         self._loss_detection = LossDetection(context, queries, self.takeover, send_losses)
         self.handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
             ReplicaPosition: self.takeover.handle_replica_position,
-            QueryAssignments: self.responder.handle_query,
+            QueryAssignments: self._handle_query,
             ActiveAssignments: self._handle_query_reply,
             ShardMoved: self._handle_shard_moved,
             KnownLogs: self._duplicates.handle_known_logs,
@@ -116,6 +118,7 @@ class Placement:
             any(job in log.shard for log in self._shards if log.role is not Role.SERVING)
             or any(offer.contains_job(job) for offer in self.offers.pending.values())
             or self.takeover.contains_job(job)
+            or any(job in shard for shard in self.imports.shards())
         )
 
     # --- membership changes -------------------------------------------------------------------------------------------
@@ -146,6 +149,7 @@ class Placement:
         self.ownership.handle_member_removed(incarnation, now_ms)
         self.handoffs.handle_member_removed(incarnation, now_ms)
         self.offers.handle_member_removed(incarnation)
+        self.imports.handle_member_removed(incarnation, now_ms)
         self.isolation.handle_member_removed(incarnation.node)
         context.assignments.forget_primary(incarnation, self._members.current_incarnation(incarnation))
         context.dispatcher.forget_member(incarnation)
@@ -188,7 +192,7 @@ class Placement:
             return
         # Keep the replicas of this node's own earlier shards: its recovery queries will decide what happens to them.
         if shard_id.primary.node != self._members.local.incarnation.node and not message.more:
-            self.takeover.handle_shard_moved(shard_id, now_ms)
+            self.takeover.handle_shard_moved(shard_id, message.into, now_ms)
         current, own = moves.resolve(shard_id), self._shards.own
         if current != shard_id and current == own.id != moves.resolve(message.into):
             # Both nodes have merged the shard. An older member reports that with this message instead of `KnownLogs`.
@@ -201,6 +205,11 @@ class Placement:
             self.ownership.handle_shard_moved(shard_id, moves.resolve(shard_id), now_ms)
         if served is not None:  # Step down. The local copy may be newer, so the new primary merges it.
             self.handoffs.hand_off(served, message.into.primary, now_ms)
+
+    def _handle_query(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
+        # The sender concludes from the reply that it has received everything that this node has sent about the shard.
+        self.handoffs.flush(message.shard_id)
+        self.responder.handle_query(sender, message, now_ms)
 
     def _handle_query_reply(self, sender: Incarnation, message: ActiveAssignments, now_ms: int) -> None:
         timed_out = self._queries.handle_reply(sender, message)
@@ -224,6 +233,7 @@ class Placement:
         if self._members.lifecycle.stage is not Stage.LEFT:
             self.elect_owner(now_ms)
             self.imports.process_pending(now_ms)
+            self.handoffs.process_pending(now_ms)
             self.responder.process_pending(now_ms)
             self.takeover.process_pending(now_ms)
             self.rejoin.process_pending(now_ms)
@@ -292,6 +302,7 @@ class Placement:
             self._queries.deadline_ms(),
             self.takeover.deadline_ms(),
             self.imports.deadline_ms(),
+            self.handoffs.deadline_ms(),
             self.ownership.deadline_ms(),
             self.offers.check_at_ms,
             self.isolation.deadline_ms(),

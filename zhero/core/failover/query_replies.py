@@ -64,12 +64,16 @@ class QueryResponder:
                 self._takeover.return_replica(longer_replica, sender, now_ms)
                 self._reply(sender, query, longer_replica, has_replica=True)
                 return
-            self._takeover.drop(shard_id, now_ms, is_contained=query.next_index > 0)
-            if self._takeover.awaits_takeover(self._moves.resolve(shard_id)):
-                self.deferred.append((sender, query))  # Reply when the successor shard has a new primary.
-                return
+            if not self._takeover.keep_until_resumed(shard_id, sender, now_ms):
+                self._takeover.drop(shard_id, now_ms, is_contained=query.next_index > 0)
+                if self._takeover.awaits_takeover(self._moves.resolve(shard_id)):
+                    self.deferred.append((sender, query))  # Reply when the successor shard has a new primary.
+                    return
         elif context.majority.is_enabled and primary is not None and not primary.is_lagging:
             self.deferred.append((sender, query))  # Reply when the primary no longer counts as alive here.
+            return
+        elif self._takeover.contest(sender, query, now_ms):
+            self.deferred.append((sender, query))  # Reply when this node has taken the shard over, or has lost.
             return
         successor, has_replica = context.find_successor(shard_id, infer=not is_from_primary)
         is_local = successor is not None and successor.primary == self._members.local.incarnation

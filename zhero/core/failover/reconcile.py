@@ -129,14 +129,14 @@ def merge(
     new_part = chunk.filtered(_accept_all if not known and shard.knows_none(chunk.all_job_ids()) else is_new, ())
     # `ShardMerge` records the absorbed logs after the last chunk.
     new_part.origins, new_part.known_logs = chunk.origins, []
+    # A broadcast that this merge has finished still lacks the outcomes of its members.
+    new_part.results += [
+        item for item in chunk.results if item.child_outcomes and shard.results.child_outcomes(item.job) == {}
+    ]
     # Import child jobs only together with their broadcast.
     broadcasts = {item.job for item in new_part.broadcasts}
     new_part.records = [item for item in new_part.records if not item.parent or item.parent in broadcasts]
-    # Skip jobs that are in doubt because of this node. It does not have them, so it has handed them off since.
-    local_node = shard.primary.node
-    new_part.records = [
-        item for item in new_part.records if item.state is not JobState.DOUBTFUL or _target_node(item) != local_node
-    ]
+    new_part.records = [item for item in new_part.records if not _was_handed_off(shard, item, chunk)]
     new_part.dead = [
         item for item in chunk.dead if is_new(item.job) or (item.job in finished and item.job not in shard)
     ]
@@ -199,6 +199,15 @@ def _resolve_in_doubt(log: ShardLog, chunk: Chunk) -> None:
     cleared = [job for job in waiting if shard.state(job) is JobState.DOUBTFUL]
     if cleared:
         log.append(DoubtCleared(cleared))
+
+
+def _was_handed_off(shard: Shard, record: JobRecord, chunk: Chunk) -> bool:
+    """Return whether a job that `shard` lacks is in doubt because of this node, which has handed it off since."""
+    if record.state is not JobState.DOUBTFUL or _target_node(record) != shard.primary.node:
+        return False
+    # If the node has restarted from a journal that ends before the job, no other node has got the job from it.
+    known = shard.lineage.known
+    return not any(job == record.job and known.get(log_id, index) < index for job, log_id, index in chunk.origins)
 
 
 def _target_node(record: JobRecord) -> NodeId | None:

@@ -27,6 +27,7 @@ from ..schema.records import Chunk
 from .context import FailoverContext
 from .forgotten import hold_at_most_once_jobs, hold_jobs
 from .handoff import Handoffs
+from .isolation import Isolation
 from .owner import Ownership
 from .recovery_query import RecoveryQueries, RecoveryQuery
 from .replica_import import ReplicaImports
@@ -79,6 +80,7 @@ class Rejoin:
         imports: ReplicaImports,
         handoffs: Handoffs,
         ownership: Ownership,
+        isolation: Isolation,
         on_resumed: Callable[[ShardLog, int], None],
     ) -> None:
         self._context = context
@@ -91,6 +93,7 @@ class Rejoin:
         self._imports = imports
         self._handoffs = handoffs
         self._ownership = ownership
+        self._isolation = isolation
         self._on_resumed = on_resumed
         self._verifications: dict[ShardLog, _Verification] = {}
         self.returned_shards = ReturnedShards(context.members, context.limits)
@@ -101,10 +104,13 @@ class Rejoin:
         """Register a shard that was loaded from the journal, with the index of its last replicated entry."""
         self._verifications[log] = _Verification(last_index)
 
-    def start_after_restart(self, now_ms: int, *, has_absent_peers: bool) -> None:
-        """Verify the shards that were loaded from the journal. The runs of the old process count as interrupted."""
-        # Without `join`, the peers are on this host, where their journals stay and are recovered.
-        self._may_have_missed_starts = has_absent_peers and self._context.limits.join_timeout_ms is not None
+    def start_after_restart(self, now_ms: int, *, may_have_missed_starts: bool) -> None:
+        """Verify the shards that were loaded from the journal. The runs of the old process count as interrupted.
+
+        Args:
+            may_have_missed_starts: Whether a former peer that has not returned may have run the shards' jobs.
+        """
+        self._may_have_missed_starts = may_have_missed_starts
         for log in self._shards:
             if log.role is Role.RECOVERED:
                 self._verify_under_new_incarnation(log, now_ms, restarted=True)
@@ -210,6 +216,8 @@ class Rejoin:
                 requeue_orphans(self._context, log, now_ms, only_node=local.node)
             self._handoffs.hand_off(log, next_primary, now_ms)
             return
+        if is_taken_over:  # The other member hands its shard off to this node, and may have finished these jobs.
+            self._isolation.wait_for_merge(now_ms)
         self._resume(log, query, now_ms)
         # Import at once, because the replica is newer than the resumed shard.
         newer = successor or (destination if self._is_dead_successor(query.shard_id, destination) else None)

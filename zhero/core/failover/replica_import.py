@@ -1,4 +1,4 @@
-"""The last step of a takeover: merging a replica into a local shard.
+"""The last step of a takeover, and of a large handoff: merging a replica into a local shard.
 
 A large replica is merged one chunk per loop iteration, so that the event loop stays responsive and the first jobs start
 early. Assigned jobs and schedules come first, then waiting jobs in order of due time, and finally stored results. An
@@ -7,7 +7,7 @@ operation that needs the complete shard calls `ReplicaImports.finish` first.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 
@@ -19,9 +19,10 @@ from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
 from ..schema.events import JobsHeld, JobsInDoubt, TakeoverCompleted
-from ..schema.members import ShardId
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, ShardId
 from ..schema.messages import ShardMoved
-from ..schema.records import Chunk, JobRecord
+from ..schema.records import Chunk
 from ..schema.validation import misbehavior_event
 from ..schema.values import JobState
 from .context import FailoverContext
@@ -32,44 +33,55 @@ from .recovery_query import RecoveryQuery
 from .shard_merge import ShardMerge
 from .workers import adopt_query_result
 
-JOB_CHUNK_FACTOR = 4
+JOB_CHUNK_FACTOR = 2
 """The size of a chunk of jobs, as a multiple of `Limits.chunk_bytes`. Merging such a chunk takes a few milliseconds."""
 RESULT_CHUNK_WAIT_MS = 50
 """The maximum pause between two chunks of job results. The pause ends early when the previous chunk is replicated.
 
 Without the pause, new log entries would have to wait until all the results were replicated.
 """
+_UNASSIGNED = (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.COMPLETED)
 
 
 @dataclass(slots=True)
-class _Import:
+class Import:
     """A replica that is being merged into a local shard.
 
     Attributes:
         clock_offset_ms: Local clock minus the old primary's clock.
+        replica_count: The number of backups that must have the merged jobs before the move is announced as complete.
+        on_complete: Called after that announcement.
+        query: The recovery query of a takeover, or None for a handoff.
         next_at_ms: When to merge the next chunk at the latest, or None if only the replication is outstanding.
         awaited_index: If not 0, the next chunk is merged as soon as the entry with this index is committed.
         job_count: The number of unfinished jobs merged so far.
+        has_failed: Whether a chunk could not be merged.
+        is_current: Whether the replica records every at-most-once job that its primary has started or will start.
     """
 
-    query: RecoveryQuery
+    shard_id: ShardId
     shard: Shard
     merge: ShardMerge
     clock_offset_ms: int
     next_at_ms: int | None
+    replica_count: int
+    on_complete: Callable[[Import, int], None]
+    query: RecoveryQuery | None = None
     chunks: Iterator[Chunk] = iter(())
     awaited_index: int = 0
     job_count: int = 0
+    has_failed: bool = False
+    is_current: bool = True
 
 
 class ReplicaImports:
-    """The component that merges the replicas whose takeover this node has won."""
+    """The component that merges the replicas whose takeover this node has won, and large offered shards."""
 
     def __init__(self, context: FailoverContext, ownership: Ownership) -> None:
         self._context = context
         self._members = context.members
         self._ownership = ownership
-        self._imports: dict[ShardId, _Import] = {}
+        self._imports: dict[ShardId, Import] = {}
 
     @property
     def is_idle(self) -> bool:
@@ -79,6 +91,10 @@ class ReplicaImports:
         """Return the replicas that are being merged. New jobs must not reuse the job ids in these replicas."""
         return [item.shard for item in self._imports.values()] if self._imports else []
 
+    def is_merging_into(self, target: ShardLog | None) -> bool:
+        """Return whether chunks remain to be merged into a local shard."""
+        return any(item.merge.target is target and item.next_at_ms is not None for item in self._imports.values())
+
     def start(self, replica: Replica, query: RecoveryQuery, now_ms: int) -> None:
         """Start to merge a replica. A small replica is merged completely in this call."""
         context, shard_id, shard = self._context, query.shard_id, replica.shard
@@ -86,39 +102,59 @@ class ReplicaImports:
         target = context.shards.own if shard_id.name == "own" else self._ownership.become_owner(shard_id)
         query.expect_assignments_of(shard)
         reported = {assignment.run.job for assignments in query.assignments.values() for assignment in assignments}
-        first_batch = {job for job in chain(shard.occurrences, reported) if job in shard}
-        first_batch.update(shard.common_jobs(target.shard), [job for job in shard.dead if job in target.shard])
-        first_batch.update(record.job for record in shard.records.values() if not _is_unassigned(record))
-        is_small = len(shard) - len(first_batch) + len(shard.results) <= context.limits.at_once_count
-        # Import at-most-once jobs in one step. If this node died during a gradual import, another backup would take
-        # over jobs that had already started here.
-        is_small = is_small or any(header.once for header in shard.headers.from_number(0))
+        first_batch = _first_batch(shard, target.shard, reported)
+        is_small = not self._can_split(shard, first_batch)
         # Only a damaged replica, or one that never had a job, has no entries.
         if not replica.last_index:
             context.moves.damaged.add(shard_id)
         merge = ShardMerge(target, shard_id, shard.lineage.known.items(), replica.last_index)
         offset_ms = self._members.clock_offset_ms(shard_id.primary)
-        item = _Import(query, shard, merge, replica.clock_offset_ms if offset_ms is None else offset_ms, now_ms + 1)
+        offset_ms = replica.clock_offset_ms if offset_ms is None else offset_ms
+        item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, context.limits.backups, self._report, query)
+        # A primary that only became unreachable may still start its at-most-once jobs, and one that continued without
+        # this backup may have started them. In both cases they are in doubt.
+        item.is_current = self._members.has_stopped_for_certain(shard_id.primary) and not replica.may_be_outdated
         self._imports[shard_id] = item
-        chunks: Iterable[Chunk] = chain(export_all(shard), (export_schedules(shard),))
-        if not is_small:
-            ended = [job for job in target.shard.live() if job in shard.results]
-            chunks = [*export_jobs(shard, first_batch), *export_results(shard, ended), export_schedules(shard)]
-            shard.remove_jobs(first_batch)
-            item.chunks = chain(
-                drain_jobs(shard, JOB_CHUNK_FACTOR * context.limits.chunk_bytes),
-                export_results(shard, shard.results.jobs(), context.limits.chunk_bytes),
-            )
-        for chunk in chunks:
-            self._merge_chunk(item, chunk, now_ms)
         if is_small:
+            for chunk in chain(export_all(shard), (export_schedules(shard),)):
+                self._merge_chunk(item, chunk, now_ms)
             merge.finish()
+        else:
+            self._merge_first_batch(item, first_batch, now_ms)
         is_done = is_small and self._is_replicated_soon(target)
         adopt_query_result(context, target, query, now_ms, more=not is_done)
         if is_done:
-            self._complete(item)
+            self._complete(item, now_ms)
         elif is_small:
             shard.remove_jobs([*shard.live(), *shard.dead])
+
+    def start_handoff(self, item: Import, now_ms: int) -> bool:
+        """Start to merge an offered shard in parts. Return False, and do nothing, if it must be merged in one step."""
+        first_batch = _first_batch(item.shard, item.merge.target.shard, ())
+        if not self._can_split(item.shard, first_batch):
+            return False
+        self._imports[item.shard_id] = item
+        self._merge_first_batch(item, first_batch, now_ms)
+        return True
+
+    def _can_split(self, shard: Shard, first_batch: set[JobId]) -> bool:
+        # Import at-most-once jobs in one step. If this node died during a gradual import, another node would continue
+        # with jobs that had already started here.
+        is_large = len(shard) - len(first_batch) + len(shard.results) > self._context.limits.at_once_count
+        return is_large and not any(header.once for header in shard.headers.from_number(0))
+
+    def _merge_first_batch(self, item: Import, first_batch: set[JobId], now_ms: int) -> None:
+        """Merge the jobs that cannot wait, and the schedules. Leave the rest of the shard in `item.chunks`."""
+        shard, target, chunk_bytes = item.shard, item.merge.target.shard, self._context.limits.chunk_bytes
+        ended = [job for job in target.live() if job in shard.results] if len(shard.results) else []
+        chunks = [*export_jobs(shard, first_batch), *export_results(shard, ended), export_schedules(shard)]
+        shard.remove_jobs(first_batch)
+        item.chunks = chain(
+            drain_jobs(shard, JOB_CHUNK_FACTOR * chunk_bytes, target.policies),
+            export_results(shard, shard.results.jobs(), chunk_bytes),
+        )
+        for chunk in chunks:
+            self._merge_chunk(item, chunk, now_ms)
 
     def _is_replicated_soon(self, log: ShardLog) -> bool:
         """Return whether the newest entries of `log` will reach its backups without waiting for a large snapshot."""
@@ -127,19 +163,18 @@ class ReplicaImports:
             return all(backup.transfer is None for backup in backups)
         return not self._members.peers or len(log.shard) <= self._context.limits.at_once_count
 
-    def _merge_chunk(self, item: _Import, chunk: Chunk, now_ms: int) -> None:
-        primary = item.query.shard_id.primary
+    def _merge_chunk(self, item: Import, chunk: Chunk, now_ms: int) -> None:
+        primary = item.shard_id.primary
         try:
             chunk = chunk.shifted(item.clock_offset_ms)
-            if item.query.is_forgotten:
+            if item.query is not None and item.query.is_forgotten:
                 chunk = with_held_jobs(chunk, item.shard.occurrences)
-            # If the primary only became unreachable, it may still start its at-most-once jobs, so they are in doubt.
-            is_current = self._members.has_stopped_for_certain(primary)
-            item.job_count += item.merge.add(chunk, now_ms, is_source_current=is_current)
+            item.job_count += item.merge.add(chunk, now_ms, is_source_current=item.is_current)
         except Exception as error:  # One invalid chunk must not stop the import of the others.
+            item.has_failed = True
             self._context.outbox.emit(misbehavior_event(primary, chunk, error))
 
-    def _merge_next_chunk(self, item: _Import, now_ms: int) -> bool:
+    def _merge_next_chunk(self, item: Import, now_ms: int) -> bool:
         """Merge one more chunk, and return False if there was none."""
         chunk = next(item.chunks, None)
         if chunk is None:
@@ -148,47 +183,67 @@ class ReplicaImports:
             return False
         if chunk != Chunk(epoch=chunk.epoch):
             self._merge_chunk(item, chunk, now_ms)
-        item.awaited_index = 0 if chunk.jobs else item.merge.target.last_index
-        item.next_at_ms = now_ms + (1 if chunk.jobs else RESULT_CHUNK_WAIT_MS)
+            item.merge.target.shard.results.expire(now_ms)  # They may have expired while this node was suspended.
+        has_jobs = bool(chunk.jobs or item.shard.ready)
+        item.awaited_index = 0 if has_jobs else item.merge.target.last_index
+        item.next_at_ms = now_ms + (1 if has_jobs else RESULT_CHUNK_WAIT_MS)
         return True
 
     def process_pending(self, now_ms: int) -> None:
         """Merge the next chunk of each replica. A node that is about to give its shards away merges all chunks."""
         if self._members.lifecycle.stage not in SERVING_STAGES:
             self.finish(now_ms)
-        backups = self._context.limits.backups
         for item in list(self._imports.values()):
-            target = item.merge.target
+            target, backups = item.merge.target, item.replica_count
             is_due = item.next_at_ms is not None and (
                 now_ms >= item.next_at_ms or 0 < item.awaited_index <= target.commit_index(backups)
             )
             if is_due and not self._merge_next_chunk(item, now_ms):
                 # The other backups drop their replicas on the announcement, so it must wait for the new replicas.
-                target.when_committed(backups, partial(self._announce, item))
+                target.when_committed(backups, partial(self._announce_committed, item))
 
-    def finish(self, now_ms: int, shard_id: ShardId | None = None) -> None:
-        """Merge all remaining chunks now: those of the given shard, or else those of all shards."""
+    def finish(self, now_ms: int, shard_id: ShardId | None = None, *, into: ShardLog | None = None) -> None:
+        """Merge all remaining chunks now: those of the shard `shard_id`, those for the shard `into`, or else all."""
         for source_id, item in list(self._imports.items()):
-            if shard_id in (None, source_id):
+            if shard_id in (None, source_id) and into in (None, item.merge.target):
                 while self._merge_next_chunk(item, now_ms):
                     pass
-                self._announce(item)
+                self._announce(item, now_ms)
 
-    def _announce(self, item: _Import) -> None:
-        if self._imports.get(item.query.shard_id) is item:
-            moved = ShardMoved(item.query.shard_id, item.merge.target.id)
+    def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
+        """Finish the imports from a departed source if this node has no replica, and so no copy in its journal."""
+        for shard_id, item in list(self._imports.items()):
+            if shard_id.primary.node == incarnation.node and not self._is_from_replica(item):
+                self.finish(now_ms, shard_id)
+
+    def _is_from_replica(self, item: Import) -> bool:
+        replica = self._context.replicas.get(item.shard_id)
+        return replica is not None and replica.shard is item.shard
+
+    def _announce_committed(self, item: Import) -> None:
+        self._announce(item, self._context.dispatcher.now_ms)
+
+    def _announce(self, item: Import, now_ms: int) -> None:
+        if self._imports.get(item.shard_id) is item:
+            moved = ShardMoved(item.shard_id, item.merge.target.id)
             self._context.broadcast(moved)
             self._context.assignments.handle_shard_moved(moved)
-            self._complete(item)
+            self._complete(item, now_ms)
 
-    def _complete(self, item: _Import) -> None:
-        shard_id, outbox = item.query.shard_id, self._context.outbox
-        del self._imports[shard_id]
-        self._context.replicas.drop(shard_id)
-        name = self._members.name_of(shard_id.primary)
+    def _complete(self, item: Import, now_ms: int) -> None:
+        del self._imports[item.shard_id]
+        if item.query is not None or self._is_from_replica(item):
+            self._context.replicas.drop(item.shard_id)
+        item.on_complete(item, now_ms)
+
+    def _report(self, item: Import, now_ms: int) -> None:
+        """Emit the events for a complete takeover."""
+        assert item.query is not None
+        primary, outbox = item.shard_id.primary, self._context.outbox
+        name = self._members.name_of(primary)
         if item.job_count:
             outbox.emit((JobsHeld if item.query.is_forgotten else TakeoverCompleted)(name, item.job_count))
-        in_doubt = jobs_in_doubt(item.merge.target.shard, shard_id.primary.node)
+        in_doubt = jobs_in_doubt(item.merge.target.shard, primary.node)
         if in_doubt:
             outbox.emit(JobsInDoubt(name, len(in_doubt)))
 
@@ -197,7 +252,11 @@ class ReplicaImports:
         return min((item.next_at_ms for item in self._imports.values() if item.next_at_ms is not None), default=None)
 
 
-def _is_unassigned(record: JobRecord) -> bool:
-    """Return whether the job is not assigned, may run on any member, and is not part of a broadcast."""
-    states = (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.COMPLETED)
-    return record.state in states and record.target is None and not record.parent
+def _first_batch(shard: Shard, target: Shard, reported: Iterable[JobId]) -> set[JobId]:
+    """Return the jobs of `shard` that must be merged at once. `reported` lists the jobs that workers hold."""
+    jobs = {job for job in chain(shard.occurrences, reported) if job in shard}
+    jobs.update(shard.common_jobs(target), [job for job in shard.dead if job in target])
+    # The jobs that are assigned, reserved for a member, or part of a broadcast.
+    records = shard.records.items()
+    jobs.update([job for job, item in records if item.state not in _UNASSIGNED or item.target or item.parent])
+    return jobs

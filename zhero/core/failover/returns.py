@@ -13,8 +13,10 @@ whether it is still the primary.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from ..jobs.shard import Shard
-from ..jobs.snapshot import export_all, export_schedules
+from ..jobs.snapshot import CHUNK_BYTES, export_all, export_schedules
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.member_list import MemberList
@@ -27,18 +29,26 @@ from ..schema.validation import are_valid_numbers, is_valid_chunk
 CHUNK_ESTIMATE_BYTES = 128 * 1024
 
 
-def send_shard(
-    outbox: Outbox, to: Incarnation, shard_id: ShardId, shard: Shard, now_ms: int, last_index: int = 0
-) -> None:
-    """Send a whole shard to another member in chunks.
+def shard_messages(
+    shard_id: ShardId, shard: Shard, at_ms: int, last_index: int = 0, size_bytes: int = CHUNK_BYTES
+) -> Iterator[HandoffChunk]:
+    """Yield the messages that carry a whole shard to another member. The shard must not change meanwhile.
 
     There are two uses. In a handoff, the receiver is the shard's next primary. After a restart, a backup sends its
     replica to the primary, whose journal is incomplete. The backup then sets `last_index` to the index of the replica's
     last log entry.
     """
-    for chunk in export_all(shard):
-        outbox.send_reliable(to, HandoffChunk(shard_id, chunk, False, now_ms, last_index), CHUNK_ESTIMATE_BYTES)
-    outbox.send_reliable(to, HandoffChunk(shard_id, export_schedules(shard), True, now_ms, last_index))
+    for chunk in export_all(shard, size_bytes):
+        yield HandoffChunk(shard_id, chunk, False, at_ms, last_index)
+    yield HandoffChunk(shard_id, export_schedules(shard), True, at_ms, last_index)
+
+
+def send_shard(
+    outbox: Outbox, to: Incarnation, shard_id: ShardId, shard: Shard, now_ms: int, last_index: int = 0
+) -> None:
+    """Send all `shard_messages` at once."""
+    for message in shard_messages(shard_id, shard, now_ms, last_index):
+        outbox.send_reliable(to, message, 100 if message.last else CHUNK_ESTIMATE_BYTES)
 
 
 @dataclass(slots=True)

@@ -3,25 +3,30 @@
 The node that continued a shard may have had fewer entries than this replica, for example because this backup was down
 when the primary restarted from an incomplete journal. So the backup first asks all members how much of each log they
 include (see `jobs/lineage.py`), and then whether they have the remaining jobs. It imports the jobs that nobody has.
+If no member includes the end of its log, it also merges the periodic tasks that have been stopped or started.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
-from ..jobs.lineage import INDEX_BITS, covers
+from ..jobs.lineage import INDEX_BITS, MARKS_MAX_COUNT, covers, log_id_of, origin_mark
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..replication.backup import Replica
 from ..replication.roles import BackupRole, Role
 from ..schema.entries import Imported
-from ..schema.events import TakeoverCompleted
+from ..schema.events import AtMostOnceJobsHeld, TakeoverCompleted
 from ..schema.gossip import LINEAGE_PROTOCOL
-from ..schema.ids import JobId
+from ..schema.ids import NO_JOB, JobId
 from ..schema.members import ShardId
 from ..schema.messages import QueryAssignments
-from ..schema.records import Chunk
+from ..schema.records import Chunk, ScheduleState
+from ..schema.values import JobState
+from ..schema.versions import NO_VERSION
 from .context import FailoverContext
+from .forgotten import NO_PRIMARY
 from .handoff import Handoffs
 from .owner import Ownership
 from .reconcile import merge
@@ -56,6 +61,8 @@ class Salvage:
         protocols = [member.protocol for member in self._members]
         for shard_id, replica in self._superseded():
             logs = sorted({origin >> INDEX_BITS for origin in set(replica.shard.lineage.origins.values())})
+            if _changed_schedules(replica.shard) and log_id_of(shard_id) not in logs:
+                logs.append(log_id_of(shard_id))
             if not logs or any(protocol is not None and protocol < LINEAGE_PROTOCOL for protocol in protocols):
                 self._context.replicas.drop(shard_id)  # An older member could not tell which jobs it has had.
             elif None not in protocols and self._can_import(shard_id):
@@ -99,20 +106,40 @@ class Salvage:
             self._ask(shard_id, replica, logs, missing[:ASKED_MAX_COUNT], now_ms)
             return
         self._context.replicas.drop(shard_id)
-        if missing:
-            self._import(shard_id, replica.shard, missing, replica.clock_offset_ms, now_ms)
+        is_ahead = known.get(log_id_of(shard_id), 0) < replica.last_index
+        schedules = _changed_schedules(replica.shard) if is_ahead else []
+        if missing or schedules:
+            self._import(shard_id, replica, missing, schedules, now_ms)
 
-    def _import(self, shard_id: ShardId, shard: Shard, jobs: list[JobId], offset_ms: int, now_ms: int) -> None:
-        context, owner = self._context, self._ownership.owner
+    def _import(
+        self, shard_id: ShardId, replica: Replica, jobs: list[JobId], schedules: list[ScheduleState], now_ms: int
+    ) -> None:
+        context, owner, shard = self._context, self._ownership.owner, replica.shard
         target = context.shards.of_kind(shard_id.name) or self._ownership.create_for_handoff()
         source = shard_id._replace(term=0)  # The shard itself has not moved here.
+        chunks = list(export_jobs(shard, jobs))
+        chunks[-1].schedules = schedules
+        held_before = target.shard.count(JobState.DOUBTFUL)
+        # Hold the at-most-once jobs if their primary has returned without them. It cannot report whether they started.
+        has_returned = self._members.get_by_node(shard_id.primary.node) is not None
+        if has_returned:
+            chunks = [chunk.with_doubtful_jobs(NO_PRIMARY) for chunk in chunks]
         count = sum(
-            merge(target, chunk.shifted(offset_ms), source, now_ms, is_source_current=False)
-            for chunk in export_jobs(shard, jobs)
+            merge(target, chunk.shifted(replica.clock_offset_ms), source, now_ms, is_source_current=False)
+            for chunk in chunks
         )
         # Claim no entry of these logs, but list them, so that this shard merges with the one that continues them.
-        target.append(Imported(source, Chunk(known_logs=[(log_id, 0) for log_id in shard.lineage.known])))
+        # List the imported jobs too, because the primary's journal may return after they have finished.
+        marks = [origin_mark(job, shard.lineage.origins[job]) for job in jobs[:MARKS_MAX_COUNT] if job in target.shard]
+        target.append(Imported(source, Chunk(known_logs=[(log_id, 0) for log_id in (*marks, *shard.lineage.known)])))
         requeue_orphans(context, target, now_ms)
         context.outbox.emit(TakeoverCompleted(self._members.name_of(shard_id.primary), count))
+        if has_returned and (held_count := target.shard.count(JobState.DOUBTFUL) - held_before) > 0:
+            context.outbox.emit(AtMostOnceJobsHeld(held_count))
         if target.role is Role.PREPARING and owner is not None:
             self._handoffs.hand_off(target, owner, now_ms)
+
+
+def _changed_schedules(shard: Shard) -> list[ScheduleState]:
+    """Return the schedules that a call has stopped or started. The task definitions determine the others."""
+    return [replace(item, running=NO_JOB) for item in shard.schedules.values() if item.stopped_version != NO_VERSION]

@@ -22,7 +22,7 @@ from ..replication.backup import Replica
 from ..replication.roles import BackupRole, Role
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, ShardId
-from ..schema.messages import ReplicaPosition, ShardMoved
+from ..schema.messages import QueryAssignments, ReplicaPosition, ShardMoved
 from ..schema.timestamps import earliest
 from .context import FailoverContext
 from .recovery_query import QUERY_TIMEOUT_MS, RecoveryQueries, RecoveryQuery
@@ -141,6 +141,7 @@ class Takeover:
         elif replica.role in (BackupRole.FOLLOWING, BackupRole.RECOVERED, BackupRole.SUPERSEDED):
             if replica.role is not BackupRole.FOLLOWING:  # The journal does not list the other backups.
                 replica.backups = [member.incarnation for member in self._members.others]
+                replica.may_be_outdated = True
             replica.become(BackupRole.ELECTING)
             self._attempts[shard_id] = _Attempt(replica, now_ms, shard_id.primary in self._members)
             for backup in self._other_backups(replica):
@@ -166,10 +167,12 @@ class Takeover:
         """Give up the replica of a shard, because another node is now the shard's primary.
 
         Args:
-            is_contained: Whether that node certainly has every entry of the replica. Otherwise see `salvage.py`.
+            is_contained: Whether that node's log is at least as long as the replica's. Otherwise see `salvage.py`.
         """
         self._imports.finish(now_ms, shard_id)
         replica = self._replicas.get(shard_id)
+        # A replica from a damaged journal has the index 0, so it can have later entries than a longer log.
+        is_contained = is_contained and replica is not None and replica.last_index > 0
         if replica is None or is_contained or replica.role in (BackupRole.FOLLOWING, BackupRole.OFFERED):
             self._replicas.drop(shard_id)
         else:
@@ -177,13 +180,15 @@ class Takeover:
         self._attempts.pop(shard_id, None)
         self._queries.cancel(shard_id)
 
-    def handle_shard_moved(self, shard_id: ShardId, now_ms: int) -> None:
+    def handle_shard_moved(self, shard_id: ShardId, into: ShardId, now_ms: int) -> None:
         """Give up the replica of a shard that has a new primary, unless its former primary is still responsible."""
         replica, primary = self._replicas.get(shard_id), self._members.get(shard_id.primary)
         # The replica may be the only copy outside a zone, because the successor has not replicated the shard yet. It
         # may also be newer than the replica that was taken over. Its primary drops it when that is safe.
         if replica is None or replica.role is not BackupRole.FOLLOWING or primary is None or primary.is_lagging:
             self.drop(shard_id, now_ms)
+        elif into.primary == shard_id.primary:  # It continues under a new term, and has forgotten its earlier backups.
+            replica.become(BackupRole.SUPERSEDED)
 
     def return_replica(self, shard_id: ShardId, primary: Incarnation, now_ms: int) -> None:
         """Send a replica back to its restarted primary, whose journal has fewer entries. Send it only once."""
@@ -191,18 +196,37 @@ class Takeover:
         attempt = self._attempts.get(shard_id)
         if attempt is None or attempt.sent_to == primary:
             return
+        self._wait_for_primary(shard_id, attempt, primary, now_ms)
+        attempt.sent_to = primary
+        send_shard(self._context.outbox, primary, shard_id, attempt.replica.shard, now_ms, attempt.replica.last_index)
+
+    def keep_until_resumed(self, shard_id: ShardId, primary: Incarnation, now_ms: int) -> bool:
+        """Keep a replica while its rejoined primary verifies the shard. Return False if the replica is not needed."""
+        # The primary has no other backup until it resumes the shard, so its death would lose the jobs.
+        attempt = self._attempts.get(shard_id)
+        has_rejoined = primary.boot == shard_id.primary.boot
+        if (
+            attempt is None
+            or not has_rejoined
+            or not len(attempt.replica.shard)
+            or shard_id in self._moves.destinations
+        ):
+            return False
+        self._wait_for_primary(shard_id, attempt, primary, now_ms)
+        return True
+
+    def _wait_for_primary(self, shard_id: ShardId, attempt: _Attempt, primary: Incarnation, now_ms: int) -> None:
         if attempt.replica.role in (BackupRole.QUERYING, BackupRole.WAITING):
             self._queries.cancel(shard_id)
             self._context.broadcast(ShardMoved(shard_id, shard_id))
         attempt.become(BackupRole.RETURNING, now_ms)
-        attempt.awaited = attempt.sent_to = primary
-        send_shard(self._context.outbox, primary, shard_id, attempt.replica.shard, now_ms, attempt.replica.last_index)
+        attempt.awaited = primary
 
     def restart_all(self, now_ms: int) -> None:
         """Repeat all elections, and give up the replicas of live primaries, because this node's links were reset."""
         for attempt in self._attempts.values():
             attempt.become(BackupRole.ELECTING, now_ms)
-            attempt.sent_to = None
+            attempt.sent_to, attempt.replica.may_be_outdated = None, True
         for shard_id, replica in list(self._replicas):
             if shard_id.primary not in self._members or replica.role in (BackupRole.RECOVERED, BackupRole.SUPERSEDED):
                 continue
@@ -221,6 +245,27 @@ class Takeover:
             attempt.positions[sender] = message.next_index, message.complete
         elif message.next_index:  # Otherwise the message is itself the reply of a node without a replica.
             self._context.outbox.send_reliable(sender, self._replicas.position_of(message.shard_id))
+
+    def contest(self, rival: Incarnation, query: QueryAssignments, now_ms: int) -> bool:
+        """Compare replicas with a backup that wants to take a shard over, and yield if its replica is better.
+
+        A backup can win its election without knowing all other backups, if the primary died before it announced them.
+
+        Returns:
+            Whether `rival` must wait, because this node has the better replica and is also trying to take over.
+        """
+        shard_id, local = query.shard_id, self._members.local.incarnation
+        attempt = self._attempts.get(shard_id)
+        if attempt is None or not query.next_index or not self._majority.has_lease:
+            return False
+        role, next_index = attempt.replica.role, attempt.replica.last_index + 1
+        if next_index > query.next_index or (next_index == query.next_index and local < rival):
+            return role in (BackupRole.ELECTING, BackupRole.QUERYING)
+        if role is BackupRole.QUERYING:
+            self._queries.cancel(shard_id)
+            attempt.become(BackupRole.DEFERRING, now_ms)
+            attempt.awaited = rival
+        return False
 
     def process_pending(self, now_ms: int) -> None:
         """Advance each takeover as far as possible."""

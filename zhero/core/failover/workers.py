@@ -175,7 +175,7 @@ def _chunk_of(assignment: ActiveAssignment, worker: Incarnation) -> Chunk:
     record.worker, record.checkpoint = worker, run.checkpoint
     if run.header.scope == "all":
         record.target = worker  # an assigned job of scope "all" is a child job, pinned to its worker
-    return Chunk(records=[record])
+    return Chunk(records=[record], epoch=run.epoch)
 
 
 def requeue_jobs_of(

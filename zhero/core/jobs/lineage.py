@@ -11,6 +11,7 @@ If a shard includes a job's origin but does not contain the job, the job has fin
 set with a version vector in place of tombstones.
 
 A shard from a damaged journal may lack any job, so it claims no entry of its logs. A merge lists its jobs one by one.
+So does a shard that takes single jobs from a replica (see `failover/salvage.py`).
 
 The child jobs of a broadcast have no origin, and move with their parent. Jobs enqueued by zhero 0.2.0 or earlier have
 none either, so only results and tombstones show that such a job has finished.
@@ -27,7 +28,7 @@ from ..schema.members import ShardId
 LOGS_MAX_COUNT = 4_096
 """The maximum number of other shards' logs that a shard remembers having merged. The oldest is forgotten first."""
 MARKS_MAX_COUNT = 1_000
-"""The maximum number of jobs from one damaged journal that a shard remembers individually (see `job_mark`)."""
+"""The maximum number of jobs from one damaged journal or salvaged replica that a shard remembers individually."""
 INDEX_BITS = 48
 INDEX_MASK = (1 << INDEX_BITS) - 1
 
@@ -41,15 +42,23 @@ def log_id_of(shard_id: ShardId) -> int:
 
 def job_mark(job: JobId, log_id: int) -> int:
     """Return the id under which `Lineage.known` lists one job of a log of which the shard claims no entry."""
-    # The index is left out, because the replay of a damaged journal can number the entries wrongly.
+    # The index is left out: it is that of a batch's last entry, which a damaged journal can lack.
     digest = blake2b(job.to_bytes(16) + str(log_id).encode(), digest_size=8).digest()
     return int.from_bytes(digest) >> 1 or 1
+
+
+def origin_mark(job: JobId, origin: int) -> int:
+    """Return the id under which `Lineage.known` lists one job whose exact origin is known."""
+    return job_mark(job, origin)  # An origin is too large to equal a log id.
 
 
 def has_had(known: Mapping[int, int], job: JobId, origin: int) -> bool:
     """Return whether a shard that includes the logs in `known` has had the job with this origin."""
     log_id = origin >> INDEX_BITS
-    return covers(known, origin) or (known.get(log_id) == 0 and job_mark(job, log_id) in known)
+    if log_id not in known:
+        return False
+    is_marked = known[log_id] == 0 and job_mark(job, log_id) in known
+    return is_marked or covers(known, origin) or origin_mark(job, origin) in known
 
 
 def covers(known: Mapping[int, int], origin: int) -> bool:

@@ -517,7 +517,11 @@ class JobQueue(JobStore):
             jobs = [
                 job
                 for job in group.jobs
-                if job in ready or (self.is_ready(job) and self._records[job].header == group.header)
+                if job in ready
+                or (
+                    self.is_ready(job)
+                    and ((header := self._records[job].header) is group.header or header == group.header)
+                )
             ]
             self._push(group.header, jobs, group.target, group.front, is_old=group.index <= self._last_import_index)
         return bool(groups)
@@ -653,6 +657,7 @@ class JobQueue(JobStore):
         """
         if not self._contains_none(chunk.jobs):
             raise self._bug("cannot add a job from another shard: the job is already in this shard")
+        self.epoch = max(self.epoch, chunk.epoch)  # The fencing token of a job must never decrease.
         if chunk.ready or chunk.records:
             self._last_import_index = self.last_index
         numbers = [self.headers.intern(header).to_bytes(4) for header in chunk.headers]

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 
-from ..limits import LARGE_BYTES, Limits
+from ..limits import UNPACKED_BYTES, Limits
 from ..schema.entries import (
     Adopted,
     Assigned,
@@ -61,6 +61,9 @@ from ..schema.workflows import PROVISIONAL, is_never
 from .lineage import INDEX_BITS
 from .queue import JobQueue
 from .transitions import TRANSITIONS
+
+_NO_GROUP = FinishedBatch([], None, None, [], 0)
+"""The batch from which `Shard._finish_jobs` starts. No job fits into it, so it stays empty."""
 
 
 class Shard(JobQueue):
@@ -173,8 +176,8 @@ class Shard(JobQueue):
             self.lineage.known[entry.log_id] = self.last_index
             for job, _ in entry.jobs:
                 origins[job] = origin
-        # Packing would copy large arguments. A job that has them is the only job of its entry.
-        if header.is_unshared or (entry.jobs and entry.jobs[0][1][LARGE_BYTES : LARGE_BYTES + 1]):
+        # Packing would copy large arguments. A job above `LARGE_BYTES` is the only job of its entry.
+        if header.is_unshared or (entry.jobs and entry.jobs[0][1][UNPACKED_BYTES : UNPACKED_BYTES + 1]):
             self._insert_records(entry)
             return
         prefix = self.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
@@ -316,16 +319,7 @@ class Shard(JobQueue):
         self.steps.update(record)
 
     def _apply_done(self, entry: Done) -> None:
-        match entry.jobs, entry.outcomes:
-            case [job], [outcome] if (
-                job in self.in_flight_batches
-            ):  # fast path: a third of the cost of the general case
-                in_flight, size = self.in_flight_batches.pop(job), len(self.in_flight_jobs.pop(job)) - PREFIX_BYTES
-                self._finish_batch(
-                    FinishedBatch([job], in_flight.header, in_flight.worker, [outcome], entry.at_ms), size
-                )
-            case _:
-                self._apply_done_many(entry)
+        self._finish_jobs(entry)
         for job, successor in entry.successors:
             if job in self:
                 self._supersede(job, successor)
@@ -334,14 +328,14 @@ class Shard(JobQueue):
         if self._open_batch:
             self._close_batch()
 
-    def _apply_done_many(self, entry: Done) -> None:
+    def _finish_jobs(self, entry: Done) -> None:
         in_flight_batches, in_flight_jobs, occurrences, at_ms = (
             self.in_flight_batches,
             self.in_flight_jobs,
             self.occurrences,
             entry.at_ms,
         )
-        group, status = FinishedBatch([], None, None, [], at_ms), SUCCEEDED.status
+        group, status = _NO_GROUP, SUCCEEDED.status
         in_flight: InFlightBatch | None = None  # shared by the jobs in `group`; None if they have records
         size = 0
         for job, outcome in zip(entry.jobs, entry.outcomes, strict=True):
@@ -355,7 +349,8 @@ class Shard(JobQueue):
                         and (current.header is not in_flight.header or current.worker != in_flight.worker)
                     )
                 ):
-                    self._finish_batch(group, size)
+                    if group.jobs:
+                        self._finish_batch(group, size)
                     in_flight, size, status = current, 0, outcome.status
                     group = FinishedBatch([], current.header, current.worker, [], at_ms)
                 group.jobs.append(job)
@@ -371,14 +366,14 @@ class Shard(JobQueue):
                 or record.header.step is not None
             ):
                 self._finish_batch(group, size)
-                in_flight, size, group = None, 0, FinishedBatch([], None, None, [], at_ms)
+                in_flight, size, group = None, 0, _NO_GROUP
                 self._require_transition(job, entry)
                 self._finish(self._ensure_record(job), outcome, at_ms)
                 continue
             if (
                 in_flight is not None
                 or outcome.status is not status
-                or record.header is not group.header
+                or (record.header is not group.header and not _finish_alike(record.header, group.header))
                 or record.worker != group.worker
             ):
                 self._finish_batch(group, size)
@@ -677,6 +672,11 @@ class Shard(JobQueue):
                 self.steps.remove(record)
             self.schedule_table.remove_job(job)
             self.keyed.discard(job)
+
+
+def _finish_alike(header: Header, other: Header | None) -> bool:
+    """Return whether jobs with different headers, such as jobs with custom ids, can share a `FinishedBatch`."""
+    return other is not None and header.task == other.task and header.result_ttl_ms == other.result_ttl_ms
 
 
 def _queued_state(header: Header, due_at_ms: int) -> JobState:

@@ -8,22 +8,25 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
-from itertools import islice
+from itertools import chain, islice
 
 from ..schema.ids import JobId
+from ..schema.policies import Policies, priority_of
 from ..schema.records import BroadcastRecord, Chunk, JobRecord
 from ..schema.values import JobState
 from .shard import Shard
 
 LOOKUP_BATCH_COUNT = 1_000
 """Number of ready job ids that `drain_jobs` reads at a time."""
+SCAN_COUNT = 10_000
+"""Number of ready jobs whose priority `drain_jobs` reads for one chunk."""
 CHUNK_BYTES = 128 * 1024
 """Default approximate size of one chunk."""
 
 
-def export_all(shard: Shard) -> Iterator[Chunk]:
-    """Yield all live jobs, dead letters and stored results of `shard` in chunks."""
-    builder = ChunkBuilder(shard, CHUNK_BYTES)
+def export_all(shard: Shard, size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
+    """Yield all live jobs, dead letters and stored results of `shard` in chunks of about `size_bytes`."""
+    builder = ChunkBuilder(shard, size_bytes)
     yield from _add_jobs(shard, builder, [*shard.live(), *shard.dead])
     yield from _add_results(shard, builder, shard.results.jobs())
     yield builder.take()
@@ -36,19 +39,36 @@ def export_jobs(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_BYT
     yield builder.take()
 
 
-def drain_jobs(shard: Shard, size_bytes: int) -> Iterator[Chunk]:
+def drain_jobs(shard: Shard, size_bytes: int, policies: Policies) -> Iterator[Chunk]:
     """Remove all jobs from the replica `shard`, and yield them in chunks of about `size_bytes`.
 
-    The ready jobs come first and the dead letters last. The replica cannot be used afterwards.
+    The ready jobs come first, by their priority under `policies`, and the dead letters last. A chunk can be empty. The
+    replica cannot be used afterwards.
     """
     builder = ChunkBuilder(shard, size_bytes)
-    for job in _iter_waiting(shard):
-        add_job(shard, builder, job)
-        # Free the jobs one by one, so that no single loop iteration has to free a million jobs.
-        shard.remove_jobs((job,))
-        if builder.is_full:
+    for job in chain(_iter_urgent(shard, policies), _iter_waiting(shard)):
+        if job is not None:
+            add_job(shard, builder, job)
+            # Free the jobs one by one, so that no single loop iteration has to free a million jobs.
+            shard.remove_jobs((job,))
+        if job is None or builder.is_full:
             yield builder.take()
     yield builder.take()
+
+
+def _iter_urgent(shard: Shard, policies: Policies) -> Iterator[JobId | None]:
+    """Yield the ready jobs of all priorities but the lowest, highest first. Yield None when the event loop must run."""
+    headers = shard.headers.by_number
+    priorities = {number.to_bytes(4): priority_of(header, policies) for number, header in enumerate(headers)}
+    by_priority: dict[int, list[JobId]] = {priority: [] for priority in priorities.values()}
+    jobs = list(shard.ready) if len(by_priority) > 1 else []
+    for first in range(0, len(jobs), SCAN_COUNT):
+        if first:
+            yield None
+        for job in jobs[first : first + SCAN_COUNT]:
+            by_priority[priorities[shard.ready[job][:4]]].append(job)
+    for priority in sorted(by_priority, reverse=True)[:-1]:
+        yield from by_priority[priority]
 
 
 def _iter_waiting(shard: Shard) -> Iterator[JobId]:

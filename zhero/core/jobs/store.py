@@ -582,7 +582,8 @@ class JobStore:
         if header.result_ttl_ms > 0:
             self.results.add_all(jobs, batch.outcomes, at_ms, header.result_ttl_ms)
         for record, outcome in zip(batch.records, batch.outcomes, strict=False):
-            if header.unique is not None or record.aliases or record.superseded_by or record.job in self.unique.keys:
+            has_key = record.header.unique is not None or record.job in self.unique.keys
+            if has_key or record.aliases or record.superseded_by:
                 self._finish_unique(record, outcome, at_ms)
         self.finished.append(batch)
 

@@ -22,6 +22,7 @@ from ...errors import Bug
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_schedules
 from ..lazy_dataclass import dataclass
+from ..limits import LARGE_BYTES
 from ..membership.member_list import MemberList
 from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards, ShardLog
@@ -51,6 +52,11 @@ COMPACT_AFTER_BYTES = 8 * 1024 * 1024
 """The total size of new log entries that triggers a compaction of the journal.
 
 If a quarter of the total size of the shard's job arguments is larger, that size is used as the threshold.
+"""
+FEW_JOBS_COUNT = 64
+"""The number of changed jobs below which their size triggers no compaction, unless they have payload files.
+
+A compaction writes the unfinished jobs a second time. Of a few large jobs, that would be a large share.
 """
 NEXT_TICKET = 0
 """A placeholder that stands for the next journal write, whose sequence number (ticket) is not known yet."""
@@ -110,7 +116,7 @@ class JournalWriter:
         self._in_flight: deque[tuple[int, int, list[tuple[ShardLog | Replica, int]]]] = deque()
         self._wait_ms = wait_ms
         self._check_at_ms: int | None = None  # When to check for an overdue write.
-        self._is_late = self._is_disk_full = False
+        self._is_late = self._is_disk_full = self._is_finishing = False
         self._deferred_ops: list[JournalOp] = []  # Segment operations deferred while the journal is late.
         self._catch_up_ticket: int | None = None  # The ticket of the write that brings a late journal up to date.
         self._written_metadata: tuple[int, ShardId | None, bool, list[Pause]] | None = None
@@ -123,7 +129,7 @@ class JournalWriter:
     @property
     def is_current(self) -> bool:
         """Whether the node has a working journal that receives every entry."""
-        return self.is_enabled and not self.has_failed and not self._is_late
+        return self.is_enabled and not self.has_failed and (self._is_finishing or not self._is_late)
 
     @property
     def can_keep_ready_jobs(self) -> bool:
@@ -286,9 +292,10 @@ class JournalWriter:
 
     def _needs_compaction(self, segment: _Segment, shard: Shard) -> bool:
         compaction = segment.compaction
-        is_over_threshold = compaction.count >= COMPACT_AFTER_COUNT or compaction.bytes >= max(
-            COMPACT_AFTER_BYTES, shard.bytes // 4
+        is_large = compaction.bytes >= max(COMPACT_AFTER_BYTES, shard.bytes // 4) and (
+            compaction.count >= FEW_JOBS_COUNT or compaction.bytes > compaction.count * LARGE_BYTES
         )
+        is_over_threshold = is_large or compaction.count >= COMPACT_AFTER_COUNT
         return is_over_threshold and not shard.open_batch
 
     def _compact(self, segment: _Segment, log: ShardLog | Replica, now_ms: int) -> CompactSegment:
@@ -374,7 +381,7 @@ class JournalWriter:
         if self._check_at_ms is None or now_ms < self._check_at_ms:
             return
         self._check_at_ms = None
-        if self._in_flight:
+        if self._in_flight and not self._is_finishing:
             _, since_ms, _ = self._in_flight[0]
             if now_ms - since_ms >= self._wait_ms:
                 self._set_late(is_late=True)
@@ -397,6 +404,16 @@ class JournalWriter:
         if self._is_late and self._catch_up_ticket is None and not (self._in_flight or self._is_disk_full):
             self._catch_up_ticket = NEXT_TICKET
             self._outbox.pending_work.journal = True
+
+    def finish(self) -> None:
+        """Bring a late journal up to date with one more write, because the node is leaving.
+
+        The runtime completes all writes before it exits. Without this one, the next node would run finished jobs again.
+        """
+        if self._is_late and not self._is_disk_full:
+            self._is_finishing = self._outbox.pending_work.journal = True
+            if self._catch_up_ticket is None:
+                self._catch_up_ticket = NEXT_TICKET
 
     def _disable(self, reason: str) -> None:
         self.is_enabled = self._is_late = False
@@ -425,7 +442,8 @@ class JournalWriter:
         """
         if not self.is_current or not self._segments:
             return
-        if any(log.unjournaled_entries for log, _ in self._all_logs()):
+        may_wait = self._outbox.pacing.has_postponed
+        if any(log.unjournaled_entries and not (may_wait and type(log) is ShardLog) for log, _ in self._all_logs()):
             raise Bug("some log entries were not passed to the journal")
         if {id(log): name for log, name in self._all_logs()} != {
             key: item.name for key, item in self._segments.items()

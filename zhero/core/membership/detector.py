@@ -44,6 +44,8 @@ from .swim import Swim
 
 INDIRECT_PING_COUNT = 3
 """Maximum number of other members that are asked to ping a silent member."""
+RETURN_PING_REF = 0
+"""The reference of a ping that only checks whether the sender of another ping receives this node's messages."""
 RELAYED_CHECKS_MAX_COUNT = 1_000
 """Maximum number of liveness checks that this node runs on behalf of other members. Further requests get no reply."""
 LAG_RECOVERY_FACTOR = 2
@@ -145,7 +147,8 @@ class FailureDetector:
         """
         paused_ms = now_ms - self._last_input_at_ms - self._profile.heartbeat_ms
         self._last_input_at_ms = now_ms
-        if paused_ms < self._profile.heartbeat_ms or not self._member_list.others:
+        # A node that has left has no timer, so a long interval is not a stall.
+        if paused_ms < self._profile.heartbeat_ms or not self._member_list.others or self._swim.has_left:
             return 0
         # A local pause must not count as the silence of other members, so extend every timeout by its length.
         for member in self._member_list.others:
@@ -159,10 +162,12 @@ class FailureDetector:
         self._connect_checks.clear()
         self._swim.extend_suspicions(grace_ms)
         self._swim.worsen_health()
-        if paused_ms >= self._profile.pause_ms and not self._swim.has_left:
+        if paused_ms >= self._profile.pause_ms:
             if not self._confirmation_ref:
                 self._outbox.emit(ProcessPaused(paused_ms))
             self._mark_unconfirmed(now_ms)
+            for member in self._member_list.others:
+                member.reappeared_at_ms = now_ms
         return paused_ms
 
     def _mark_unconfirmed(self, now_ms: int) -> None:
@@ -197,7 +202,11 @@ class FailureDetector:
     def record_contact(self, member: Member, now_ms: int) -> None:
         """Record that a message has arrived directly from `member`, so the member is no longer suspected to be dead."""
         if now_ms > member.last_seen_at_ms:
-            member.last_seen_at_ms = now_ms
+            silent_ms, member.last_seen_at_ms = now_ms - member.last_seen_at_ms, now_ms
+            if (
+                silent_ms >= self._profile.silence_ms and silent_ms >= self._swim.silence_ms
+            ):  # The first test is cheaper.
+                member.reappeared_at_ms = now_ms
         if self._ping_checks:
             check = self._ping_checks.get(member.incarnation)
             if check is not None and check.rival is None:
@@ -215,6 +224,8 @@ class FailureDetector:
             or member.is_lagging
         ):
             self._outbox.pending_work.cluster = True
+        if member.awaits_return_pong:
+            self._outbox.send(member.incarnation, Ping(RETURN_PING_REF))
         member.heartbeat_count, member.view_hash = heartbeat.number, heartbeat.view_hash
         member.busy, member.is_listener_paused = heartbeat.busy, heartbeat.paused
         member.loop_lag_ms, member.full_percent = heartbeat.age_ms, heartbeat.full_percent
@@ -230,8 +241,14 @@ class FailureDetector:
 
     def handle_ping(self, sender: Incarnation, message: Ping, now_ms: int) -> None:
         self._outbox.send(sender, Pong(message.ref))
+        # If the link works in one direction only, the sender is about to declare this node dead and continue alone.
+        if message.ref != RETURN_PING_REF and (member := self._member_list.get(sender)) is not None:
+            member.awaits_return_pong = True
+            self._outbox.send(sender, Ping(RETURN_PING_REF))
 
     def handle_pong(self, sender: Incarnation, message: Pong, now_ms: int) -> None:
+        if message.ref == RETURN_PING_REF and (member := self._member_list.get(sender)) is not None:
+            member.awaits_return_pong = False
         if self._confirmation_ref and self._confirmation_ref <= message.ref <= self._last_ref:
             self._confirm()
         check = self._ping_checks.get(sender)

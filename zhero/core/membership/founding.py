@@ -59,12 +59,14 @@ class Founding:
         self._older_until_ms = 0  # the end of the wait for an older starting node
         self._seeds_reply_by_ms = 0
         self._grace_until_ms = 0
+        self._has_older_local_node = False
 
     def start(self, has_older_local_node: bool, now_ms: int) -> None:
         timeout_ms = self._limits.join_timeout_ms
         self.timeout_at_ms = now_ms + (self._limits.solo_after_ms if timeout_ms is None else timeout_ms)
         self._not_before_ms = now_ms + BOOTSTRAP_DELAY_MS
         self._seeds_reply_by_ms = now_ms + SEED_WAIT_MS
+        self._has_older_local_node = has_older_local_node
         if has_older_local_node:
             self.defer_to_older_node(now_ms)
 
@@ -72,6 +74,15 @@ class Founding:
     def silent_seeds(self) -> Collection[str]:
         """The seeds that have not answered."""
         return self._silent_seeds
+
+    def may_have_hidden_peer(self, member_endpoints: Collection[str]) -> bool:
+        """Return whether an absent peer may have state that this node cannot read.
+
+        With `join`, the peer may be on another host. Without `join`, its journal is on this host, but is locked while
+        the peer's process is running.
+        """
+        is_one_silent = any(seed not in member_endpoints for seed in self._silent_seeds)
+        return self.needs_every_seed or (self._has_older_local_node and is_one_silent)
 
     def set_seeds(self, seeds: Collection[str]) -> None:
         self._starting_seeds.intersection_update(seeds)

@@ -49,6 +49,8 @@ The runtime tries to deliver each request for 5 s, so a node that starts at such
 """
 DEAD_RETRY_MAX_COUNT = 8
 """Maximum number of dead members that a node tries to contact in one round of reconnection attempts."""
+ANNOUNCE_MS_PER_MEMBER = 5
+"""The minimum interval between two announcements of new members in a large cluster, in milliseconds per member."""
 SYNCS_PER_HEARTBEAT = 4
 """Maximum number of member list exchanges that a node starts per heartbeat interval."""
 # The interval grows with the cluster, because a larger cluster has longer lists and more exchanges.
@@ -93,6 +95,8 @@ class Joining:
         self._seeds_per_attempt = INITIAL_SEED_COUNT
         self._view_differs_since_ms: dict[Incarnation, int] = {}
         self._next_sync_at_ms = 0
+        self._unannounced: list[Member] = []  # admitted by this node
+        self._announce_at_ms = 0
         self._notified_dead_at_ms: dict[Incarnation, int] = {}
 
     @property
@@ -218,6 +222,29 @@ class Joining:
         updates += [member.as_update for member in self._member_list.others]
         return SyncMembers(updates, wants_reply)
 
+    def _send_sync(self, member: Incarnation, now_ms: int, *, wants_reply: bool) -> None:
+        """Send this node's member list to a member."""
+        sync = self._make_sync(wants_reply=wants_reply)
+        sync.updates[1:1] = self._left_predecessors(self._member_list.others, now_ms)
+        self._outbox.send(member, sync)
+
+    def _left_predecessors(self, members: list[Member], now_ms: int) -> list[MemberUpdate]:
+        """Return an update for each process that has recently left, and whose node id or address a member now has.
+
+        A node that joins while a process leaves can miss the leave message. It would declare that process dead on
+        learning of the successor, so these updates must come before the successor's.
+        """
+        by_node = {member.incarnation.node: member for member in members}
+        by_endpoint = {member.info.endpoint: member for member in members}
+        updates: list[MemberUpdate] = []
+        for incarnation, departed in reversed(self._member_list.departed.items()):
+            if now_ms - departed.since_ms >= self._profile.suspicion_ms:
+                break
+            successor = by_node.get(incarnation.node) or by_endpoint.get(departed.info.endpoint)
+            if departed.state is MemberState.LEFT and successor and successor.incarnation.boot > incarnation.boot:
+                updates.append(departed.as_update)
+        return updates
+
     def handle_sync(self, sender: Incarnation, message: SyncMembers, now_ms: int) -> None:
         """Merge the sender's member list into the local list, and admit the sender if it is not a member yet.
 
@@ -250,7 +277,7 @@ class Joining:
                 self._become_member(update.join_number, now_ms)
         self._swim.apply_updates(sender, message.updates, now_ms)
         if (message.wants_reply or needs_join_number) and sender in self._member_list:
-            self._outbox.send(sender, self._make_sync(wants_reply=False))
+            self._send_sync(sender, now_ms, wants_reply=False)
 
     def introduce_to(self, info: MemberInfo) -> None:
         """Send this node's member list to the node `info`, so that the two nodes exchange their lists.
@@ -297,7 +324,11 @@ class Joining:
         if existing is not None:
             self._swim.replace_member(existing, incarnation, now_ms)
         if sender_update.join_number:
-            return self._admit(sender_update, now_ms) if self.is_member else self._swim.admit(sender_update, now_ms)
+            # A member that only introduces itself is announced by the member that has admitted it.
+            is_introduction = len(message.updates) == 1 and not message.wants_reply
+            if is_introduction or not self.is_member:
+                return self._swim.admit(sender_update, now_ms)
+            return self._admit(sender_update, now_ms)
         if not self.is_member:
             self._handle_starting_node(sender_update.member, message, now_ms)
             if not self.founding.may_found_with_peer(now_ms):
@@ -332,8 +363,17 @@ class Joining:
     def _admit(self, update: MemberUpdate, now_ms: int) -> Member | None:
         member = self._swim.admit(update, now_ms)
         if member is not None:
-            self._swim.broadcast(member.as_update)
+            self._unannounced.append(member)
+            if not self._member_list.is_large or now_ms >= self._announce_at_ms:
+                self._announce(now_ms)
         return member
+
+    def _announce(self, now_ms: int) -> None:
+        """Inform all members about the nodes that this node has admitted since its last announcement."""
+        admitted, self._unannounced = self._unannounced, []
+        self._announce_at_ms = now_ms + ANNOUNCE_MS_PER_MEMBER * len(self._member_list.members)
+        if admitted := [member for member in admitted if member.incarnation in self._member_list]:
+            self._swim.broadcast(*self._left_predecessors(admitted, now_ms), *(member.as_update for member in admitted))
 
     def compare_views(self, member: Member, now_ms: int) -> None:
         """Exchange member lists with `member` if the two nodes' lists have differed for at least `sync_ms`.
@@ -352,7 +392,7 @@ class Joining:
             self._next_sync_at_ms = now_ms + max(
                 self._profile.heartbeat_ms // SYNCS_PER_HEARTBEAT, member_count * SYNC_MS_PER_MEMBER
             )
-            self._outbox.send(member.incarnation, self._make_sync(wants_reply=True))
+            self._send_sync(member.incarnation, now_ms, wants_reply=True)
 
     # --- members that were declared dead ------------------------------------------------------------------------------
 
@@ -386,6 +426,8 @@ class Joining:
         if self._is_searching and self.founding.poll(now_ms, knows_member=bool(self._member_list.others)):
             self._report_silent_seeds(0)
             self._become_member(1, now_ms)
+        if self._unannounced and now_ms >= self._announce_at_ms:
+            self._announce(now_ms)
         if self._notice_at_ms is not None and now_ms >= self._notice_at_ms:
             self._notice_at_ms = None
             self._report_silent_seeds(max(1, self.founding.timeout_at_ms - now_ms))
@@ -414,9 +456,12 @@ class Joining:
                 del self._notified_dead_at_ms[incarnation]
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which to contact the seed addresses again or to start a cluster alone, or None."""
-        if self._swim.has_left:
-            return None
+        """Return when to contact the seeds again, to start a cluster alone or to announce new members, or None."""
+        if self._unannounced:
+            return earliest(self._announce_at_ms, self._search_deadline_ms())
+        return self._search_deadline_ms()
+
+    def _search_deadline_ms(self) -> int | None:
         if self._is_searching:
             found_at_ms = self.founding.due_at_ms(knows_member=bool(self._member_list.others))
             return earliest(found_at_ms, self._notice_at_ms, self._retry_at_ms)

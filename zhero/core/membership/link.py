@@ -146,7 +146,7 @@ class Link:
     """The reliable, ordered connections between this node and all other members.
 
     Args:
-        introductions: Returns the messages that go with a resend to a peer that may not know this node yet.
+        introductions: Returns the messages that go with the first frames to a peer that may not know this node.
     """
 
     def __init__(
@@ -256,7 +256,7 @@ class Link:
             if peer in reliable:
                 new = reliable[peer]
                 messages, session.piggybacked = session.piggybacked + new, []
-                if type(new[0][0]) is ReportsAcked and len(new) == 1:
+                if type(new[0][0]) is ReportsAcked and all(type(message) is ReportsAcked for message, _ in new):
                     # This message only lets the peer free memory, so it waits for the next frame as an ack does.
                     session.piggybacked, session.ack_at_ms = messages, session.ack_at_ms or now_ms + ACK_DELAY_MS
                 elif not unreliable and self._try_send_fast(peer, session, messages, now_ms):
@@ -278,6 +278,7 @@ class Link:
         size, in_flight_count, count = sum(map(_SIZE, reliable)), len(session.in_flight), len(reliable)
         if (
             session.queued
+            or not (session.acked or session.received or session.in_flight)  # an introduction may be needed
             or (session.resend_at_ms is not None and now_ms >= session.resend_at_ms)
             or size > LINK_FRAME_BYTES
             or count > MESSAGES_MAX_COUNT // 2
@@ -298,13 +299,13 @@ class Link:
         new_messages = session.fill_window()
         if session.resend_at_ms is not None and now_ms >= session.resend_at_ms:
             first, new_messages = session.acked + 1, list(session.in_flight)
-            if not (session.acked or session.received):
-                unreliable = [*self._introductions(), *unreliable]
             session.resend_factor = min(RESEND_MAX_FACTOR, 2 * session.resend_factor)
             session.record_send(now_ms, self._profile.resend_ms)
         elif session.resend_at_ms is None and session.in_flight:
             session.first_sent_at_ms = now_ms
             session.record_send(now_ms, self._profile.resend_ms)
+        if new_messages and first == 1 and not session.received:
+            unreliable = [*self._introductions(), *unreliable]
         ack_is_due = session.ack_at_ms is not None and now_ms >= session.ack_at_ms
         if new_messages or unreliable or ack_is_due:
             *batches, last = _split_into_batches(new_messages) or [[]]

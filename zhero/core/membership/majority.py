@@ -189,7 +189,8 @@ class Majority:
             self._update_voters(now_ms)
         elif not has_quorum and self._lease_since_ms is not None:
             self._lease_since_ms, self.has_lease = None, False
-            self._outbox.emit(MajorityLost(self.describe_missing_quorum()))
+            if local.state is not MemberState.LEFT:  # The members do not answer a node that has left.
+                self._outbox.emit(MajorityLost(self.describe_missing_quorum()))
 
     def take_wait_ended(self) -> bool:
         """Return whether this node has just stopped waiting for a majority at startup.

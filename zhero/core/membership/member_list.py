@@ -66,6 +66,8 @@ class Member:
         refute_count: How many times the member has denied a suspicion that it is dead.
         join_number: Position in the order of joining, from 1, or 0 if the member has not joined yet.
         last_seen_at_ms: Time of the last sign that the member is alive, direct or through another member.
+        reappeared_at_ms: When contact with the member last resumed after a long silence or a local pause, or None.
+        awaits_return_pong: Whether the member has pinged this node, and has not answered this node's ping since.
         heartbeat_count: Sequence number of the last heartbeat, or 0 if none has arrived yet.
         view_hash: Hash of the member's own member list, from its last heartbeat.
         is_lagging: Whether a recent heartbeat reported that the member's event loop is blocked.
@@ -77,6 +79,7 @@ class Member:
         is_leaving: Whether the member has announced in a replication ack that it is about to leave.
         protocol: The member's `PROTOCOL` level, or None before its first heartbeat.
         clock_offset_ms: The local clock minus the member's clock, or None if not measured yet.
+        clock_measured_at_ms: When that offset was last updated.
         shards: The member's shards at its last heartbeat.
         is_taking_over: Whether the member had a replica without a primary at its last heartbeat.
     """
@@ -95,6 +98,8 @@ class Member:
     refute_count: int = 0
     join_number: int = 0
     last_seen_at_ms: int = 0
+    reappeared_at_ms: int | None = None
+    awaits_return_pong: bool = False
     heartbeat_count: int = 0
     view_hash: int = 0
     is_lagging: bool = False
@@ -108,6 +113,7 @@ class Member:
     # This converts the timestamps of a shard that is taken over. The offset includes the transit time of a heartbeat,
     # so a converted time may be slightly late but is never early.
     clock_offset_ms: int | None = None
+    clock_measured_at_ms: int = 0
     shards: tuple[ShardSummary, ...] = ()
     is_taking_over: bool = False
 

@@ -9,6 +9,9 @@ A frame that is addressed to another incarnation is dropped. The handling of oth
   node's state.
 
 Messages that are not about membership are returned to the engine.
+
+A process can run for some time after its node has left. The members no longer send it replies or leave messages, so the
+node stops monitoring them: it would otherwise report healthy members as dead or unresponsive.
 """
 
 from __future__ import annotations
@@ -105,20 +108,20 @@ class Membership:
         self.link = Link(member_list.local.incarnation, profile, outbox, self._introductions)
         self.majority = Majority(member_list, profile, limits, outbox)
         self._swim = Swim(member_list, self.link, self.majority, profile, outbox, self._reset_after_rejoin)
-        self._detector = FailureDetector(member_list, self._swim, profile, outbox, rng, now_ms)
+        self.detector = FailureDetector(member_list, self._swim, profile, outbox, rng, now_ms)
         self._responsiveness = Responsiveness(member_list, self.link, profile, outbox)
         self.reachability = Reachability(member_list.local.incarnation.node, profile, outbox)
-        self._joining = Joining(member_list, self._swim, self._detector, profile, outbox, rng, on_joined, limits)
+        self._joining = Joining(member_list, self._swim, self.detector, profile, outbox, rng, on_joined, limits)
         self.founding = self._joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
         self._leave_messages: list[tuple[Incarnation, MemberUpdates]] = []
         self._handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
-            Ping: self._detector.handle_ping,
+            Ping: self.detector.handle_ping,
             Pong: self._handle_pong,
-            IndirectPing: self._detector.handle_indirect_ping,
-            IndirectPong: self._detector.handle_indirect_pong,
-            IndirectProbe: self._detector.handle_indirect_probe,
-            IndirectProbeResult: self._detector.handle_indirect_probe_result,
+            IndirectPing: self.detector.handle_indirect_ping,
+            IndirectPong: self.detector.handle_indirect_pong,
+            IndirectProbe: self.detector.handle_indirect_probe,
+            IndirectProbeResult: self.detector.handle_indirect_probe_result,
             MemberUpdates: self._swim.handle_updates,
             SyncMembers: self._joining.handle_sync,
             Heartbeat: self._handle_heartbeat,
@@ -137,21 +140,13 @@ class Membership:
     def update_seeds(self, seeds: Sequence[str], now_ms: int) -> None:
         self._joining.update_seeds(seeds, now_ms)
 
-    def detect_pause(self, now_ms: int) -> int:
-        """Return for how many milliseconds this process was stalled since the engine was last called, or 0.
-
-        This also updates the quorum lease. Call it before handling any message, call or timer.
-        """
-        paused_ms = self._detector.detect_pause(now_ms)
-        if self.majority.is_enabled:
-            self.majority.update_lease(now_ms)
-        return paused_ms
-
     def handle_connection_lost(self, incarnation: Incarnation, now_ms: int) -> None:
-        self._detector.handle_connection_lost(incarnation, now_ms)
+        if not self._swim.has_left:
+            self.detector.handle_connection_lost(incarnation, now_ms)
 
     def handle_probe_result(self, incarnation: Incarnation, result: ProbeResult, now_ms: int) -> None:
-        self._detector.handle_probe_result(incarnation, result, now_ms)
+        if not self._swim.has_left:
+            self.detector.handle_probe_result(incarnation, result, now_ms)
 
     def receive(self, frame: Frame, now_ms: int) -> list[Message]:
         """Handle the membership messages in a frame.
@@ -189,7 +184,7 @@ class Membership:
         if self._swim.disputed_deaths or not self._gossip_types.isdisjoint(map(type, messages)):
             self.reachability.handle_frame(member.info, frame, now_ms)
             return self._handle_gossip(member, messages, now_ms)
-        self._detector.record_contact(member, now_ms)
+        self.detector.record_contact(member, now_ms)
         return messages
 
     def _handle_gossip(self, member: Member, messages: list[Message], now_ms: int) -> list[Message]:
@@ -211,10 +206,10 @@ class Membership:
                 except Exception as error:  # a bad message must not stop this node
                     self._outbox.emit(misbehavior_event(member.incarnation, message, error))
         if member.incarnation in self._member_list:
-            self._detector.record_contact(member, now_ms)
+            self.detector.record_contact(member, now_ms)
         contested, self._swim.disputed_deaths = self._swim.disputed_deaths, []
         for incarnation in contested:
-            self._detector.handle_connection_lost(incarnation, now_ms)
+            self.handle_connection_lost(incarnation, now_ms)
         return other_messages
 
     def _receive_from_non_member(self, frame: Frame, now_ms: int) -> list[Message]:
@@ -319,17 +314,19 @@ class Membership:
             if heartbeat.protocol < OLDEST_PROTOCOL:
                 self._outbox.emit(PeerOutdated(member.info))
         member.shards, member.is_taking_over = heartbeat.shards, heartbeat.is_taking_over
-        self._detector.handle_heartbeat(member, heartbeat, now_ms)
-        self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)
+        self.detector.handle_heartbeat(member, heartbeat, now_ms)
+        if not self._swim.has_left:
+            self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)
         if heartbeat.at_ms:
             offset_ms = now_ms - heartbeat.at_ms
             # The smallest offset is the most accurate, because it includes the least transit time. Let the estimate
             # rise slowly to follow clock drift.
-            drift_ms = 1 + self.heartbeat_ms // DRIFT_INTERVAL_MS
+            drift_ms = 1 + max(self.heartbeat_ms, now_ms - member.clock_measured_at_ms) // DRIFT_INTERVAL_MS
+            member.clock_measured_at_ms = now_ms
             member.clock_offset_ms = (
                 offset_ms if member.clock_offset_ms is None else min(offset_ms, member.clock_offset_ms + drift_ms)
             )
-        self._detector.record_contact(member, now_ms)
+        self.detector.record_contact(member, now_ms)
         self._joining.compare_views(member, now_ms)
         if heartbeat.join_number != member.join_number and heartbeat.join_number:
             self._member_list.set_counters(member, member.refute_count, heartbeat.join_number)
@@ -344,9 +341,13 @@ class Membership:
         """
         same_table_member = next((other for other in self._member_list if other.tasks_hash == tasks_hash), None)
         if same_table_member is not None:
+            is_uniform = all(other.tasks_hash in (0, tasks_hash) for other in self._member_list)
             member.specs, member.tasks_hash = dict(same_table_member.specs), tasks_hash
             self._pending_work.cluster = True
-            self._on_tasks_changed(now_ms)
+            if is_uniform:  # the tasks of the cluster stay the same, and merging them again for each member is slow
+                self._member_list.clear_matches()
+            else:
+                self._on_tasks_changed(now_ms)
             return
         # In a small cluster, members send their table to a new member without being asked, so wait for that first.
         first_ms = now_ms if self._member_list.is_large else now_ms + TASKS_REQUEST_DELAY_MS
@@ -385,7 +386,7 @@ class Membership:
         self._on_tasks_changed(now_ms)
 
     def _handle_pong(self, sender: Incarnation, message: Pong, now_ms: int) -> None:
-        self._detector.handle_pong(sender, message, now_ms)
+        self.detector.handle_pong(sender, message, now_ms)
         self.majority.record_grant(sender, message.ref, now_ms)
 
     def _handle_identity_in_use(self, sender: Incarnation, message: IdentityInUse, now_ms: int) -> None:
@@ -407,10 +408,10 @@ class Membership:
 
         This is the case after a long stall of the process, and while the node cannot reach a required majority.
         """
-        return self._detector.is_unconfirmed or not self.majority.has_lease
+        return self.detector.is_unconfirmed or not self.majority.has_lease
 
     def _reset_after_rejoin(self, previous: Incarnation, now_ms: int) -> None:
-        self._detector.reset_after_rejoin(now_ms)
+        self.detector.reset_after_rejoin(now_ms)
         self._joining.reset_after_rejoin(now_ms)
         self.majority.reset_after_rejoin()
         self._request_tasks_at_ms.clear()
@@ -453,7 +454,9 @@ class Membership:
         return [SyncMembers([local.as_update], wants_reply=False)] if is_needed else []
 
     def tick(self, now_ms: int) -> None:
-        self._detector.tick(now_ms)
+        if self._swim.has_left:
+            return
+        self.detector.tick(now_ms)
         self._swim.tick(now_ms)
         self._joining.tick(now_ms)
         self.majority.tick(now_ms)
@@ -464,7 +467,8 @@ class Membership:
         This checks whether a majority is still reachable, and deletes the state of members that have died or left.
         """
         self.majority.update_lease(now_ms)
-        self._detector.process_pending()
+        self._swim.introduce_placement()
+        self.detector.process_pending()
         self._joining.process_pending()
         self._responsiveness.forget_departed()
         if len(self._request_tasks_at_ms) > len(self._member_list.others):
@@ -474,8 +478,10 @@ class Membership:
                 del self._request_tasks_at_ms[incarnation]
 
     def deadline_ms(self) -> int | None:
+        if self._swim.has_left:
+            return self.link.deadline_ms()
         return earliest(
-            self._detector.deadline_ms(),
+            self.detector.deadline_ms(),
             self._swim.deadline_ms(),
             self._joining.deadline_ms(),
             self.majority.deadline_ms(),

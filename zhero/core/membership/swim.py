@@ -98,6 +98,7 @@ class Swim:
         self._lateness = 0  # late ticks of the local event loop, minus punctual ones
         self._forwarded_at_ms: dict[Incarnation, int] = {}  # when each member was last notified that others suspect it
         self._self_reported: set[Incarnation] = set()  # the members that have sent their own zone and kind of disk
+        self._unintroduced: list[Incarnation] = []  # a whole member list is merged first, to know the cluster's size
         self._sweep_at_ms: int | None = None
         self.has_left = False
         # Reported dead but seen recently; the failure detector probes them.
@@ -153,10 +154,10 @@ class Swim:
 
     # --- gossip -------------------------------------------------------------------------------------------------------
 
-    def broadcast(self, update: MemberUpdate) -> None:
-        """Send an update to all other members, including the member that it describes."""
+    def broadcast(self, *updates: MemberUpdate) -> None:
+        """Send updates to all other members, including the members that they describe."""
         for member in self._member_list.others:
-            self._outbox.send(member.incarnation, MemberUpdates([update]))
+            self._outbox.send(member.incarnation, MemberUpdates([*updates]))
 
     def handle_updates(self, sender: Incarnation, message: MemberUpdates, now_ms: int) -> None:
         self.apply_updates(sender, message.updates, now_ms)
@@ -241,6 +242,13 @@ class Swim:
         """Return whether the member has shown a sign of life within the last `silence_ms`."""
         return now_ms - member.last_seen_at_ms < self.silence_ms
 
+    def _was_in_contact(self, member: Member, now_ms: int) -> bool:
+        """Return whether the member cannot have continued without this node, for example behind a network partition."""
+        # The first frames after an interruption may have been sent long ago, before the member declared this node dead.
+        since_ms = member.reappeared_at_ms
+        is_steady = since_ms is None or member.last_seen_at_ms - since_ms >= self._profile.silence_ms
+        return is_steady and not member.awaits_return_pong and self._was_seen_recently(member, now_ms)
+
     def _forward_suspicion(self, member: Member, update: MemberUpdate, now_ms: int) -> None:
         """Inform `member` that another node suspects it of being dead, so that the member can refute the suspicion.
 
@@ -300,17 +308,22 @@ class Swim:
         self._outbox.add_effect(Connect(info))
         self._link.open(info.incarnation)
         self._outbox.emit(PeerJoined(info, member.join_number))
-        self._introduce_placement(member)
+        self._unintroduced.append(member.incarnation)
         return member
 
-    def _introduce_placement(self, member: Member) -> None:
-        """Send this node's zone and kind of disk to a new member, which may have learned of this node from 0.2.0."""
+    def introduce_placement(self) -> None:
+        """Send this node's zone and kind of disk to new members, which may have learned of this node from 0.2.0."""
+        if not self._unintroduced:
+            return
         members, local = self._member_list, self._member_list.local
+        new, self._unintroduced = self._unintroduced, []
         if self.has_left or not (local.info.zone or local.info.durable_disk):
             return
         # A large cluster avoids a message between each pair of members, unless it is known to need one.
         if not members.is_large or any((other.protocol or PROTOCOL) < PLACEMENT_PROTOCOL for other in members.others):
-            self._outbox.send_reliable(member.incarnation, MemberUpdates([local.as_update]))
+            for incarnation in new:
+                if incarnation in members:
+                    self._outbox.send_reliable(incarnation, MemberUpdates([local.as_update]))
 
     def suspect(self, member: Member, reporter: Incarnation, now_ms: int) -> None:
         """Record that `reporter`, which may be this node, suspects the member of being dead."""
@@ -355,10 +368,7 @@ class Swim:
             is_confirmed: Whether the member's process has certainly stopped. If None, this is derived from `cause`.
         """
         if is_confirmed is None:
-            # A member that was silent before it ended may have kept working on the other side of a partition.
-            is_confirmed = cause in (DeathCause.REFUSED, DeathCause.REPLACED) and self._was_seen_recently(
-                member, now_ms
-            )
+            is_confirmed = cause in (DeathCause.REFUSED, DeathCause.REPLACED) and self._was_in_contact(member, now_ms)
         self._remove(member, MemberState.DEAD, now_ms, is_confirmed=is_confirmed)
         self._outbox.emit(PeerDied(member.info, cause))
         if cause is not DeathCause.REPORTED:

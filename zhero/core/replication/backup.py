@@ -66,6 +66,7 @@ class Replica:
         role: What this node does with the replica. Change it only with `become`.
         has_all_results: Whether all stored results have arrived as well.
         is_spare: Whether the primary no longer needs this replica.
+        may_be_outdated: Whether the primary may have continued without this backup, which was down or declared dead.
         backups: The members that have an in-sync replica of the shard.
         journaled_index: The index of the last entry in this node's journal, or -1.
         unjournaled_chunks: The chunks that have not been passed to the journal yet.
@@ -78,6 +79,7 @@ class Replica:
     role: BackupRole = BackupRole.LOADING
     has_all_results: bool = True
     is_spare: bool = False
+    may_be_outdated: bool = False
     backups: list[Incarnation] = field(default_factory=list[Incarnation])
     journaled_index: int = -1
     unjournaled_chunks: list[Chunk] = field(default_factory=list[Chunk])
@@ -266,7 +268,6 @@ class Replicas:
         if replica.is_in_sync:
             replica.shard.results.merge(message.chunk.results, message.chunk.keyed_ids, message.chunk.tombstones)
         else:
-            replica.shard.epoch = max(replica.shard.epoch, message.chunk.epoch)
             replica.shard.import_chunk(message.chunk)
             if message.last:
                 replica.become(BackupRole.FOLLOWING)

@@ -191,7 +191,7 @@ class ShardLog:
         if self.role is not Role.SERVING and self.role is not Role.PREPARING and type(entry) is not PrimaryRejoined:
             raise Bug(f"cannot append {type(entry).__name__} to shard {self.id} in the role {self.role.value!r}")
         if type(entry) is Put or type(entry) is Revived or type(entry) is ScheduleAdvanced:
-            entry.log_id = self._log_id
+            entry.log_id, entry.index = self._log_id, self.shard.last_index + 1
         for snapshot in self.snapshots:
             snapshot.preserve_before(entry)
         for snapshot in self.export_snapshots:
@@ -317,7 +317,9 @@ class ShardLog:
 
         Return False if callbacks from `when_committed` for this replica count have not run yet.
         """
-        return not self.commit_waiters.get(replica_count) and self.commit_index(replica_count) >= self.shard.last_index
+        if self.commit_waiters and self.commit_waiters.get(replica_count):
+            return False
+        return self.commit_index(replica_count) >= self.shard.last_index
 
     def release_committed(self) -> bool:
         """Release the jobs and callbacks that were waiting for a commit, if their log entries are now committed.
@@ -460,6 +462,11 @@ class LocalShards:
             if job in log.shard:
                 return log
         return None
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether jobs may be waiting for a worker slot or a permit."""
+        return self.own.shard.has_queued or (self.delayed is not None and self.delayed.shard.has_queued)
 
     @property
     def jobs_count(self) -> int:

@@ -55,7 +55,7 @@ If that many members seem silent, the cause is probably this node or its network
 LOAD_TIMEOUT_MS = 30_000
 """How long a healthy member may take to store a snapshot while other backups commit the shard's entries."""
 # Large chunks make the snapshot finish quickly. This matters because new jobs wait until it has finished.
-SNAPSHOT_CHUNK_FACTOR = 8
+SNAPSHOT_CHUNK_FACTOR = 4
 """The size of a snapshot chunk, as a multiple of `Limits.chunk_bytes`."""
 LINK_POLL_MS = 5
 """How often the primary checks whether the connection to a backup has room for the next snapshot chunk."""
@@ -112,6 +112,7 @@ class Replicator:
         if backup.ack_due_since_ms and 2 * (now_ms - backup.ack_due_since_ms) > SILENT_MS:
             self._ranking.record_slow_ack(sender, now_ms - backup.ack_due_since_ms, now_ms)
         backup.acked_index = message.last_index
+        self._outbox.pacing.record_ack(now_ms)
         backup.ack_due_since_ms = 0 if message.last_index == log.shard.last_index else now_ms
         if not was_in_sync:
             self._send_backup_list(log)

@@ -140,7 +140,10 @@ class BackupRanking:
     def choose(self, log: ShardLog, peers: list[Member], count: int, now_ms: int) -> BackupChoice:
         """Return the best `count` backups among `peers`. A current backup is kept unless another member is better."""
         choice = BackupChoice([], None, [], [])
-        for incarnation, backup in log.backups.items():
+        # Nothing waits for the backups of an unused shard. When many nodes start together, all of them are slow, and
+        # further snapshots would only make them slower.
+        is_unused = log.name == "own" and not (log.last_index or len(log.shard) or any(log.commit_waiters.values()))
+        for incarnation, backup in () if is_unused else log.backups.items():
             waited_ms = now_ms - backup.ack_due_since_ms if backup.ack_due_since_ms else 0
             if waited_ms >= SILENT_MS and waited_ms >= self.silence_ms(log, incarnation):
                 late = choice.stalled if waited_ms >= STALLED_MS else choice.silent
@@ -161,6 +164,15 @@ class BackupRanking:
         return member.full_percent <= limit and not self._is_unresponsive(log, member, choice)
 
     def _best(self, log: ShardLog, candidates: list[Member], copies: list[Member], choice: BackupChoice) -> Member:
+        # A member cannot outrank a healthy backup that has the same placement. Most members are skipped in this way.
+        taken = {
+            _placement(member)
+            for member in candidates
+            if member.incarnation in log.backups and _is_healthy(member, choice)
+        }
+        candidates = [
+            member for member in candidates if member.incarnation in log.backups or _placement(member) not in taken
+        ]
         ranks = [self._rank(log, member, copies, choice) for member in candidates]
         best_rank = min(ranks)
         best = [member for member, rank in zip(candidates, ranks, strict=True) if rank == best_rank]
@@ -214,6 +226,15 @@ class BackupRanking:
         return current >= Closeness.SAME_ZONE and any(
             not member.is_leaving and closeness(local, member) < current for member in self._member_list.peers
         )
+
+
+def _placement(member: Member) -> tuple[str, str, bool]:
+    return member.info.host, member.info.zone, member.info.durable_disk
+
+
+def _is_healthy(backup: Member, choice: BackupChoice) -> bool:
+    is_late = any(backup is other for other in (*choice.silent, *choice.stalled))
+    return not (is_late or backup.is_leaving or backup.full_percent > FULL_PERCENT)
 
 
 def _max_closeness(member: Member, others: Iterable[Member]) -> Closeness:

@@ -33,7 +33,7 @@ class BackupRole(Enum):
     DEFERRING = "deferring"  # Another backup has won the election.
     QUERYING = "querying"  # This node has won, and asks all members which of the jobs they hold.
     WAITING = "waiting"  # The old primary's lease must expire, or the local shard must be served again.
-    RETURNING = "returning"  # The primary has restarted and is about to resume the shard.
+    RETURNING = "returning"  # The primary has restarted or rejoined, and is about to resume the shard.
     IMPORTING = "importing"  # The replica is being merged into a local shard.
     OFFERED = "offered"  # The primary is handing the shard off to this node, which uses its replica as the copy.
     SUPERSEDED = "superseded"  # Another node has continued the shard, but may lack some of these jobs.
@@ -54,11 +54,11 @@ TRANSITIONS: dict[Role | BackupRole, tuple[Role | BackupRole, ...]] = {
     B.RECOVERED: (B.ELECTING, B.SUPERSEDED),
     B.ELECTING: (B.DEFERRING, B.QUERYING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
     B.DEFERRING: (B.ELECTING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
-    B.QUERYING: (B.ELECTING, B.WAITING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
+    B.QUERYING: (B.ELECTING, B.DEFERRING, B.WAITING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
     B.WAITING: (B.ELECTING, B.IMPORTING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
     B.RETURNING: (B.ELECTING, B.FOLLOWING, B.SUPERSEDED),
     B.IMPORTING: (),
-    B.OFFERED: (B.FOLLOWING,),
+    B.OFFERED: (B.FOLLOWING, B.IMPORTING),
     B.SUPERSEDED: (B.ELECTING,),  # The node that seemed to continue the shard was its primary, and has died.
 }
 """For each role, the roles that may follow it."""

@@ -12,12 +12,13 @@ from functools import partial
 from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
-from ..limits import LARGE_BYTES
+from ..limits import LARGE_BYTES, Limits
 from .events import EngineEvent
 from .ids import JobId
 from .journal import JournalOp
 from .members import Incarnation, MemberInfo
 from .messages import Frame, Message
+from .pacing import Pacing
 from .pending_work import PendingWork
 from .requests import Answer, ClientResponse, JobResult, PeerResponse, estimate_answer_bytes
 from .values import Run
@@ -158,16 +159,28 @@ class Outbox:
 
     Attributes:
         pending_work: Flags that show which components of the engine have work to do. The runtime does not use them.
+        pacing: Whether that work may wait a few milliseconds, so that it can be batched.
         listening: Whether to create routine job events, such as "queued" and "started".
         unreliable: The unsent messages that may be lost, by receiver.
         reliable: The unsent messages that must arrive, by receiver. Each message is paired with its estimated size in
             bytes.
     """
 
-    __slots__ = ("_effects", "_starts", "_ticket", "listening", "pending_work", "preloads", "reliable", "unreliable")
+    __slots__ = (
+        "_effects",
+        "_starts",
+        "_ticket",
+        "listening",
+        "pacing",
+        "pending_work",
+        "preloads",
+        "reliable",
+        "unreliable",
+    )
 
-    def __init__(self) -> None:
+    def __init__(self, warm_up_count: int = Limits().warm_up_count) -> None:
         self.pending_work = PendingWork()
+        self.pacing = Pacing(warm_up_count)
         self.listening = True
         self.unreliable: dict[Incarnation, list[Message]] = {}
         self.reliable: dict[Incarnation, list[tuple[Message, int]]] = {}

@@ -30,6 +30,8 @@ class Put:
         more: Whether more log entries of the same batch follow. A batch is atomic: it takes effect with its last entry.
         log_id: The id of the log to which this entry was first appended. `ShardLog.append` sets this field. It is 0 in
             entries from zhero 0.2.0.
+        index: The index of this entry in that log, or 0. It is read only from a damaged journal, in which the entries
+            cannot be counted.
     """
 
     header: Header
@@ -39,6 +41,7 @@ class Put:
     keyed: bool = False
     more: bool = False
     log_id: int = 0
+    index: int = 0
 
 
 @dataclass(slots=True)
@@ -176,6 +179,7 @@ class Revived:
         target: The new member that must run the job, or None. This is set for a job of a broadcast whose original
             member is gone.
         log_id: The id of the log to which this entry was first appended.
+        index: The index of this entry in that log; see `Put`.
     """
 
     job: JobId
@@ -183,6 +187,7 @@ class Revived:
     # The retried job counts as newly enqueued in this log. Otherwise, a shard that has deleted the dead letter would
     # treat the job as finished in a merge.
     log_id: int = 0
+    index: int = 0
 
 
 @dataclass(slots=True)
@@ -262,6 +267,7 @@ class ScheduleAdvanced:
     Attributes:
         due_at_ms: When the following run is due; 0 if that time depends on when the new job finishes.
         log_id: The id of the log to which this entry was first appended.
+        index: The index of this entry in that log; see `Put`.
     """
 
     header: Header
@@ -270,6 +276,7 @@ class ScheduleAdvanced:
     at_ms: int
     due_at_ms: int
     log_id: int = 0
+    index: int = 0
 
 
 @dataclass(slots=True)

@@ -394,7 +394,7 @@ class JobsHeld:
 
 @dataclass(slots=True)
 class AtMostOnceJobsHeld:
-    """An event: `jobs` at-most-once jobs from the journal are held, because an absent peer may have started them."""
+    """An event: `jobs` at-most-once jobs from the journal are held, because another node may have started them."""
 
     jobs: int
 

@@ -27,6 +27,10 @@ LINEAGE_PROTOCOL = 3
 """The first protocol version in which members report which logs their shards include."""
 PLACEMENT_PROTOCOL = 3
 """The first protocol version in which members hand shards off to members with durable disks."""
+OMITTED_PARAMS_PROTOCOL = 3
+"""The first protocol version that understands `AssignJobs.omits_params`."""
+REPEATED_STARTS_PROTOCOL = 3
+"""The first protocol version that understands `RunsStarted.elapsed_ms`."""
 HISTORY_PROTOCOL = 3
 """The first protocol version in which members keep a job history."""
 OLDEST_PROTOCOL = 2
@@ -137,7 +141,7 @@ class MemberUpdates:
 class SyncMembers:
     """The sender's whole member list, in which the sender comes first.
 
-    If `wants_reply` is set, the receiver replies with its own member list.
+    It can also list processes that have just left. If `wants_reply` is set, the receiver replies with its own list.
 
     Attributes:
         asked_seed: The seed address to which a starting node has sent this join request, or "".

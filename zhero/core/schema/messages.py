@@ -161,6 +161,8 @@ class AssignJobs:
             shard, and must first store the log entry with this index.
         pool: The worker's slot pool for these jobs. Flow control is separate for each pool, so the other messages that
             state or request a window also name their pool. Messages from zhero 0.2.0 name none.
+        is_steady: Whether the worker may delay its reports for a few milliseconds (see `pacing.py`).
+        omits_params: Whether the worker must read empty arguments from its replica of the shard.
     """
 
     shard_id: ShardId
@@ -168,6 +170,8 @@ class AssignJobs:
     more: bool
     after_index: int = 0
     pool: str = ""
+    is_steady: bool = False
+    omits_params: bool = False
 
     @property
     def runs(self) -> list[Run]:
@@ -185,12 +189,15 @@ class RunsStarted:
     The primary uses this information only for display to users.
 
     Attributes:
-        progress: The progress of each job in `jobs`; empty if the message reports no progress.
+        progress: The progress of the first jobs in `jobs`; empty if the message reports no progress.
+        elapsed_ms: How long each job has been running. Set only if the worker repeats its report, because the shard has
+            moved or was not served.
     """
 
     shard_id: ShardId
     jobs: list[JobId]
     progress: list[Progress] = field(default_factory=list[Progress])
+    elapsed_ms: list[int] = field(default_factory=list[int])
 
 
 @dataclass(slots=True)
@@ -214,7 +221,8 @@ class RunsFinished:
 class ReturnJobs:
     """A message in which a worker gives jobs that it has not started back to the primary.
 
-    The worker sends this message if it has no free capacity, or if it no longer has the code of the jobs' task.
+    The worker sends this message if it has no free capacity, if it no longer has the code of the jobs' task, or if
+    prefetched jobs have waited too long for a slot.
 
     Attributes:
         window: The maximum number of jobs that the primary is allowed to assign to the worker at one time. None means

@@ -201,11 +201,11 @@ class FinishedJob:
 class FinishedBatch:
     """A notification from a shard to the engine that several jobs have finished one after another.
 
-    The jobs have the same task, options, worker and final status. Broadcast jobs and jobs of periodic tasks are
+    The jobs have the same task, `result_ttl`, worker and final status. Broadcast jobs and jobs of periodic tasks are
     reported with `FinishedJob` instead.
 
     Attributes:
-        header: The task and options of the jobs; None if the batch is empty.
+        header: The task and options of the jobs, or of the first job if they have records. None if the batch is empty.
         outcomes: The outcome of each job. The return values can differ.
         records: The `JobRecord` of each job, or an empty list if the primary never created records for these jobs.
     """

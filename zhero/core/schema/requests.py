@@ -60,8 +60,21 @@ class NewStep:
 
 
 @dataclass(slots=True)
+class JobOverrides:
+    """The options that differ between the jobs of a merged `Enqueue` call. Each list is empty or has one item per job.
+
+    Attributes:
+        keys: The value of `Enqueue.key` for each job.
+        delays_ms: The value of `Enqueue.delay_ms` for each job.
+    """
+
+    keys: list[str]
+    delays_ms: list[int]
+
+
+@dataclass(slots=True)
 class Enqueue:
-    """A call that enqueues jobs of one task atomically: either all jobs are accepted or none.
+    """A call that enqueues jobs of one task. Unless the call is `merged`, either all jobs are accepted or none.
 
     Attributes:
         jobs: The id and the encoded arguments of each job.
@@ -92,6 +105,10 @@ class Enqueue:
         expires_ms: Overrides the task's `expires` option, unless None. `Header` describes the value.
         is_extra: Whether to enqueue ordinary jobs of a periodic task, and leave its schedule as it is.
         overdue_ms: How long the jobs have been due while the call waited in an inbox. It counts toward their expiry.
+        merged: Set if the jobs come from separate calls (see `merged_enqueues.py`). The owner then decides about each
+            job separately, and answers with `EnqueueResults`. zhero 0.2.0 would ignore this field.
+        is_in_doubt: Whether a node that may still be running has received this call and has not answered. The owner
+            then refuses an at-most-once job that it does not know, because that node could start the job too.
     """
 
     task: str
@@ -118,13 +135,20 @@ class Enqueue:
     expires_ms: int | None = None
     is_extra: bool = False
     overdue_ms: int = 0
+    merged: JobOverrides | None = None
+    is_in_doubt: bool = False
 
 
 @dataclass(slots=True)
 class CancelJob:
-    """Cancel a job. The answer is `ActionResult(False)` if the job has already finished or cannot be stopped."""
+    """Cancel a job. The answer is `ActionResult(False)` if the job has already finished or cannot be stopped.
+
+    Attributes:
+        is_resent: Whether a primary may have cancelled the job for this call, and died before it answered.
+    """
 
     job: JobId
+    is_resent: bool = False
 
 
 @dataclass(slots=True)
@@ -321,6 +345,10 @@ class Refused:
     detail: str
 
 
+IN_DOUBT = Refused(Refusal.NOT_ACCEPTED, "a node that does not respond may have started this at-most-once job")
+"""The answer to an enqueue call that could not be repeated without the risk of running an at-most-once job twice."""
+
+
 @dataclass(slots=True)
 class Accepted:
     """The answer to `Enqueue`: the jobs are stored and replicated as requested.
@@ -334,6 +362,21 @@ class Accepted:
 
     jobs: list[JobId]
     existed: bool = False
+
+
+@dataclass(slots=True)
+class EnqueueResults:
+    """The owner's answer to a merged `Enqueue` call. Every job that is not refused is accepted.
+
+    Attributes:
+        jobs: For each job of the call, the id that `Accepted.jobs` would have.
+        existed: The indexes of the jobs for which `Accepted.existed` would be true.
+        refusals: The indexes of the refused jobs, each with its refusal.
+    """
+
+    jobs: list[JobId]
+    existed: list[int]
+    refusals: list[tuple[int, Refused]]
 
 
 @dataclass(slots=True)
@@ -559,6 +602,7 @@ class LeaveResult:
 Answer = (
     Refused
     | Accepted
+    | EnqueueResults
     | ActionResult
     | JobResult
     | JobList
@@ -668,6 +712,8 @@ def estimate_answer_bytes(answer: Answer) -> int:
         return len(answer.outcome.result) + 500
     if isinstance(answer, HistoryReplies):
         return sum(len(reply.data) + 500 for reply in answer.replies) + 200
+    if isinstance(answer, EnqueueResults):
+        return 20 * len(answer.jobs) + sum(len(refused.detail) + 30 for _, refused in answer.refusals) + 64
     if isinstance(answer, ExportPage):
         return LINK_FRAME_BYTES  # A page has a frame of its own.
     return 1_000

@@ -8,6 +8,7 @@ arguments.
 from __future__ import annotations
 
 from enum import Enum
+from operator import attrgetter
 from typing import Literal, NamedTuple
 
 from ..lazy_dataclass import dataclass
@@ -107,11 +108,27 @@ class Header:
         # jobs of a workflow step that runs once for each item of a list.
         return bool(self.key or self.carried or self.unique or self.step or self.has_own_queue or self.expires_ms)
 
+    def with_key(self, key: str) -> Header:
+        """Return a copy for a job with a custom id."""
+        values = [*_header_values(self)]  # `replace` is four times as slow
+        values[_KEY_INDEX] = key
+        return Header(*values)
+
+    def with_unique(self, unique: UniqueKey) -> Header:
+        """Return a copy for a job with a deduplication key."""
+        values = [*_header_values(self)]
+        values[_UNIQUE_INDEX] = unique
+        return Header(*values)
+
     @property
     def carried_bytes(self) -> int:
         """The size in bytes of the name-value pairs in `carried`, such as a trace context."""
         # This size is added to the size of every job that uses this header.
         return carried_size(self.carried) if self.carried else 0
+
+
+_header_values = attrgetter(*Header.__match_args__)
+_KEY_INDEX, _UNIQUE_INDEX = map(Header.__match_args__.index, ("key", "unique"))
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,6 +34,7 @@ from .disk_history import DiskHistory
 from .expiry import ExpiryChecker
 from .failure_handlers import FailureHandlerChecker
 from .fault_history import FaultHistory
+from .fencing import FencingChecker
 from .job_history import JobHistories
 from .limits import LimitChecker
 from .loss_reports import LossReportChecker
@@ -84,6 +85,7 @@ class ClusterChecker:
         self.primary_checker = PrimaryChecker(network.routes)
         self.placement_checker = PlacementChecker(limit_checker, histories, fault_history, coverage)
         self.origin_checker = OriginChecker()
+        self.fencing_checker = FencingChecker()
         staleness = Staleness(fault_history, failover_us)
         changing_tasks = [task.spec.name for task in sim_tasks if task.spec.unique or task.checkpoints]
         self.change_checker = ChangeChecker(changing_tasks, limit_checker.backups, histories, staleness, coverage)
@@ -118,6 +120,7 @@ class ClusterChecker:
         self._count_moves(node, step)
         self.placement_checker.after_step(node, step)
         self.origin_checker.after_step(node, step)
+        self.fencing_checker.after_step(node)
         self.occurrence_checker.check_due_times(node)
         self.loss_report_checker.after_step(node, step.at_us)
         for effect in step.effects:
@@ -132,7 +135,7 @@ class ClusterChecker:
             return
         self.precondition_checker.after_step(node, step)
         self.precondition_checker.check_orphans(node, step)
-        self.occurrence_checker.after_step(step)
+        self.occurrence_checker.after_step(node, step)
         # In the "disk_has_room" step, the node accepts the jobs that it had postponed.
         if node in self._full_disks and step.method != "disk_has_room":
             self._check_full_disk(node, step)
@@ -235,10 +238,12 @@ class ClusterChecker:
                 # A node hands off a shard when it shuts down. It also hands off a shard when it returns to the cluster
                 # and finds that another node has become the shard's primary.
                 self._coverage["handoff on shutdown" if node.observed.is_leaving else "reconcile"] += 1
-            if isinstance(effect, Send) and any(
-                isinstance(message, ShardMoved) and message.more for message in effect.frame.reliable
-            ):
-                self._coverage["takeover in chunks"] += 1
+            if not isinstance(effect, Send):
+                continue
+            for message in effect.frame.reliable:
+                if isinstance(message, ShardMoved) and message.more:
+                    is_for_source = effect.frame.to == message.shard_id.primary
+                    self._coverage["handoff in chunks" if is_for_source else "takeover in chunks"] += 1
 
     def _check_full_disk(self, node: SimNode, step: TraceStep) -> None:
         """Check that a node with a full disk accepts no new job. Running jobs may still finish."""

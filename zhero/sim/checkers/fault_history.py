@@ -298,6 +298,11 @@ class FaultHistory:
         """Return the last time that `node` saw `other` join the cluster, or `_NEVER_US` if that never happened."""
         return self._met_at_us.get((node, other.incarnation.node, other.incarnation.boot), _NEVER_US)
 
+    def has_founded_apart(self, node: SimNode, since_us: int) -> bool:
+        """Return whether `node` started after `since_us` with no seeds and no journal, and has met no process."""
+        has_met = any(self.met_at_us(node, other) != _NEVER_US for other in self.processes if other is not node)
+        return not node.had_seeds and node.disk is None and node.joined_at_us > since_us and not has_met
+
     def apart_until_us(self, node: SimNode, other: SimNode) -> int:
         """Return the last time at which both processes ran, and `other` was not in the member list of `node`."""
         key = (node, other.incarnation.node, other.incarnation.boot)

@@ -34,7 +34,7 @@ from ...core.schema.requests import (
     RetryDeadLetter,
 )
 from ...core.schema.schedules import SCHEDULE_TASK
-from ...core.schema.values import Disposition, Run, RunReport, Scope, TaskSpec
+from ...core.schema.values import Disposition, JobState, Run, RunReport, Scope, TaskSpec
 from ..processes.node import SimNode
 from ..trace import TraceStep
 
@@ -113,6 +113,8 @@ class JobHistory:
         pending_count: The number of enqueue calls for the job that were not refused. A `NOT_ACCEPTED` reply does not
             count as a refusal, because the job may have been stored anyway.
         cancel_requested_us: The time of the first cancel call.
+        was_discard_requested: Whether a call has tried to discard the job.
+        was_in_doubt: Whether the job has been in doubt. Discarding such a job cancels it.
         cancelled_us: The last time that a caller received confirmation of a cancellation.
         revived_us: The time of the last successful call to revive the job.
         revival_requested_us: The time of the last call to revive the job. If a primary revives the job while the call
@@ -144,6 +146,8 @@ class JobHistory:
     runs: list[ObservedRun] = field(default_factory=list[ObservedRun])
     finishes: list[ObservedFinish] = field(default_factory=list[ObservedFinish])
     cancel_requested_us: int = 0
+    was_discard_requested: bool = False
+    was_in_doubt: bool = False
     cancelled_us: int = 0
     revived_us: int = 0
     revival_requested_us: int = 0
@@ -248,6 +252,8 @@ class JobHistories:
                 self._request_cancel_of_successors(call.job, step.at_us)
             elif isinstance(call, RetryDeadLetter):
                 self.revived.add(call.job)
+            if isinstance(call, DiscardDeadLetter) and call.job in self.jobs:
+                self.jobs[call.job].was_discard_requested = True
             if isinstance(call, (CancelJob, RetryDeadLetter)) and call.job in self.jobs:
                 history = self.jobs[call.job]
                 if isinstance(call, RetryDeadLetter):
@@ -260,6 +266,9 @@ class JobHistories:
         for _, entry in step.entries:
             if isinstance(entry, Done):
                 self._successors.update(pair for pair in entry.successors if pair[1])
+            for record in entry.chunk.records if isinstance(entry, Imported) else ():
+                if record.state is JobState.DOUBTFUL and record.job in self.jobs:
+                    self.jobs[record.job].was_in_doubt = True
             if isinstance(entry, ScheduleAdvanced):
                 self._occurrences.setdefault(entry.header.task, {})[entry.job] = entry.number
             elif isinstance(entry, Assigned):
@@ -392,8 +401,8 @@ class JobHistories:
         if history is not None:
             return history
         header, number = run.header, run.number
-        # the occurrence number may have been lost with the damaged data
-        if not number and self._coverage["journal damaged"]:
+        # The occurrence number is lost with damaged data, and when an operator retries the dead letter.
+        if not number and (self._coverage["journal damaged"] or run.job in self.revived):
             number = self._occurrences.get(header.task, {}).get(run.job, 0)
         parent = NO_JOB
         if header.task != SCHEDULE_TASK and (not number or run.job != occurrence_id(header.task, number)):

@@ -61,9 +61,9 @@ class LossChecker:
             if history.accepted_us and self._find_primary(live_nodes, history.job) is None
         }
 
-    def count_unfinished(self) -> int:
-        """Return the number of accepted jobs that have not finished."""
-        return sum(1 for _ in self._unfinished())
+    def unfinished_jobs(self) -> set[JobId]:
+        """Return the accepted jobs that have not finished."""
+        return {history.job for history in self._unfinished()}
 
     def check(self, live_nodes: list[SimNode]) -> None:
         """Check that every accepted job has finished, unless a fault or a removed task explains why it has not.

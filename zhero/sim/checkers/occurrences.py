@@ -24,11 +24,13 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from ...core.jobs.shard import Shard
 from ...core.replication.roles import Role
 from ...core.schema.entries import Imported, ScheduleAdvanced
 from ...core.schema.ids import NO_JOB
 from ...core.schema.requests import CancelJob, Enqueue, PauseJobs, StartTask, StopTask
 from ...core.schema.values import Run, TaskSpec
+from ...core.schema.versions import Version
 from ..coverage import count_exemption
 from ..environment.calendar import SKEW_MAX_MS, next_cron_time, period_ms
 from ..processes.node import SimNode
@@ -105,9 +107,16 @@ class OccurrenceChecker:
         self._drift_ppm = scenario.drift_ppm
         self._coverage = coverage
         self._series = {task: _OccurrenceSeries() for task in self._sim_tasks}
+        # address -> its delayed shard, and the sequence number of each schedule, by task and version of the numbering
+        self._numbers: dict[str, tuple[Shard, dict[tuple[str, Version], int]]] = {}
 
-    def after_step(self, step: TraceStep) -> None:
-        """Record when an operator changes a schedule, and when two schedules of the same task are merged."""
+    def after_step(self, node: SimNode, step: TraceStep) -> None:
+        """Record when an operator changes a schedule, and when two schedules of the same task are merged.
+
+        Raises:
+            InvariantViolation: The sequence number of a schedule with a fixed interval has decreased.
+        """
+        self._check_numbers(node, step)
         self._record_merges(step)
         if step.method == "define":
             self._touch(self._changed_tasks(step), step.at_us)
@@ -122,6 +131,24 @@ class OccurrenceChecker:
                     self._touch(self._series, step.at_us)  # the id may belong to a future occurrence
                 elif history.number:
                     self._touch([history.task], step.at_us)
+
+    def _check_numbers(self, node: SimNode, step: TraceStep) -> None:
+        """Check that no sequence number of the node's schedules has decreased, even after a fault."""
+        delayed = node.engine.shards.delayed
+        if delayed is None or not step.entries:
+            return
+        numbers = {
+            (task, schedule.numbering_version): schedule.number
+            for task, schedule in delayed.shard.schedules.items()
+            if not schedule.is_cron
+        }
+        shard, previous = self._numbers.get(step.node, (delayed.shard, numbers))
+        self._numbers[step.node] = (delayed.shard, numbers)
+        for key, number in numbers.items() if shard is delayed.shard else ():
+            if number < previous.get(key, 0):
+                raise InvariantViolation(
+                    f"P4: the schedule on {node.address} went back from run {previous[key]} to run {number}", key[0]
+                )
 
     def _record_merges(self, step: TraceStep) -> None:
         """Record when a node merges a second schedule of a periodic task into the schedule that it already has."""
@@ -186,6 +213,10 @@ class OccurrenceChecker:
         if self._may_be_forgotten():
             return "a schedule without backups may have been lost"
         exemption = fault_history.find_any_fault(since_us)
+        # A death can be detected long after it happened, and only then does the interrupted run continue.
+        is_interrupted = run.attempt > 1 and run.number < series.number
+        if not exemption and is_interrupted and fault_history.last_death_us() >= since_us:
+            exemption = "an interrupted run was taken over"
         if not exemption:
             raise InvariantViolation(f"{message}, without any fault", run.job, run.header.task)
         if self._backups and fault_history.only_clean_blackouts(since_us):

@@ -207,7 +207,8 @@ class ReplyChecker:
             was_requested = (
                 history.cancel_requested_us or broadcast.cancel_requested_us or history.job in self._histories.cancelled
             )
-            is_valid = bool(was_requested) or history.number > 0
+            is_discarded = history.was_discard_requested and history.was_in_doubt
+            is_valid = bool(was_requested) or is_discarded or history.number > 0
         elif status in (Status.SKIPPED, Status.LOST):
             # `ExpiryChecker` checks whether a job was allowed to expire.
             is_valid = status is Status.LOST or history.scope == "all" or history.is_cleanup or outcome.is_expired

@@ -182,6 +182,9 @@ class RunChecker:
         if may_repeat:
             return
         exemption = self.find_exemption(history, [last.node, before.node], since_us)
+        # Such a node cannot know the cluster. While that cluster elects a new owner, there are not two owners yet.
+        if not exemption and is_occurrence and self._fault_history.has_founded_apart(last.node, before.at_us):
+            exemption = "a node without seeds had started a cluster of its own"
         if not exemption:
             raise InvariantViolation(f"P2: a job finished twice, the second time on {last.node.address}", history.job)
         count_exemption(self._coverage, "P2: a job finished twice", exemption)
@@ -235,7 +238,10 @@ class RunChecker:
             observed = last.node.observed
             # A node that missed its shutdown deadline does not resend lost reports.
             reported_until_us = observed.left_at_us - (self._fault_window_us if observed.missed_deadline else 0)
-            is_late = last.ended_us >= reported_until_us or history.job in last.node.executor.unreported
+            reported_us = observed.reported_at_us.get(history.job, 0) if observed.missed_deadline else 0
+            is_late = (
+                max(last.ended_us, reported_us) >= reported_until_us or history.job in last.node.executor.unreported
+            )
             cut_short = not last.ended_us or (observed.has_left and is_late)
             if cut_short and (last.node.has_exited or observed.has_left):
                 return "its worker exited during the run"

@@ -254,11 +254,13 @@ class LivenessPhase:
                 and reply_checker.find_unanswered(simulation.live_nodes) is None
             )
 
-        # Keep waiting while the backlog shrinks. It may shrink slowly if periodic tasks take most of the slots.
-        before = loss_checker.count_unfinished() + 1
-        while not is_done() and loss_checker.count_unfinished() < before:
-            before = loss_checker.count_unfinished()
+        # Keep waiting while the backlog moves. It may move slowly if periodic tasks take most of the slots. Its size
+        # does not show that, because a call that has waited for a node to recover can still add jobs.
+        while not is_done():
+            backlog = loss_checker.unfinished_jobs()
             simulation.run_until(simulation.now_us + max_us, is_done)
+            if backlog <= loss_checker.unfinished_jobs():
+                break
         for node in simulation.live_nodes:
             if node.observed.is_leaving:
                 raise InvariantViolation(f"{node.address} was asked to shut down but never exited")
@@ -397,6 +399,10 @@ class LivenessPhase:
         if any(address.disk is not None for address in simulation.addresses):
             # Until then, replicas may still be waiting for their former primaries to return.
             simulation.run_until(simulation.now_us + 2_000 * SOLO_AFTER_MS)
+        simulation.run_until(  # A node checks for a lost shard many seconds after its primary has gone.
+            simulation.now_us + EXCHANGE_MAX_US,
+            lambda: not any(node.engine.is_failover_pending for node in simulation.live_nodes),
+        )
         before = {node: node.sent_count for node in simulation.live_nodes}
         simulation.run_until(simulation.now_us + IDLE_US)
         for node, count in before.items():

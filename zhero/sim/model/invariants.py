@@ -34,6 +34,7 @@ from ...core.schema.entries import (
     Put,
     Revived,
     ScheduleAdvanced,
+    Unassigned,
 )
 from ...core.schema.ids import JobId, child_job_id
 from ...core.schema.records import JobRecord
@@ -124,7 +125,6 @@ class ReplicaChecker:
         replica = self._replicas[log] = Shard(log.name, log.shard.primary, 0, self._limits)
         # The shard may already have contents when this node becomes its primary.
         for chunk in (*export_all(log.shard), export_schedules(log.shard)):
-            replica.epoch = max(replica.epoch, chunk.epoch)
             replica.import_chunk(deepcopy(chunk))
         replica.last_index = log.shard.last_index
         self._puts.pop(log, None)
@@ -275,6 +275,9 @@ class FairnessChecker:
                     self._push(job)
             elif isinstance(entry, Revived):
                 self._push(entry.job)
+            elif isinstance(entry, Unassigned):
+                for job in entry.jobs:
+                    self._push(job, front=True)
             elif isinstance(entry, Done):
                 for job in entry.jobs:
                     self._drop(job)
@@ -293,13 +296,15 @@ class FairnessChecker:
         if not is_broadcast:
             self._key_of[job] = (name, task, priority)
 
-    def _push(self, job: JobId) -> None:
+    def _push(self, job: JobId, *, front: bool = False) -> None:
         key = self._key_of.get(job)
         if key is not None:
             lane = self._lanes.get(key)
             if lane is None:
                 lane = self._lanes[key] = _ReadyLane(*key)
             lane.jobs[job] = None
+            if front:
+                lane.jobs = {job: None} | lane.jobs
             self._lane_of[job] = lane
 
     def _drop(self, job: JobId) -> None:
@@ -468,6 +473,8 @@ class QueryChecker:
             }
         else:
             expected = self._expected_listing(call.task)
+        if call.flow and call.flow not in self._job_model.state.jobs:  # A corrupted frame has named a workflow.
+            expected = {}
         listed = [info.job for info in answer.jobs]
         count = min(len(expected), call.limit) if call.limit else len(expected)
         if len(set(listed)) != len(listed):

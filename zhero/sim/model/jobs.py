@@ -120,6 +120,9 @@ class JobModel:
             self.capacity = step.argument
         elif step.method == "started":
             self._on_started(step.argument)
+        elif step.method == "returned":
+            for job in step.argument:
+                self.state.unassign(self.state.jobs[job])
         elif step.method == "cannot_stop":
             self._on_cannot_stop(step.argument)
         elif step.method == "give_up":

@@ -174,6 +174,13 @@ class ModelState:
         self.assigned_count += 1
         self.touched[job.job] = None
 
+    def unassign(self, job: ModelJob) -> None:
+        """Put a job back in the queue that the executor has not started. That does not count as an attempt."""
+        job.state = JobState.READY
+        job.attempt -= 1
+        self.assigned_count -= 1
+        self.touched[job.job] = None
+
     def requeue(self, job: ModelJob, not_before_us: int, *, counted: bool) -> None:
         """Put a job back in the queue.
 

@@ -106,6 +106,12 @@ class SimExecutor:
         if any(queued is run for queued in self._queued):
             self._late.add(run.job)
 
+    def take_queued(self, can_return: Callable[[JobId], bool]) -> list[JobId]:
+        """Remove and return the jobs that wait for a slot and that `can_return` accepts."""
+        jobs = [run.job for run in self._queued if can_return(run.job)]
+        self._queued = deque(run for run in self._queued if run.job not in jobs)
+        return jobs
+
     def stop_starting(self) -> None:
         """Drop the queued jobs that have not started. Call this method when the node has left the cluster."""
         self._queued.clear()

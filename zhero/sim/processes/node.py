@@ -41,13 +41,15 @@ from ...core.schema.events import DiskFailed, IdentityTaken
 from ...core.schema.ids import JobId, NodeId
 from ...core.schema.journal import DiskFault
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
-from ...core.schema.messages import Frame
+from ...core.schema.merged_enqueues import answers_by_job, merge_calls
+from ...core.schema.messages import AssignJobs, Frame
 from ...core.schema.requests import (
     AbandonRequest,
     Answer,
     Call,
     ClientRequest,
     Enqueue,
+    EnqueueResults,
     Leave,
     LeaveResult,
     SaveCheckpoint,
@@ -57,6 +59,7 @@ from ..environment.calendar import WALL_CLOCK_STEP_MS, next_cron_time
 from ..environment.clock import SimClock
 from ..environment.disk import SimDisk, SimJournalThread
 from ..environment.network import SimNetwork, endpoint_of
+from ..features import Feature
 from ..model.invariants import (
     EngineChecker,
     FairnessChecker,
@@ -119,6 +122,7 @@ class SimEnvironment(Protocol):
     disk_rng: Random
     options: SimOptions
     scenario: Scenario
+    features: tuple[Feature, ...]
     now_us: int
     coverage: Counter[str]
     trace: list[TraceStep]
@@ -209,6 +213,8 @@ class SimNode:
         has_journal = disk is not None
         # The checkers expect a node to work alone after `solo_after_ms`.
         limits = replace(options.limits, join_timeout_ms=options.limits.solo_after_ms) if has_join else options.limits
+        if "batching" in simulation.features:
+            limits = replace(limits, warm_up_count=0, repeated_params_bytes=0)
         self.engine = Engine(
             member,
             limits,
@@ -230,6 +236,7 @@ class SimNode:
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)
         self.joined_at_us = simulation.now_us if self.engine.has_joined else -1
+        self.had_seeds = bool(seeds)  # whether it knew any address to contact when it started
         self.is_founder = self.engine.has_joined  # whether it started a cluster instead of joining one
         by_name = {sim_task.spec.name: sim_task for sim_task in sim_tasks}
         self.executor = SimExecutor(
@@ -263,6 +270,7 @@ class SimNode:
         self._effects_left: int | None = None  # if set, the process crashes after executing this many more effects
         self._deferred_calls: list[tuple[Caller, Call | AbandonRequest]] = []
         self._capacity = -1
+        self._returns_jobs = options.returns_jobs
         self._prefetch_count = options.window if options.limits.majority else 0
         self._report_is_due = False
         self._alarm = SimAlarm(simulation, clock, self.loop.submit, self._tick)
@@ -361,6 +369,9 @@ class SimNode:
         self._submit_input("call", call, lambda now_ms: self._call(ref, call, now_ms), calls)
 
     def _call(self, ref: int, call: Call, now_ms: int) -> list[Effect]:
+        # A merged call must behave like the call that it contains, so the checkers see only that call.
+        if isinstance(call, Enqueue) and len(call.jobs) == 1 and call.jobs[0][0] % 2 and _can_merge(call):
+            call = merge_calls([call], [call.delay_ms] if call.delay_ms else [])
         if isinstance(call, Leave) or self._simulation.rng.random() < 0.5:
             return self.engine.call(ref, call, now_ms)
         return self.engine.call(ref, call, now_ms, more=True) + self.engine.process_pending(now_ms)
@@ -383,6 +394,8 @@ class SimNode:
 
     def receive(self, frame: Frame) -> None:
         """Pass an incoming frame to the engine."""
+        if any(type(message) is AssignJobs and message.omits_params for message in frame.reliable):
+            self._simulation.coverage["assignment without arguments"] += 1
         # To test the engine's batching, sometimes indicate that more frames will follow.
         more = bool(frame.reliable) and not frame.messages and self._simulation.rng.random() < _MORE_SHARE
         self._submit_input("receive", frame, lambda now_ms: self.engine.receive(frame, now_ms, more=more))
@@ -493,6 +506,15 @@ class SimNode:
         if capacity != self._capacity:
             self._capacity = capacity
             self._run_step("capacity", capacity, self._set_capacities)
+        if self._returns_jobs and self._simulation.rng.random() < 0.2:
+            self._return_queued_jobs()
+
+    def _return_queued_jobs(self) -> None:
+        """Give the prefetched jobs back to their primaries, as a real executor does if they wait for too long."""
+        returned = self.executor.take_queued(self.engine.can_return)
+        if returned:
+            self._simulation.coverage["prefetched job returned"] += 1
+            self._run_step("returned", returned, lambda now_ms: self.engine.handle_returned(returned, now_ms))
 
     def _set_capacities(self, now_ms: int) -> list[Effect]:
         effects: list[Effect] = []
@@ -556,13 +578,14 @@ class SimNode:
         simulation.trace.append(step)
         self._step = step
         try:
-            step.effects = action(now_ms)
+            step.effects = [*map(_without_merging, action(now_ms))]
         except InvariantViolation:
             raise
         except Exception as error:
             raise InvariantViolation(f"the engine raised {type(error).__name__}: {error}") from error
         self._step = None
         step.has_more = self.engine.has_more
+        simulation.coverage["work postponed under steady load"] += self.engine.pacing.has_postponed
         step.has_joined = self.engine.has_joined
         step.joins_now = step.has_joined and not joined
         if step.joins_now:
@@ -675,6 +698,19 @@ class SimNode:
         elif not self.executor.stop(effect.job, requeue=effect.requeue):
             job = effect.job
             self._run_step("cannot_stop", job, lambda now_ms: self.engine.handle_cannot_stop(job, now_ms))
+
+
+def _can_merge(call: Enqueue) -> bool:
+    return not (call.steps or call.replaces or call.delay_ms < 0 or (call.key and not call.keyed))
+
+
+def _without_merging(effect: Effect) -> Effect:
+    """Replace the reply to a merged call for one job with the reply for that job."""
+    if type(effect) is not Reply or type(effect.answer) is not EnqueueResults:
+        return effect
+    answers = answers_by_job(effect.answer.jobs, effect.answer)
+    assert answers is not None
+    return Reply(effect.ref, answers[0])
 
 
 def _reject_unexpected_reply(ref: int, answer: Answer) -> None:

@@ -10,6 +10,7 @@ from collections import Counter
 
 from ...core.schema.effects import Emit
 from ...core.schema.events import JournalLate, MembershipConfirmed, ProcessPaused
+from ...core.schema.ids import JobId
 from ...core.schema.requests import Leave, LeaveResult
 from ...core.schema.values import TaskSpec
 from ..trace import TraceStep
@@ -28,6 +29,7 @@ class ObservedState:
         left_at_us: The time of that report.
         abandoned_count: The number of jobs that the node could not hand off.
         missed_deadline: Whether the shutdown timed out. Replicas that the node held may then have been lost.
+        reported_at_us: When the engine last received the result of each job. A blocked event loop delays that.
         is_unconfirmed: Whether the node has paused starting jobs until its peers confirm that it is still a member.
         journal_late_since_us: The time at which the journal fell behind the accepted jobs, or 0 if it is up to date.
     """
@@ -42,6 +44,7 @@ class ObservedState:
         self.left_at_us = 0
         self.abandoned_count = 0
         self.missed_deadline = False
+        self.reported_at_us: dict[JobId, int] = {}
         self.is_unconfirmed = False
         self.journal_late_since_us = 0
         self._leave_deadline_us = 0
@@ -56,6 +59,8 @@ class ObservedState:
             if bool(step.argument) is not bool(self.capacity):
                 self.changed_at_us = step.at_us
             self.capacity = step.argument
+        elif step.method == "finished":
+            self.reported_at_us.update((report.job, step.at_us) for report in step.argument)
         for _, call in step.calls:
             if isinstance(call, Leave):
                 self.leaving_since_us = self.leaving_since_us or step.at_us

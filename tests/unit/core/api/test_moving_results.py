@@ -1,8 +1,10 @@
-"""A request for a result finds its job while the job's shard moves between two other members."""
+"""A request for a result finds its job while the job's shard moves between two members."""
 
 from __future__ import annotations
 
 from functools import partial
+
+import pytest
 
 from tests.unit.engine_cluster import form_cluster
 from tests.unit.pods import backups_of
@@ -29,5 +31,25 @@ def test_result_is_found_if_the_successor_is_asked_before_the_handoff_and_the_so
     source.ask(Leave(25_000))
     cluster.run(200)
     cluster.heal()
+    cluster.until(lambda: ref in caller.replies)
+    assert isinstance(caller.replies[ref], JobResult)
+
+
+@pytest.mark.parametrize("is_local", [True, False], ids=["on the source", "on another member"])
+def test_result_is_found_if_its_shard_is_handed_off_while_the_request_waits_for_a_commit(is_local) -> None:
+    cluster = form_cluster("a", "b", "c", disks=True)
+    source = cluster.peers["b"]
+    caller = source if is_local else cluster.peers["c"]
+    (job,) = source.put("t")
+    cluster.run(1_000)
+    source.run_duration_ms = 20_000  # This job keeps the source in the cluster after its handoff.
+    source.put("all")
+    cluster.run(1_000)
+    source.write_duration_ms = 200
+    source.put("t")  # The commit of this entry waits for the journal.
+    ref = caller.ask(AwaitResult(job))
+    cluster.run(5)
+    assert ref not in caller.replies
+    source.ask(Leave(25_000))
     cluster.until(lambda: ref in caller.replies)
     assert isinstance(caller.replies[ref], JobResult)

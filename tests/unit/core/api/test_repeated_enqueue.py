@@ -10,7 +10,7 @@ from tests.unit.engine_cluster import T, form_cluster
 from tests.unit.pods import job_count
 from zhero.core.schema.ids import NO_JOB, JobId
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, Enqueue, NewStep
+from zhero.core.schema.requests import IN_DOUBT, Accepted, Enqueue, NewStep
 from zhero.core.schema.values import TaskSpec, UniqueRule
 from zhero.core.schema.workflows import WORKFLOW_TASK, StepSpec
 
@@ -69,3 +69,38 @@ def test_job_that_was_sent_to_two_owners_does_not_return_with_the_first_journal(
     cluster.run(30_000)
     assert len(cluster.started_runs) == 1
     assert job_count(cluster) == 0
+
+
+@pytest.mark.parametrize("fault", ["partition", "crash"])
+def test_at_most_once_job_goes_to_a_second_owner_only_if_the_first_has_crashed(fault) -> None:
+    cluster = form_cluster("a", "b", "c")
+    owner, caller, _ = cluster.peers.values()
+    job = cluster.new_id()
+    ref = caller.ask(Enqueue("once", [(job, NO_PARAMS)], delay_ms=1))  # The call is on its way to the owner.
+    if fault == "crash":
+        cluster.kill(owner.name)
+    else:
+        cluster.cut("a", "b")
+        cluster.cut("a", "c")
+    cluster.run(60_000)
+    assert len(cluster.runs_of([job])) == 1
+    assert caller.replies[ref] == (Accepted([job]) if fault == "crash" else IN_DOUBT)
+
+
+def test_at_most_once_job_in_doubt_is_accepted_once_the_first_owner_is_back():
+    cluster = form_cluster("a", "b", "c")
+    _, caller, _ = cluster.peers.values()
+    job = cluster.new_id()
+    call = Enqueue("once", [(job, NO_PARAMS)], is_resent=True)
+    caller.ask(call)
+    cluster.cut("a", "b")
+    cluster.cut("a", "c")
+    cluster.run(60_000)
+    during = caller.ask(replace(call, is_in_doubt=True))
+    cluster.run(1_000)
+    cluster.heal()
+    cluster.run(60_000)
+    after = caller.ask(replace(call, is_in_doubt=True))
+    cluster.run(1_000)
+    assert (caller.replies[during], caller.replies[after]) == (IN_DOUBT, Accepted([job]))
+    assert len(cluster.runs_of([job])) == 1

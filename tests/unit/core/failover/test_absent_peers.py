@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.unit.engine_cluster import ONCE, Cluster, Peer, T
+import pytest
+
+from tests.unit.engine_cluster import ONCE, Cluster, Peer, T, form_cluster
 from zhero.core.limits import JOIN_TIMEOUT_MS, Limits
 from zhero.core.schema.events import AtMostOnceJobsHeld
 from zhero.core.schema.ids import JobId
@@ -71,3 +73,26 @@ def test_nothing_is_held_if_all_former_peers_return() -> None:
     restart_with_workers(cluster, "web", "store")
     cluster.run(60_000)
     assert (len(cluster.runs_of(once)), store.events_of(AtMostOnceJobsHeld)) == (1, [])
+
+
+@pytest.mark.parametrize("is_peer_running", [True, False])
+def test_without_join_jobs_are_held_only_if_a_local_process_does_not_answer(is_peer_running: bool) -> None:
+    cluster = form_cluster("a", "b", disks=True)
+    a, b = cluster.peers.values()
+    jobs = a.put("once", 3, 2_000)
+    cluster.run(100)
+    cluster.kill("a")
+    if is_peer_running:
+        cluster.until(lambda: len(cluster.runs_of(jobs)) == 3)
+    b.stopped, b.running = True, is_peer_running
+    cluster.run(3_000)
+    cluster.peers["old a"] = cluster.peers.pop("a")
+    a = cluster.start("a", *["b"] * is_peer_running, disk=a.disk, has_older_local_node=is_peer_running)
+    a.run_duration_ms = 5
+    a.define(T, ONCE)
+    cluster.run(30_000)
+    assert a.events_of(AtMostOnceJobsHeld) == [AtMostOnceJobsHeld(3)] * is_peer_running
+    b.stopped = False
+    cluster.run(60_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+    assert not a.ask_and_wait(GetStatus()).held

@@ -162,3 +162,58 @@ def test_unchanged_jobs_in_doubt_need_no_further_check() -> None:
     for _ in range(2):  # One step of the engine can call the component several times.
         in_doubt.process_pending(successor.clock_ms)
     assert in_doubt.deadline_ms() is None
+
+
+def replicate_jobs() -> tuple[Cluster, list[JobId]]:
+    """Return a cluster in which `a` has waiting at-most-once jobs, and `b` has their replica."""
+    cluster = form_cluster("a", "b")
+    remove_capacity(cluster, "a", "b")
+    jobs = cluster.peers["a"].put("once", 3)
+    cluster.run(500)
+    return cluster, jobs
+
+
+def run_alone_and_crash(cluster: Cluster, jobs: list[JobId]) -> None:
+    a = cluster.peers["a"]
+    cluster.until(lambda: a.member_names == ["a"], 60_000)
+    a.do(partial(a.engine.set_capacity, 4))
+    cluster.until(lambda: len(cluster.runs_of(jobs)) == len(jobs))
+    cluster.kill("a")
+    cluster.heal()
+
+
+def assert_held_by_backup(cluster: Cluster, jobs: list[JobId]) -> None:
+    b = cluster.peers["b"]
+    b.do(partial(b.engine.set_capacity, 4))
+    cluster.run(60_000)
+    assert cluster.repeated_jobs(jobs) == set()
+    assert b.events_of(JobsInDoubt) == [JobsInDoubt("a", len(jobs))]
+
+
+def test_paused_backup_does_not_repeat_the_jobs_of_a_primary_that_has_crashed_meanwhile() -> None:
+    cluster, jobs = replicate_jobs()
+    b = cluster.peers["b"]
+    b.stopped = True
+    run_alone_and_crash(cluster, jobs)
+    b.inbox.clear()
+    b.stopped = False
+    assert_held_by_backup(cluster, jobs)
+
+
+def test_delayed_frame_does_not_prove_that_a_crashed_primary_was_in_contact() -> None:
+    cluster, jobs = replicate_jobs()
+    a, b = cluster.peers.values()
+    cluster.cut("b", "a", both=False)
+    cluster.run(2_000)  # With this head start, `a` declares `b` dead first.
+    cluster.cut("a", "b")
+    run_alone_and_crash(cluster, jobs)
+    assert "a" in b.member_names
+    b.do(partial(b.engine.receive, Frame(a.incarnation, b.incarnation, [])))
+    assert_held_by_backup(cluster, jobs)
+
+
+def test_backup_that_could_only_receive_does_not_repeat_the_jobs_of_its_crashed_primary() -> None:
+    cluster, jobs = replicate_jobs()
+    cluster.cut("b", "a", both=False)
+    run_alone_and_crash(cluster, jobs)
+    assert_held_by_backup(cluster, jobs)

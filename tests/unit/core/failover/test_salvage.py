@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 from copy import deepcopy
+from functools import partial
+from random import Random
 
 import pytest
 
-from tests.unit.engine_cluster import T, form_cluster
+from tests.unit.engine_cluster import ONCE, TICK, T, form_cluster
+from zhero.core.limits import Limits
+from zhero.core.recovery import rebuild_shard
+from zhero.core.schema.entries import Put
+from zhero.core.schema.events import AtMostOnceJobsHeld
+from zhero.core.schema.ids import NodeId
 from zhero.core.schema.messages import Frame, ShardMoved
+from zhero.core.schema.requests import ActionResult, RetryDeadLetter, StopTask
 
 
 @pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
@@ -28,6 +36,68 @@ def test_jobs_that_only_a_returning_backup_has_run_once(delay_ms: int) -> None:
         cluster.run(70_000)
     jobs = journaled + only_replicated
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+    assert peer.engine.is_stable
+
+
+def test_at_most_once_jobs_that_only_a_returning_backup_has_are_held() -> None:
+    cluster = form_cluster("a", "b", disks=True, slots=0, specs=(ONCE,))
+    owner = cluster.peers["a"]
+    owner.put("once", 1, 600_000)
+    cluster.run(100)
+    incomplete_disk = deepcopy(owner.disk)
+    jobs = owner.put("once", 3, 60_000)
+    cluster.run(100)
+    owner.running = cluster.peers["b"].running = False
+    owner.disk = incomplete_disk
+    for name, seeds in (("a", ()), ("b", ("a",))):
+        peer = cluster.restart(name, *seeds)
+        peer.run_duration_ms = 5
+        peer.define(ONCE)
+        cluster.run(10_000)
+    cluster.run(100_000)
+    assert peer.events_of(AtMostOnceJobsHeld) == [AtMostOnceJobsHeld(3)]
+    assert not cluster.runs_of(jobs)
+    for job in jobs:
+        assert peer.ask_and_wait(RetryDeadLetter(job)) == ActionResult(True)
+    cluster.run(5_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+
+
+def test_jobs_in_a_damaged_replica_are_kept_if_the_restarted_primary_lacks_them() -> None:
+    cluster = form_cluster("a", "b", disks=True, slots=0)
+    primary, backup = cluster.peers.values()
+    incomplete_disk, jobs = deepcopy(primary.disk), []
+    for _ in range(30):
+        jobs += primary.put("t")
+        cluster.run(5)
+    primary.running = backup.running = False
+    primary.disk = incomplete_disk
+    backup.disk.corrupt(Random(1), NodeId(bytes([100]) * 16))  # This seed damages only a small part.
+    peers = [cluster.restart("b", "a"), cluster.restart("a", "b")]
+    for peer in peers:
+        peer.run_duration_ms = 5
+        peer.define(T)
+    cluster.run(70_000)
+    assert len(cluster.runs_of(jobs)) >= 25
+    assert cluster.repeated_jobs(jobs) == set()
+
+
+def test_stop_of_a_periodic_task_that_only_a_returning_backup_has_is_kept() -> None:
+    cluster = form_cluster("a", "b", disks=True, slots=0)
+    owner = cluster.peers["a"]
+    for peer in cluster.peers.values():
+        peer.define(T, TICK)
+    cluster.run(100)
+    incomplete_disk = deepcopy(owner.disk)
+    assert owner.ask_and_wait(StopTask("tick")) == ActionResult(True)
+    cluster.run(100)
+    owner.running = cluster.peers["b"].running = False
+    owner.disk = incomplete_disk
+    for name, seeds in (("a", ()), ("b", ("a",))):
+        peer = cluster.restart(name, *seeds)
+        peer.define(T, TICK)
+        cluster.run(70_000)
+    assert peer.ask_and_wait(StopTask("tick")) == ActionResult(False)  # The task is stopped already.
     assert peer.engine.is_stable
 
 
@@ -74,3 +144,70 @@ def test_backup_that_rejoins_keeps_the_only_copy(is_primary_dead: bool, delay_ms
     live = [peer for peer in cluster.peers.values() if not peer.stopped]
     assert [sum(peer.engine.shards.find_job(job) is not None for peer in live) for job in jobs] == [1, 1, 1]
     assert all(peer.engine.is_stable for peer in live)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_gaps_in_a_damaged_replica_do_not_make_later_jobs_look_finished(seed: int) -> None:
+    cluster = form_cluster("a", "b", disks=True, slots=0)
+    primary, backup = cluster.peers.values()
+    jobs = []
+    for number in range(30):
+        if number == 20:
+            incomplete_disk = deepcopy(primary.disk)
+        jobs += primary.put("t")
+        cluster.run(5)
+    primary.running = backup.running = False
+    primary.disk = incomplete_disk
+    backup.disk.corrupt(Random(seed), NodeId(bytes([100]) * 16))
+    entries = [entry for segment in deepcopy(backup.disk).recover().segments for entry in segment.entries]
+    readable = {job for entry in entries if isinstance(entry, Put) for job, _ in entry.jobs}
+    for peer in (cluster.restart("b", "a"), cluster.restart("a", "b")):
+        peer.run_duration_ms = 5
+        peer.define(T)
+    cluster.run(70_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == sorted({*jobs[:20], *readable})
+
+
+def test_backup_drops_the_replica_of_a_shard_that_its_primary_continues_under_a_new_term() -> None:
+    cluster = form_cluster("a", "b", "c")
+    leader = cluster.peers["a"]
+    log = leader.engine.shards.delayed
+    jobs = leader.put("t", 3, 20_000)
+    cluster.run(100)
+    (backup,) = [peer for peer in cluster.peers.values() if peer.incarnation in log.backups]
+    (third,) = [peer for peer in cluster.peers.values() if peer not in (leader, backup)]
+    # Only the leader learns that the third node has taken the shard over, and that node dies during the handoff.
+    old_id, third.running = log.id, False
+    moved = ShardMoved(old_id, old_id._replace(primary=third.incarnation, term=old_id.term + 1))
+    leader.do(partial(leader.engine.receive, Frame(third.incarnation, leader.incarnation, [moved])))
+    cluster.kill(third.name)
+    cluster.run(30_000)
+    assert log.id.term > old_id.term
+    assert {shard_id for shard_id, _ in backup.engine.replicas} == {log.id, leader.engine.shards.own.id}
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+
+
+def test_salvaged_jobs_are_remembered_in_case_another_copy_returns_later() -> None:
+    cluster = form_cluster("a", "b", disks=True, slots=0)
+    primary, backup = cluster.peers.values()
+    primary.put("t", 3)
+    cluster.run(100)
+    incomplete_disk = deepcopy(primary.disk)
+    jobs = primary.put("t", 3)
+    cluster.run(100)
+    complete_shard = deepcopy(primary.disk).recover().segments
+    primary.running = backup.running = False
+    primary.disk = incomplete_disk
+    for name, seeds in (("a", ()), ("b", ("a",))):
+        peer = cluster.restart(name, *seeds)
+        peer.run_duration_ms = 5
+        peer.define(T)
+        cluster.run(70_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+    (segment,) = [item for item in complete_shard if item.shard_id.name == "own" and not item.is_replica]
+    origins = rebuild_shard(segment, Limits()).lineage.export(jobs)
+    lineages = [log.shard.lineage for name in "ab" for log in cluster.peers[name].engine.shards]
+    assert any(lineage.finished_among(origins) == jobs for lineage in lineages)
+    # A later job with the same id, such as a retried dead letter, is a different job.
+    later = [(job, log_id, index + 1) for job, log_id, index in origins]
+    assert not any(lineage.finished_among(later) for lineage in lineages)

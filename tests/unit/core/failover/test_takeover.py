@@ -658,3 +658,19 @@ def test_new_primary_loads_all_at_most_once_jobs_in_a_single_step() -> None:
         cluster.run(1)
         job_counts = [len(peer.engine.shards.own.shard) for peer in survivors(cluster)]
         assert sorted(job_counts) in ([0, 0], [0, 100])
+
+
+def test_delayed_job_does_not_start_early_if_the_clocks_drifted_during_a_long_suspension() -> None:
+    cluster = form_cluster("a", "b")
+    a, b = cluster.peers.values()
+    due_at_ms = a.clock_ms + 3_660_000
+    jobs = a.put("t", delay_ms=3_660_000)
+    cluster.run(100)
+    a.stopped = b.stopped = True
+    cluster.run(3_600_000)
+    a.clock_offset_ms -= 30_000
+    a.stopped = b.stopped = False
+    cluster.run(3_000)
+    cluster.kill("a")
+    cluster.until(lambda: bool(cluster.runs_of(jobs)), 120_000)
+    assert a.clock_ms == pytest.approx(due_at_ms, abs=1_000)

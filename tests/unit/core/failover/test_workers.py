@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from zhero.core.failover.workers import requeue_jobs_of
+from zhero.core.failover.workers import adopt_reported, requeue_jobs_of
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Assigned, BroadcastStarted, Put
 from zhero.core.schema.ids import JobId, NodeId, child_job_id
-from zhero.core.schema.members import Incarnation, MemberState
+from zhero.core.schema.members import Incarnation, MemberState, ShardId
+from zhero.core.schema.messages import ActiveAssignment
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.values import JobState, Status, TaskSpec
+from zhero.core.schema.values import JobState, Run, Status, TaskSpec
 from zhero.core.schema.workflows import WORKFLOW_TASK
 
 PRIMARY, WORKER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
@@ -56,3 +57,12 @@ def test_job_waits_only_if_it_may_have_killed_two_workers(task: str, final_state
         log.append(Assigned([JOB], WORKER))
         requeue_jobs_of(log, WORKER, 2_000, final_state=final_state)
     assert log.shard.state(JOB) is state
+
+
+def test_job_that_only_its_worker_knows_raises_the_epoch_of_the_new_shard() -> None:
+    log = ShardLog(Shard("own", PRIMARY, 1, Limits()))
+    run = Run(JOB, TaskSpec("t").header(), NO_PARAMS, attempt=1, tries=1, epoch=7, enqueued_at_ms=1_000)
+    source = ShardId("own", Incarnation(NodeId((3).to_bytes(16)), 1, 0), 1)
+    adopt_reported(log, WORKER, [ActiveAssignment(run, started=True)], [], source, 2_000)
+    assert log.shard.state(JOB) is JobState.ASSIGNED
+    assert log.shard.epoch > run.epoch

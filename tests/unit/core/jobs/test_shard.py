@@ -640,3 +640,15 @@ def test_consistency_check_detects_a_job_removed_without_a_log_entry() -> None:
     del shard.ready[A]
     with pytest.raises(Bug):
         shard.check()
+
+
+def test_jobs_with_custom_ids_finish_in_one_batch_but_keep_their_own_options() -> None:
+    shard = new_shard(id_ttl_ms=10**6)
+    headers = [MAIL.with_key("a"), MAIL.with_key("b"), replace(MAIL, key="c", result_ttl_ms=0)]
+    for job, header in zip((A, B, C), headers, strict=True):
+        shard.apply(replace(put(job, header=header), keyed=True))
+    shard.apply(Assigned([A, B, C], ME))
+    shard.apply(Done([A, B, C], [SUCCEEDED] * 3, 9))
+    batches = [item for item in shard.finished if isinstance(item, FinishedBatch)]
+    assert [[record.header.key for record in batch.records] for batch in batches] == [["a", "b"], ["c"]]
+    assert [shard.results.outcome(job) for job in (A, B, C)] == [SUCCEEDED, SUCCEEDED, None]

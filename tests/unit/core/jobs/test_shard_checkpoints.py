@@ -6,7 +6,7 @@ from tests.conversations.harness import FAILURE, Node
 from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.core.limits import CHECKPOINT_MAX_BYTES
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ActionResult, Refused, SaveCheckpoint
+from zhero.core.schema.requests import ActionResult, PeerRequest, Refused, SaveCheckpoint
 from zhero.core.schema.values import Disposition
 
 PAGE = b"\x28"
@@ -40,6 +40,14 @@ def test_only_the_assigned_worker_can_save_a_checkpoint() -> None:
     answer = worker.ask_and_wait(SaveCheckpoint(job, bytes(CHECKPOINT_MAX_BYTES + 1)))
     assert isinstance(answer, Refused)
     assert isinstance(worker.ask_and_wait(SaveCheckpoint(JobId(5), PAGE)), Refused)
+
+
+def test_checkpoint_is_sent_only_to_the_primary() -> None:
+    cluster = form_cluster("a", "b", "c", "d", run_duration_ms=60_000)
+    _, worker, _, job = start_remote_job(cluster)
+    cluster.run(10_000)
+    assert worker.ask_and_wait(SaveCheckpoint(job, PAGE)) == ActionResult(True)
+    assert len(cluster.sent(PeerRequest)) == 1
 
 
 def test_saving_a_checkpoint_succeeds_even_if_the_primary_has_just_died() -> None:

@@ -171,3 +171,18 @@ def test_compaction_stops_tracking_finished_jobs_whose_results_have_expired() ->
     stored_chunks, _ = compaction.compact(shard)
     assert [job for stored in stored_chunks for job, _ in stored.contents.ready] == live_jobs
     assert [job for stored in stored_chunks for job in stored.removed] == []
+
+
+def test_node_that_leaves_brings_a_late_journal_up_to_date() -> None:
+    cluster, node = single_node()
+    node.write_duration_ms = 5_000
+    finished = node.put("t", 3)
+    assert node.outcomes(finished) == {"succeeded": 3}
+    delayed = node.put("t", 2, delay_ms=60_000)
+    assert node.ask_and_wait(Leave(1_000)) == LeaveResult(0)
+    assert [item.is_over for item in node.events_of(JournalLate)] == [False]
+    node.engine.handle_persisted = lambda ticket, now_ms: []  # The runtime only waits for its writes now.
+    cluster.run(15_000)
+    node = restarted(cluster)
+    assert node.outcomes([*finished, *delayed], 120_000) == {"succeeded": 5}
+    assert cluster.repeated_jobs([*finished, *delayed]) == set()

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer
+from tests.unit.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.limits import MEMBER_TEXT_MAX_LENGTH, NUMBER_MAX, PROFILES, SOLO_AFTER_MS, Limits
 from zhero.core.schema.events import (
     DeathCause,
@@ -594,6 +594,46 @@ def test_node_that_left_is_not_contacted_again() -> None:
     sent = len(cluster.frames)
     cluster.run(100_000)
     assert len(cluster.frames) == sent
+
+
+@pytest.mark.parametrize("majority", [False, True])
+@pytest.mark.parametrize("later", ["leaves", "is killed", "is cut off", "stays"])
+def test_node_that_left_raises_no_alarm_while_its_process_continues(later, majority) -> None:
+    cluster = form_cluster("a", "b", "c", limits=Limits(majority=majority))
+    a, b, c = cluster.peers.values()
+    assert isinstance(c.ask_and_wait(Leave(0)), LeaveResult)
+    cluster.run(10)
+    c.events.clear()
+    if later == "leaves":
+        b.ask_and_wait(Leave(0))
+    if later == "is cut off":
+        cluster.cut("b", "c", both=False)
+    elif later != "stays":
+        cluster.kill("b")
+    cluster.run(60_000)
+    assert c.events == []
+    assert a.events_of(Rejoined) == b.events_of(Rejoined) == []
+
+
+@pytest.mark.parametrize("reuses", ["node id", "address"])
+@pytest.mark.parametrize("misses_announcement", [False, True])
+def test_member_that_misses_a_leave_does_not_declare_a_death_when_the_successor_joins(reuses, misses_announcement):
+    cluster, a, b, c = three()
+    cluster.cut("c", "b")
+    c.ask(Leave(0))
+    cluster.run(10)
+    c.running = False
+    assert (a.member_names, b.member_names) == (["a", "b"], ["a", "b", "c"])
+    cluster.heal()
+    if misses_announcement:
+        cluster.cut("a", "b", both=False)
+    successor = cluster.start("d", "a", node=c.incarnation.node) if reuses == "node id" else cluster.start("c", "a")
+    cluster.run(10)
+    cluster.heal()
+    cluster.run(3_000)
+    assert successor.incarnation in b.links
+    assert b.events_of(PeerDied) == []
+    assert [event.member.incarnation for event in b.events_of(PeerLeft)] == [c.incarnation]
 
 
 def test_second_node_with_the_id_of_a_live_node_is_rejected() -> None:

@@ -9,7 +9,8 @@ from zhero.core.limits import PROFILES, SOLO_AFTER_MS
 from zhero.core.membership.founding import BOOTSTRAP_DELAY_MS
 from zhero.core.membership.member_list import HEARTBEATS_PER_INTERVAL_COUNT, LARGE_CLUSTER_COUNT, heartbeat_scale
 from zhero.core.schema.events import Joined, PeerDied
-from zhero.core.schema.gossip import GetTaskTable, SyncMembers, TaskTable
+from zhero.core.schema.gossip import GetTaskTable, MemberUpdates, SyncMembers, TaskTable
+from zhero.core.schema.requests import Accepted
 from zhero.core.schema.values import TaskSpec
 
 LAN = PROFILES["lan"]
@@ -66,6 +67,34 @@ def test_large_cluster_requests_the_unknown_task_table_of_a_new_member() -> None
     cluster.run(2_000)
     for peer in peers:
         assert ["only-here"] in [status.tasks for status in peer.engine.members(peer.clock_ms)]
+
+
+def test_nodes_that_join_a_large_cluster_together_are_announced_together() -> None:
+    cluster, peers = large_cluster(20)
+    cluster.frames.clear()
+    peers += [cluster.start(f"new{number}", "n0", has_older_local_node=True) for number in range(10)]
+    cluster.run(LAN.sync_ms // 2)
+    assert {len(peer.member_names) for peer in peers} == {30}
+    assert len(cluster.sent(MemberUpdates)) <= 2 * len(peers)
+
+
+def test_new_member_of_a_large_cluster_sends_to_few_members() -> None:
+    cluster, _ = large_cluster(20)
+    cluster.frames.clear()
+    new = cluster.start("new", "n0", has_older_local_node=True, zone="east")
+    cluster.run(2_000)
+    assert len(new.member_names) == 21
+    assert len({frame.to for frame in cluster.frames if frame.sender == new.incarnation and frame.to}) <= 3
+
+
+def test_new_member_can_enqueue_before_it_is_announced() -> None:
+    cluster, _ = large_cluster(20, TaskSpec("t"))
+    joiners = [cluster.start(f"new{number}", "n0", has_older_local_node=True) for number in range(5)]
+    for peer in joiners:
+        peer.define(TaskSpec("t"))
+        peer.put("t")
+    cluster.run(50)
+    assert [type(peer.answer) for peer in joiners] == [Accepted] * len(joiners)
 
 
 def test_each_join_attempt_contacts_twice_as_many_seeds() -> None:

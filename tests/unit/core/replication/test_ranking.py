@@ -206,6 +206,21 @@ def test_member_that_needs_seconds_to_store_a_snapshot_becomes_the_backup() -> N
 # --- silent backups ---------------------------------------------------------------------------------------------------
 
 
+def test_slow_backup_of_an_unused_shard_is_replaced_only_when_a_job_waits() -> None:
+    cluster = Cluster()
+    for name in ("a", "b1", "b2"):
+        add_node(cluster, name, host=name)
+    settle(cluster)
+    freeze(cluster, "b")
+    late = add_node(cluster, "late", host="a")
+    cluster.run(2 * SILENT_MS)
+    (slow,) = [peer for peer in cluster.peers.values() if peer.incarnation in late.engine.shards.own.backups]
+    cluster.peers[{"b1": "b2", "b2": "b1"}[slow.name]].stopped = False
+    late.put("t")
+    cluster.run(SILENT_MS // 2)
+    assert isinstance(late.answer, Accepted)
+
+
 def test_enqueue_goes_to_a_third_host_when_the_backups_host_is_silent() -> None:
     cluster = two_hosts(workers=4)
     add_node(cluster, "c1")

@@ -1,0 +1,32 @@
+"""The rules for merging a chunk of another shard into a local shard."""
+
+from __future__ import annotations
+
+from tests.unit.engine_cluster import ALL
+from zhero.core.failover.reconcile import merge
+from zhero.core.failover.schedule_merge import merge_schedules
+from zhero.core.jobs.shard import Shard
+from zhero.core.limits import Limits
+from zhero.core.replication.log import ShardLog
+from zhero.core.schema.entries import Put
+from zhero.core.schema.ids import JobId, NodeId
+from zhero.core.schema.members import Incarnation, ShardId
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.records import Chunk, ScheduleState, StoredResult
+from zhero.core.schema.values import SUCCEEDED
+
+LOCAL, OTHER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
+
+
+def test_waiting_broadcast_gets_the_outcomes_of_the_members_that_ran_it_elsewhere():
+    job, log = JobId(7), ShardLog(Shard("delayed", LOCAL, 0, Limits()), 1)
+    log.append(Put(ALL.header(), [(job, NO_PARAMS)], 1_000))
+    result = StoredResult(job, SUCCEEDED, 2_000, 60_000, [(OTHER, SUCCEEDED)])
+    merge(log, Chunk(results=[result]), ShardId("delayed", OTHER, 1), 3_000)
+    assert log.shard.results.child_outcomes(job) == {OTHER: SUCCEEDED}
+    assert [finished.child_outcomes for finished in log.shard.finished] == [{OTHER: SUCCEEDED}]
+
+
+def test_merged_schedule_keeps_the_higher_run_number():
+    behind, ahead = (ScheduleState("tick", 1_000, False, number, 5_000) for number in (7, 9))
+    assert merge_schedules(behind, ahead).number == merge_schedules(ahead, behind).number == 9

@@ -1,0 +1,121 @@
+"""Under steady load, assignments and results share the frames and journal writes of the enqueues."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.unit.engine_cluster import form_cluster
+from zhero.core.schema.entries import Put
+from zhero.core.schema.messages import AppendEntries, AssignJobs
+from zhero.core.schema.pacing import BATCH_MS, GAP_MS, PAUSE_MS
+from zhero.core.schema.requests import Accepted, AwaitResult
+
+COUNT = 200
+
+
+def two_nodes(slots=32):
+    cluster = form_cluster("a", "b", run_duration_ms=0, slots=slots, disks=True)
+    for peer in cluster.peers.values():
+        peer.write_duration_ms = 0
+    return cluster, *cluster.peers.values()
+
+
+def stream(cluster, peer, count, gap_ms=1):
+    """Enqueue jobs one by one, and return the time of each job's enqueue."""
+    enqueued = {}
+    for _ in range(count):
+        (job,) = peer.put("t")
+        enqueued[job] = cluster.now_ms
+        cluster.run(gap_ms)
+    return enqueued
+
+
+def messages(cluster, kind):
+    return [message for frame in cluster.frames for message in frame.reliable if type(message) is kind]
+
+
+def test_steady_load_needs_no_frames_besides_those_of_the_enqueues():
+    cluster, primary, _ = two_nodes()
+    stream(cluster, primary, 20)
+    cluster.frames.clear()
+    stream(cluster, primary, COUNT)
+    appends = messages(cluster, AppendEntries)
+    maintenance_count = 2  # The engine's periodic maintenance postpones nothing.
+    assert sum(any(type(entry) is Put for entry in message.entries) for message in appends) == COUNT
+    assert len(appends) <= COUNT + maintenance_count
+    assert len(messages(cluster, AssignJobs)) <= COUNT // BATCH_MS + maintenance_count
+
+
+def test_every_job_starts_once_and_soon_after_its_enqueue():
+    cluster, primary, _ = two_nodes()
+    enqueued = stream(cluster, primary, COUNT)
+    cluster.run(20)
+    assert Counter(started.run.job for started in cluster.started_runs) == Counter(enqueued.keys())
+    commit_ms = 4
+    assert max(started.at_ms - enqueued[started.run.job] for started in cluster.started_runs) <= (
+        commit_ms + BATCH_MS + GAP_MS + 1
+    )
+    assert len(primary.engine.shards.own.shard) == 0
+
+
+def test_postponed_entries_reach_the_backup_and_the_journal_when_the_load_ends():
+    cluster, primary, backup = two_nodes()
+    stream(cluster, primary, COUNT)
+    cluster.run(20)
+    log = primary.engine.shards.own
+    assert log.journaled_index == backup.engine.replicas.get(log.id).journaled_index == log.last_index
+
+
+def test_enqueue_is_accepted_as_soon_as_on_an_idle_node():
+    cluster, primary, _ = two_nodes()
+
+    def accepted_after_ms():
+        started_at_ms = cluster.now_ms
+        primary.put("t")
+        while not isinstance(primary.answer, Accepted):
+            cluster.run(1)
+        return cluster.now_ms - started_at_ms
+
+    idle_ms = accepted_after_ms()
+    assert [accepted_after_ms() for _ in range(30)] == [idle_ms] * 30
+    assert primary.engine.may_delay_reports(primary.clock_ms, frees_slots=True)
+
+
+@pytest.mark.parametrize(("count", "gap_ms"), [(5, 1), (100, 0), (50, 10)], ids=["few", "burst", "sparse"])
+def test_other_load_is_not_delayed(count, gap_ms):
+    cluster, primary, worker = two_nodes(slots=100)
+    stream(cluster, primary, count, gap_ms)
+    cluster.run(3)
+    assert not any(message.is_steady for message in messages(cluster, AssignJobs))
+    assert not any(peer.engine.may_delay_reports(peer.clock_ms, frees_slots=False) for peer in (primary, worker))
+
+
+def test_worker_delays_reports_only_while_the_primary_allows_it():
+    cluster, primary, worker = two_nodes()
+    stream(cluster, primary, COUNT)
+    assert worker.engine.may_delay_reports(worker.clock_ms, frees_slots=True)
+    cluster.run(PAUSE_MS + 20)
+    assert not worker.engine.may_delay_reports(worker.clock_ms, frees_slots=True)
+
+
+def test_nothing_is_delayed_while_a_caller_waits_for_a_result():
+    cluster, primary, worker = two_nodes()
+    stream(cluster, primary, COUNT)
+    primary.run_duration_ms = worker.run_duration_ms = 1_000
+    (job,) = primary.put("t")
+    primary.ask(AwaitResult(job))
+    cluster.run(10)
+    primary.run_duration_ms = worker.run_duration_ms = 0
+    cluster.frames.clear()
+    stream(cluster, primary, COUNT)
+    assert not any(message.is_steady for message in messages(cluster, AssignJobs))
+    assert not any(peer.engine.may_delay_reports(peer.clock_ms, frees_slots=False) for peer in (primary, worker))
+
+
+def test_results_are_not_delayed_while_jobs_wait_for_a_slot():
+    cluster, primary, worker = two_nodes(slots=1)
+    primary.run_duration_ms = worker.run_duration_ms = 10
+    stream(cluster, primary, COUNT)
+    assert not any(peer.engine.may_delay_reports(peer.clock_ms, frees_slots=True) for peer in (primary, worker))
