@@ -223,7 +223,7 @@ UNLISTED_BOUNDS = {
     "core.replication.log.MERGED_MAX_BYTES",
     "core.replication.log.MERGED_MAX_COUNT",
     "runtime.journal.journal.GROUP_COMMIT_MAX_COUNT",
-    "runtime.journal.journal.ROWS_MAX_COUNT",
+    "runtime.journal.database.ROWS_MAX_COUNT",
     "runtime.journal.migrations.CHUNK_JOBS_MAX_COUNT",
     "runtime.network.connection._BATCH_MAX_COUNT",
     "tasks.job.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+import zhero
+
 PACKAGE = Path(__file__).parents[1] / "zhero"
 
 LAYERS = """
@@ -34,12 +36,13 @@ views runtime.callers runtime.journal runtime.alarm runtime.lookups
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 runtime.preloader
 history
+runtime.driver_setup
 exports queries tasks runtime.driver
 hub runtime.adoption runtime.lifecycle
 admin client node hosting.child_process
 producer
 testing hosting.serving hosting.worker_boot web
-hosting.substitute
+hosting.substitute celery
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
 cli
 __init__ __main__
@@ -199,6 +202,17 @@ def _check_internal_import(module: str, target: str, layer_of: dict[str, int]) -
 def test_imports_follow_the_layer_table() -> None:
     violations = find_violations(PACKAGE, LAYERS)
     assert not violations, "\n" + "\n".join(violations)
+
+
+def test_celery_integration_uses_only_public_names() -> None:
+    imported = {
+        (file.name, name)
+        for file in (PACKAGE / "celery").glob("*.py")
+        for _, base, name in imports_of(file, PACKAGE)
+        if is_within(base, "zhero") and not is_within(base, "zhero.celery")
+    }
+    assert imported
+    assert not {(file, name) for file, name in imported if name not in zhero.__all__}
 
 
 # --- tests of the checker -----------------------------------------------------------------------------------------

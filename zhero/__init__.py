@@ -49,6 +49,7 @@ from .errors import (
     Retry,
     RuntimeDirInvalid,
     Signal,
+    Skip,
     Snooze,
     TaskDuplicate,
     TaskError,
@@ -59,8 +60,9 @@ from .errors import (
 )
 from .history.views import DeployView, HistoryPage, LastRuns, Timeline, TimelinePoint
 from .hosting.serving import run, serve
+from .hub import Hub
 from .node import Node
-from .producer.default import enqueue_sync
+from .producer.default import enqueue_sync, get_hub
 from .queries.failures import FailureGroup, FailureGroups
 from .queries.workflows import WorkflowStep, WorkflowView
 from .runtime.execution.backoff import Backoff
@@ -105,6 +107,7 @@ __all__ = [
     "Flow",
     "FlowStep",
     "HistoryPage",
+    "Hub",
     "LastRuns",
     "StepFailure",
     "Job",
@@ -142,6 +145,7 @@ __all__ = [
     "Unique",
     "current",
     "enqueue_sync",
+    "get_hub",
     "on_child_start",
     "run",
     "serve",
@@ -151,6 +155,7 @@ __all__ = [
     "Interrupted",
     "Retry",
     "Signal",
+    "Skip",
     "Snooze",
     "TooMany",
     "AlreadyQueued",

@@ -70,7 +70,8 @@ from .core.schema.requests import (
 from .core.schema.values import JobInfo
 from .errors import NotReached, NotRunning, ParamsInvalid
 from .hub import Hub
-from .runtime.batching import EnqueueBatch, Waiter, batch_key, fail_waiter
+from .runtime.batching import EnqueueBatch, Waiter, batch_key, fail_waiter, has_owner_options
+from .runtime.blocking import result_of, running_loop
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.main_module import refuse_while_imported
 from .runtime.mailbox import Mailbox, ThreadCall
@@ -166,6 +167,15 @@ class _Candidate:
 
 def _not_open_error() -> NotRunning:
     return NotRunning("the client is not open: use `async with zhero.Client() as client`, or `with` in sync code")
+
+
+def _batch_key(call: Enqueue) -> Hashable | None:
+    # The node may run zhero 0.2.0, which cannot give each job of a call its own id, delay and answer.
+    return None if has_owner_options(call) else batch_key(call)
+
+
+def _monotonic_ms() -> int:
+    return time.monotonic_ns() // 1_000_000
 
 
 def _is_small(call: Enqueue) -> bool:
@@ -275,7 +285,6 @@ class Client(Hub):
         self._unanswered_hellos = 0  # the number of `Hello` messages sent since the last frame was received
         self._connection: ClientConnection | None = None
         self._suspect_connection: ClientConnection | None = None  # its node is stopping or silent: prefer another
-        self._dead_connection: ClientConnection | None = None  # its node has exited: send nothing
         # nodes that refused a call because they are stopping
         self._leaving_nodes: deque[Incarnation | None] = deque(maxlen=_LEAVING_MAX_COUNT)
         self._last_reply_at_s = 0.0  # when any node last replied
@@ -398,7 +407,7 @@ class Client(Hub):
         """Try to connect to another node. On success, resend the calls that wait for a job to finish."""
         await asyncio.sleep(pause_s)
         # Do not exclude stopping nodes if the old node is dead: a stopping node can still return results.
-        excluded = [old.peer] if old is self._dead_connection else [old.peer, *self._leaving_nodes]
+        excluded = [old.peer] if old.has_exited else [old.peer, *self._leaving_nodes]
         try:
             self._connection, self._welcome = await self._find_node(excluded)
         except NotReached:
@@ -531,8 +540,9 @@ class Client(Hub):
         If the node has exited, fail the calls that were sent to the node, and stop using the connection.
         """
         if await is_vacant(connection.endpoint):
+            connection.has_exited = True
             if connection is self._connection:
-                self._suspect_connection = self._dead_connection = connection
+                self._suspect_connection = connection
             self._fail_calls(NotReached(f"node {name} is gone"), connection)
 
     async def _check_liveness(self) -> None:
@@ -573,10 +583,10 @@ class Client(Hub):
             ParamsInvalid: The call is too large to send.
         """
         self._require_connection()
-        if asyncio.get_running_loop() is not self._loop:
-            return await asyncio.wrap_future(self.ask_soon(call))
+        if running_loop() is not self._loop:
+            return await result_of(self.ask_soon(call))
         # While one enqueue waits for its reply, consecutive compatible enqueues are merged into one call.
-        if self._enqueues_in_flight and type(call) is Enqueue and (key := batch_key(call)) is not None:
+        if self._enqueues_in_flight and type(call) is Enqueue and (key := _batch_key(call)) is not None:
             return await self._ask_batched(key, call)
         if self._deferred_count and type(call) is not AwaitResult:  # this call must not overtake earlier batches
             self._open_batch = None
@@ -591,7 +601,7 @@ class Client(Hub):
         future: asyncio.Future[Answer] = self._loop.create_future()
         open_batch = self._open_batch
         if open_batch is None or open_batch.key != key or not open_batch.batch.try_add(call, future):
-            batch = EnqueueBatch(call, future, self._ask_alone)
+            batch = EnqueueBatch(call, future, self._ask_alone, _monotonic_ms)
             self._deferred_count += 1
             open_batch = self._open_batch = _OpenBatch(key, batch, self._start_request(batch, self._ask_batch(batch)))
         try:
@@ -604,7 +614,7 @@ class Client(Hub):
     async def _ask_batch(self, batch: EnqueueBatch) -> Answer:
         self._deferred_count -= 1
         self._open_batch = None
-        return await self._ask_any_node(batch.call)
+        return await self._ask_any_node(replace(batch.build_call(), merged=None))
 
     def _ask_alone(self, call: Call, waiter: Waiter) -> None:
         task = self._start_request(waiter, self._ask_any_node(call))
@@ -646,11 +656,11 @@ class Client(Hub):
         may_have_run = False
         while True:
             connection = self._require_connection()
-            if (
-                connection is self._suspect_connection or connection is self._dead_connection
-            ) and await self._switch_node(connection):
+            if (connection is self._suspect_connection or connection.has_exited) and await self._switch_node(
+                connection
+            ):
                 connection = self._require_connection()
-            if connection is self._dead_connection:
+            if connection.has_exited:
                 failed_at_s = failed_at_s or self._loop.time()
                 if not await self._switch_node_until(connection, self._reconnect_until_s(call, failed_at_s)):
                     problem = f"node {self._welcome.member.name} is gone, and no other node answers"
@@ -671,6 +681,10 @@ class Client(Hub):
                     raise
                 if self._loop.time() >= self._reconnect_until_s(call, failed_at_s):
                     raise (NotReached if may_have_run else NotSent)(str(error)) from None
+                if may_have_run and type(call) is CancelJob:
+                    call = CancelJob(call.job, is_resent=True)
+                if type(call) is Enqueue and not (isinstance(error, NotSent) or connection.has_exited):
+                    call = replace(call, is_in_doubt=True)
                 continue
             if not (isinstance(answer, Refused) and answer.reason is Refusal.LEAVING):
                 return answer

@@ -9,7 +9,8 @@ Every error derives from `ZheroError`. The groups show where the problem lies:
 - `ConfigError`: in the settings.
 - `Bug`: in zhero.
 
-`Retry`, `Snooze`, `TooMany` and `Discard` are signals, not errors. A task raises one to decide what happens to its job.
+`Retry`, `Snooze`, `TooMany`, `Skip` and `Discard` are signals, not errors. A task raises one to decide what happens to
+its job.
 """
 
 from __future__ import annotations
@@ -261,6 +262,21 @@ class TooMany(Snooze):
         why: A reason, which is shown when the job is inspected.
         run_in: The length of the pause, in seconds or as a `timedelta`, such as the value of a `Retry-After` header.
     """
+
+
+class Skip(Signal):
+    """A signal that the job's work is no longer needed. The job finishes without a result, and is not a dead letter.
+
+    Raise it before the job has had any effect, because a skipped run does not count against a rate limit.
+
+    Args:
+        why: A reason, which is shown when the job is inspected.
+        expired: Whether the job counts as expired instead of skipped, so that `result()` raises `JobExpired`.
+    """
+
+    def __init__(self, why: str = "", *, expired: bool = False) -> None:
+        super().__init__(why)
+        self.expired = expired
 
 
 class Discard(Signal):

@@ -66,18 +66,22 @@ R = TypeVar("R")
 
 PAGE_COUNT = 1_000
 """The default page size of a job list, which applies if the caller passes `after` but no `limit`."""
-VIEWS_PER_ITERATION = 500
+VIEWS_PER_ITERATION = 100
 """The number of `JobView` objects that a job listing builds before it lets other coroutines run."""
 
 
-def _make_sync(method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[H, P], R]:
-    """Return a blocking version of an async method, for threads with no event loop."""
+def _make_sync(
+    method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]], *, needs_loop: bool = True
+) -> Callable[Concatenate[H, P], R]:
+    """Return a blocking version of an async method, for threads with no event loop. See `Channel.run_sync`."""
     name = method.__name__
 
     def wait(hub: H, /, *args: P.args, **kwargs: P.kwargs) -> R:
         require_no_event_loop(f"{name}_sync()", f"`await {name}(...)` here")
+        bound = getattr(hub, name)
+        is_overridden = getattr(bound, "__func__", None) is not method  # an application's method may await anything
         with hub.waiting_sync():
-            return cast("R", hub.run_sync(getattr(hub, name)(*args, **kwargs)))
+            return cast("R", hub.run_sync(bound(*args, **kwargs), needs_loop=needs_loop or is_overridden))
 
     wait.__name__ = f"{name}_sync"
     wait.__qualname__ = f"{method.__qualname__}_sync"
@@ -670,39 +674,39 @@ class Hub(HistoryApi):
 
     # --- blocking versions --------------------------------------------------------------------------------------------
 
-    enqueue_sync = _make_sync(enqueue)
-    enqueue_many_sync = _make_sync(enqueue_many)
+    enqueue_sync = _make_sync(enqueue, needs_loop=False)
+    enqueue_many_sync = _make_sync(enqueue_many, needs_loop=False)
     result_sync = _make_sync(result)
-    all_jobs_sync = _make_sync(all_jobs)
-    failed_jobs_sync = _make_sync(failed_jobs)
-    failure_groups_sync = _make_sync(failure_groups)
+    all_jobs_sync = _make_sync(all_jobs, needs_loop=False)
+    failed_jobs_sync = _make_sync(failed_jobs, needs_loop=False)
+    failure_groups_sync = _make_sync(failure_groups, needs_loop=False)
     retry_failed_sync = _make_sync(retry_failed)
     discard_failed_sync = _make_sync(discard_failed)
     job_sync = _make_sync(job)
-    queued_job_sync = _make_sync(queued_job)
+    queued_job_sync = _make_sync(queued_job, needs_loop=False)
     run_again_sync = _make_sync(run_again)
     history_sync = _make_sync(HistoryApi.history)
     last_runs_sync = _make_sync(HistoryApi.last_runs)
     timeline_sync = _make_sync(HistoryApi.timeline)
     search_sync = _make_sync(search)
     workflow_sync = _make_sync(workflow)
-    stack_sync = _make_sync(stack)
-    queue_length_sync = _make_sync(queue_length)
-    cancel_sync = _make_sync(cancel)
-    retry_sync = _make_sync(retry)
-    discard_sync = _make_sync(discard)
-    stop_task_sync = _make_sync(stop_task)
-    start_task_sync = _make_sync(start_task)
-    pause_sync = _make_sync(pause)
-    resume_sync = _make_sync(resume)
+    stack_sync = _make_sync(stack, needs_loop=False)
+    queue_length_sync = _make_sync(queue_length, needs_loop=False)
+    cancel_sync = _make_sync(cancel, needs_loop=False)
+    retry_sync = _make_sync(retry, needs_loop=False)
+    discard_sync = _make_sync(discard, needs_loop=False)
+    stop_task_sync = _make_sync(stop_task, needs_loop=False)
+    start_task_sync = _make_sync(start_task, needs_loop=False)
+    pause_sync = _make_sync(pause, needs_loop=False)
+    resume_sync = _make_sync(resume, needs_loop=False)
     plan_sync = _make_sync(ScheduleApi.plan)
     plans_sync = _make_sync(ScheduleApi.plans)
     pause_plan_sync = _make_sync(ScheduleApi.pause_plan)
     resume_plan_sync = _make_sync(ScheduleApi.resume_plan)
     run_plan_sync = _make_sync(ScheduleApi.run_plan)
     remove_plan_sync = _make_sync(ScheduleApi.remove_plan)
-    stats_sync = _make_sync(stats)
-    status_sync = _make_sync(status)
+    stats_sync = _make_sync(stats, needs_loop=False)
+    status_sync = _make_sync(status, needs_loop=False)
     export_jobs_sync = _make_sync(export_jobs)
     import_jobs_sync = _make_sync(import_jobs)
 

@@ -36,8 +36,10 @@ from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snoo
 from .history.service import HistoryConfig
 from .hub import Hub
 from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
+from .runtime.blocking import result_of, running_loop
 from .runtime.clock import Clock
-from .runtime.driver import Driver, DriverSetup, open_journal_in
+from .runtime.driver import Driver
+from .runtime.driver_setup import DriverSetup, open_journal_in
 from .runtime.execution.context import RUNNING, current_notes, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
@@ -397,6 +399,11 @@ class Node(Hub):
         return self._lifecycle.state.value
 
     @property
+    def is_on_loop(self) -> bool:
+        """Whether the calling code runs on the node's event loop, and therefore must not block to wait for the node."""
+        return self._driver is not None and self._driver.is_on_loop
+
+    @property
     def failure(self) -> str | None:
         """The reason why the node stopped on its own, or None if it has not failed."""
         return self._lifecycle.failure
@@ -725,9 +732,9 @@ class Node(Hub):
         driver = self._running()
         if driver.running_jobs and type(call) is Enqueue:
             _note_children(call)
-        if asyncio.get_running_loop() is driver.loop:
+        if running_loop() is driver.loop:
             return await driver.ask(call)
-        return await asyncio.wrap_future(driver.ask_soon(call))
+        return await result_of(driver.ask_soon(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call to the engine from any thread, and return a future of its reply."""

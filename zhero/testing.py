@@ -148,7 +148,7 @@ class TestNode(Node):
         """
         return future.result(timeout) if self._test_thread is None else self._test_thread.wait(future, timeout)
 
-    def run_sync(self, question: Coroutine[Any, Any, T]) -> T:
+    def run_sync(self, question: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
         """Run a coroutine on the node's event loop, block until it has finished, and return its result.
 
         If the caller is the thread that started the node, that thread runs synchronous jobs while it waits.

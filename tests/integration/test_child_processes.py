@@ -199,11 +199,14 @@ def test_reload_replaces_the_fork_server_after_its_last_job(tmp_path: Path) -> N
     asyncio.run(asyncio.wait_for(scenario(), 2 * TIMEOUT_S))
 
 
-@on_a_node
-async def test_children_are_fresh_interpreters_where_forking_is_unsafe(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def unsafe_forks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launcher, "CAN_FORK", False)
+
+
+@pytest.mark.usefixtures("unsafe_forks")
+@on_a_node
+async def test_children_are_fresh_interpreters_where_forking_is_unsafe(tmp_path: Path) -> None:
     child, _, imported_by = await run(tasks.pids)
     assert imported_by == child
     job = await tasks.converts.enqueue(str(tmp_path))

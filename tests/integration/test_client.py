@@ -32,6 +32,7 @@ from zhero.errors import (
     AlreadyQueued,
     JobFailed,
     JobNotFound,
+    NotAccepted,
     NotReached,
     NotRunning,
     ParamsInvalid,
@@ -42,7 +43,7 @@ from zhero.runtime.network.transport import Transport
 
 CLUSTER = "client-test"
 TIMEOUT_S = 10.0
-SPECS = [TaskSpec("add"), TaskSpec("tick", frequency_ms=3_600_000)]
+SPECS = [TaskSpec("add"), TaskSpec("charge", once=True), TaskSpec("tick", frequency_ms=3_600_000)]
 
 
 class ManualNode:
@@ -625,6 +626,31 @@ def test_query_goes_to_another_node_if_the_first_does_not_reply(own_runtime_dir:
             assert [member.endpoint for member in (await client.status()).members] == [other.endpoint]
             await client.enqueue("add")
             assert len(other.calls(Enqueue)) == 1
+
+    run_with_timeout(work())
+
+
+@pytest.mark.parametrize(
+    ("task", "fault", "is_accepted"),
+    [("charge", "partition", False), ("charge", "exit", True), ("add", "partition", True)],
+)
+def test_at_most_once_job_goes_to_a_second_node_only_if_the_first_has_exited(
+    own_runtime_dir, monkeypatch, task, fault, is_accepted
+):
+    """The two nodes do not know each other, like the sides of a network partition."""
+    if fault == "partition":
+        monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.2)
+
+    async def work():
+        async with two_nodes(own_runtime_dir, timeout=2) as (client, node, other):
+            node.is_muted = True
+            enqueuing = asyncio.ensure_future(client.enqueue(task, id="order-1"))
+            await until(lambda: node.engine.shards.jobs_count)
+            if fault == "exit":
+                node.close()
+            with contextlib.nullcontext() if is_accepted else pytest.raises(NotAccepted, match="both could start it"):
+                await enqueuing
+            assert other.engine.shards.jobs_count == is_accepted
 
     run_with_timeout(work())
 

@@ -21,7 +21,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -179,7 +179,26 @@ class Shell:
             finally:
                 self._wait_for_workers(log)
                 server.send_signal(signal.SIGTERM)
-                server.wait(TIMEOUT_S)
+                try:
+                    if "granian" in command:
+                        self._repeat_signal_to_workers(server)
+                    server.wait(TIMEOUT_S)
+                finally:
+                    server.kill()  # so that a server that hangs does not fail later tests too
+
+    @staticmethod
+    def _repeat_signal_to_workers(server):
+        """Send SIGTERM to the workers of granian if they have not stopped yet.
+
+        A WSGI worker of granian 2.8 can miss a signal that arrives just after it has logged its start, even without
+        zhero. Its main thread then sleeps, and runs the handler only when another signal wakes it.
+        """
+        with suppress(subprocess.TimeoutExpired):
+            server.wait(10)
+            return
+        for pid in Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text().split():
+            with suppress(ProcessLookupError):
+                os.kill(int(pid), signal.SIGTERM)
 
     @staticmethod
     def _wait_for_workers(log: Path) -> None:

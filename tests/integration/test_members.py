@@ -632,13 +632,17 @@ def test_killing_a_peer_fifty_times_leaks_no_descriptors_or_threads() -> None:
             before = Counter[str]()
             for number in range(50):
                 pid = await restart_and_wait()
-                if 4 <= number < 10:  # sample several times, because a connection may not be up yet
+                if 4 <= number < 16:  # sample several times, because a connection may not be up yet
+                    await one.status()  # Connections open on first use, and this call needs one in each direction.
                     before |= count_resources()
                 if number % 2:
                     os.kill(pid, signal.SIGKILL)
                     await until(lambda: len(one.members()) == 1)
             await restart_and_wait()
-            await until(lambda: all(count <= before[resource] for resource, count in count_resources().items()))
+            with contextlib.suppress(TimeoutError):
+                await until(lambda: count_resources() <= before)
+                return
+            pytest.fail(f"the process held {before}, and now holds {count_resources()}")
 
     asyncio.run(main())
 

@@ -142,6 +142,33 @@ async def test_prefetched_job_expires_while_it_waits_on_its_worker():
         assert not await node.failed_jobs()
 
 
+@pytest.mark.parametrize("primary_runs_jobs", [True, False])
+async def test_prefetched_jobs_move_to_an_idle_worker_if_a_long_job_is_before_them(primary_runs_jobs):
+    release = asyncio.Event()
+
+    @zhero.task
+    async def step(blocks: bool = False) -> int:
+        if blocks:
+            await release.wait()
+        return zhero.current().attempt
+
+    async def is_assigned() -> bool:
+        return any(view.state == "running" for view in (await primary.all_jobs()).values())
+
+    async with (
+        node_with(step, workers=int(primary_runs_jobs)) as primary,
+        node_with(step, workers=int(not primary_runs_jobs)),
+    ):
+        for job in await primary.enqueue_many(step, [{}] * 500):  # After such short jobs, the worker prefetches.
+            await job.result(TIMEOUT_S)
+        long_job, *others = await primary.enqueue_many(step, [{"blocks": True}] + [{}] * 10)
+        await until(is_assigned)
+        async with node_with(step, workers=1):
+            assert [await job.result(TIMEOUT_S) for job in others] == [1] * 10
+        release.set()
+        assert await long_job.result(TIMEOUT_S) == 1
+
+
 async def test_deadline_can_be_a_datetime():
     async with node_with(mail):
         now = datetime.now(UTC)

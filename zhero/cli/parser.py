@@ -314,6 +314,8 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument(
         "node", nargs="?", metavar="MODULE:NODE", help="a Node in your application, or a function that returns one"
     )
+    help_text = "run the tasks and the beat_schedule of a Celery application, such as shop.celery:app"
+    run.add_argument("--celery", metavar="MODULE:APP", help=help_text)
     run.add_argument(
         "--tasks", action="append", metavar="DIR", help="folder or file to load tasks from; default: tasks"
     )

@@ -12,6 +12,7 @@ import importlib
 import logging
 import sys
 from contextlib import AsyncExitStack
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -70,8 +71,10 @@ def run(args: argparse.Namespace) -> bool:
     logger.addHandler(handler)
     logger.setLevel(logging.DEBUG if args.verbose else logging.INFO)
     try:
+        # A Celery application is imported outside the event loop, because its modules may use Django's ORM.
+        made = None if args.celery is None else _make_node(args)
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            lost = runner.run(_serve(args, logger))
+            lost = runner.run(_serve(args, logger, made))
     finally:
         logger.removeHandler(handler)
     if lost:
@@ -79,11 +82,11 @@ def run(args: argparse.Namespace) -> bool:
     return not lost
 
 
-async def _serve(args: argparse.Namespace, logger: logging.Logger) -> int:
+async def _serve(args: argparse.Namespace, logger: logging.Logger, made: tuple[Node, Reloader | None] | None) -> int:
     password = None if args.web_password_file is None else _read_password(args.web_password_file)
     if password is not None and args.web is None:
         raise ConfigError("--web-password-file requires --web, which serves the dashboard")
-    node, reloader = _make_node(args)
+    node, reloader = made or _make_node(args)
     async with AsyncExitStack() as stack:
         if args.web is not None:
             from ..web.server import DashboardServer  # Imported late: most nodes serve no dashboard.
@@ -139,20 +142,39 @@ def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
     options["data_dir"] = NO_DATA if args.no_data else args.data_dir
     options["durability"] = args.durability
     if args.node is None:
-        paths = settings.resolve(tasks=args.tasks).tasks or (Path("tasks"),)
-        reloader = Reloader(paths) if args.reload else None
         origins = settings.resolve(durability="memory", durable_disk=False).origins
         is_unset = options["data_dir"] is None and origins["data_dir"] == "default"
         if is_unset and not is_test():  # A test cluster has a journal only on request.
             options["data_dir"] = AUTO
+        if args.celery is not None:
+            return _make_celery_node(args, options), None
+        paths = settings.resolve(tasks=args.tasks).tasks or (Path("tasks"),)
+        reloader = Reloader(paths) if args.reload else None
         options["tasks"] = paths if reloader is None else reloader.load()
         return Node(**options, drain_timeout=args.drain_timeout), reloader
-    conflicting = [name for name, value in options.items() if value is not None]
+    conflicting = [name for name, value in {**options, "celery": args.celery}.items() if value is not None]
     if conflicting:
         raise ConfigError(f"--{conflicting[0]} cannot be used with {args.node}, because that node has its own settings")
     if args.reload:
         raise ConfigError(f"--reload works only with task folders (--tasks), but {args.node} has its own tasks")
     return import_node(args.node), None
+
+
+def _make_celery_node(args: argparse.Namespace, options: dict[str, Any]) -> Node:
+    if args.reload:
+        raise ConfigError("--reload works only with task folders (--tasks), and not with --celery")
+    if find_spec("celery") is None:
+        raise ConfigError("--celery needs Celery: install zhero with the extra `celery`")
+    from ..celery.nodes import CeleryNode  # Imported late: Celery is optional.
+
+    logger = logging.getLogger("zhero")
+    handlers, level = logger.handlers[:], logger.level
+    node = CeleryNode(args.celery, **options, drain_timeout=args.drain_timeout)
+    node.use_celery_logging(logging.DEBUG if args.verbose else logging.INFO)
+    # Celery or the application has configured logging by now. The root logger would repeat each line of this command.
+    logger.handlers, logger.propagate = handlers, False
+    logger.setLevel(level)
+    return node
 
 
 def import_node(reference: str) -> Node:

@@ -34,6 +34,7 @@ from ..views.outcomes import Outcomes
 from .announcement import Announcement
 from .calls import Call, CallHeader, is_wrapped
 from .contract import (
+    HAS_TASK_FRAMEWORK,
     BaseTaskBackend,
     ImproperlyConfigured,
     InvalidTask,
@@ -51,7 +52,7 @@ from .contract import ImmediateBackend as DjangoImmediateBackend
 from .contract import Task as DjangoTask
 from .definition import BackendTask
 from .duplicates import REDIRECT, TARGET, add_redirect, target_in
-from .process import Process, is_client, process_of
+from .process import Process, find_celery_app, is_client, process_of
 from .queues import unusable_reason
 from .results import from_job, from_record, from_unfinished, mark_refused, new_result, update
 
@@ -362,12 +363,12 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
 
         return result, Announcement(type(self), result, call.enqueued_at_s), send
 
-    def _wait(self, request: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def _wait(self, request: Callable[[], Coroutine[Any, Any, T]], *, needs_loop: bool = False) -> T:
         """Run the coroutine that `request` returns, block this thread until it has finished, and return its result."""
         hub = self._process.hub()
         with hub.waiting_sync():
             # In a test, jobs run in this thread during the call.
-            return hub.run_sync(request())
+            return hub.run_sync(request(), needs_loop=needs_loop)
 
     # --- results --------------------------------------------------------------------------------------------------
 
@@ -379,7 +380,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             NotReached: The cluster did not reply.
         """
         if not _is_on_a_loop():
-            return self._wait(lambda: self.aget_result(result_id))
+            return self._wait(lambda: self.aget_result(result_id), needs_loop=True)
         # Django allows the blocking call in async code. This cannot deadlock: the node has a loop of its own.
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(self.get_result, result_id).result()
@@ -507,9 +508,16 @@ def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
 
 
 def configured_processes() -> list[Process]:
-    """Return the `Process` of each zhero backend in `TASKS`, without duplicates."""
-    backends = [task_backends[alias] for alias in task_backends.settings]
-    return list(dict.fromkeys(backend.process for backend in backends if isinstance(backend, Backend)))
+    """Return the `Process` of each zhero backend in `TASKS`, without duplicates.
+
+    The first one also runs the project's Celery tasks, if these are sent to zhero. They need no backend.
+    """
+    backends = [task_backends[alias] for alias in task_backends.settings] if HAS_TASK_FRAMEWORK else []
+    processes = list(dict.fromkeys(backend.process for backend in backends if isinstance(backend, Backend)))
+    if (celery_app := find_celery_app()) is not None:
+        processes = processes or [process_of({})]
+        processes[0].celery_app = celery_app
+    return processes
 
 
 def start_at_request(**_: object) -> None:
@@ -533,4 +541,5 @@ def get_hub(alias: str = "default") -> Hub:
     backend = task_backends[alias]
     if not isinstance(backend, Backend):
         raise ImproperlyConfigured(f'TASKS["{alias}"] is not a zhero.django.Backend')
+    configured_processes()  # The node may start now, and must then know the Celery application.
     return backend.process.hub()

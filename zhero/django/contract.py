@@ -10,9 +10,25 @@ from importlib.util import find_spec
 from typing import Any
 
 PACKAGE = "django.tasks" if find_spec("django.tasks") is not None else "django_tasks"
+HAS_TASK_FRAMEWORK = find_spec(PACKAGE) is not None
+"""Whether the task framework is installed. A project that has only Celery tasks does not need it."""
+
+
+class _Missing:
+    """The base class of zhero's backends and results while the task framework is not installed."""
+
+    def __init__(self, *args: object, **kwargs: object) -> None:
+        raise ImproperlyConfigured("zhero's task backend needs Django 6.0 or later, or the package django-tasks")
+
+
+class _MissingModule:
+    def __getattr__(self, name: str) -> type:
+        return _Missing
 
 
 def _import(module: str) -> Any:
+    if module.startswith(PACKAGE) and not HAS_TASK_FRAMEWORK:
+        return _MissingModule()
     return import_module(module)
 
 

@@ -14,7 +14,7 @@ from ..hub import Hub
 from ..web.messages import Request
 from ..web.site import Dashboard, Source
 from .backend import Backend
-from .contract import task_backends
+from .contract import HAS_TASK_FRAMEWORK, task_backends
 
 View = Callable[..., Any]
 
@@ -68,6 +68,6 @@ def _hub() -> Source:
 
     Return None if the default backend is not a zhero backend. The dashboard then uses the only node in this process.
     """
-    backend = task_backends["default"]
+    backend = task_backends["default"] if HAS_TASK_FRAMEWORK else None
     hub: Hub | None = backend.process.hub() if isinstance(backend, Backend) else None
     return hub

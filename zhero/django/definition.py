@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -91,7 +92,8 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         # The module has Django's task object, and only the backend has this one.
         module = self.origin.func.__module__
         path = getattr(sys.modules.get(module), "__file__", None)
-        return TaskSource(module, path, self.origin.func.__name__, self.name, f"{__package__}.child_tasks")
+        finder = json.dumps([f"{__package__}.child_tasks", "find_task"])
+        return TaskSource(module, path, self.origin.func.__name__, self.name, finder)
 
     @cached_property
     def _needs_names(self) -> bool:

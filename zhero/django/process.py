@@ -47,6 +47,7 @@ class Process:
         self._unstarted_node = Node(**options)
         self._producer = producer_of(self._unstarted_node, START_HINT)
         self._options = options
+        self.celery_app: Any = None  # the Celery application whose tasks the node also runs
         self._tasks: dict[str, BackendTask] = {}
         self._configured: set[str] = set()
         self._warnings: set[str] = set()
@@ -121,8 +122,15 @@ class Process:
             hub = self._hub
             # A draining node still serves its jobs, and a stopped one means that the process is about to exit.
             if not isinstance(hub, Node) or (hub.state == "closed" and (renew or hub.failure is not None)):
-                hub = self._hub = Node(tasks=self._node_tasks(), **self._options)
+                hub = self._hub = self._create_node()
             return hub
+
+    def _create_node(self) -> Node:
+        if self.celery_app is None:
+            return Node(tasks=self._node_tasks(), **self._options)
+        from ..celery.nodes import CeleryNode  # Imported late: Celery is optional.
+
+        return CeleryNode(self.celery_app, self._node_tasks(), **self._options)
 
     def hub(self) -> Hub:
         """Return the node of this process, and start it if necessary. In a short-lived process, return a producer."""
@@ -156,6 +164,15 @@ class Process:
             )
             self._versions_expire_at_s = time.monotonic() + VERSION_CHECK_S
         return self._has_old_nodes
+
+
+def find_celery_app() -> Any:
+    """Return the project's Celery application if it has been imported and sends its tasks to zhero, or else None."""
+    if "celery.app.base" not in sys.modules:
+        return None
+    from ..celery.nodes import application_on_zhero  # Imported late: Celery is optional.
+
+    return application_on_zhero()
 
 
 def import_urlconf() -> None:

@@ -61,10 +61,10 @@ def asgi(application: ASGIApplication) -> ASGIApplication:
 
 def _start() -> None:
     # Tests and management commands may import wsgi.py, and that import must not start a node.
-    processes = [] if is_test() or is_client() else configured_processes()
-    if processes:
-        import_urlconf()
-    for process in processes:
+    if is_test() or is_client():
+        return
+    import_urlconf()
+    for process in configured_processes():
         process.node(renew=True).start()
 
 

@@ -24,6 +24,7 @@ from ..runtime.blocking import WorkerThread, in_thread
 from ..runtime.clock import Clock
 from ..runtime.execution.attempt_notes import observe_log_records
 from ..runtime.execution.context import current_notes
+from ..runtime.network.heartbeat_times import seconds_until_read
 from . import counts
 from .archive import Archive, ArchiveUnavailable, MinuteCells
 from .handover import Handover
@@ -94,7 +95,7 @@ class HistoryService:
         """Connect the history to the engine, and start writing."""
         observe_log_records(current_notes)
         self._engine.set_history_hooks(HistoryHooks(self._serve, self.recorder.record_ending, self._may_leave))
-        self._timer = self._loop.call_later(WRITE_INTERVAL_S, self._on_timer)
+        self._timer = self._loop.call_later(seconds_until_read(WRITE_INTERVAL_S), self._on_timer)
 
     def sample(self) -> None:
         """Collect the latest counts. Call this after the node's clock has jumped or its tasks have changed."""
@@ -156,7 +157,7 @@ class HistoryService:
         return partial(self._main.add_counts, cells, starts)
 
     def _on_timer(self) -> None:
-        self._timer = self._loop.call_later(WRITE_INTERVAL_S, self._on_timer)
+        self._timer = self._loop.call_later(seconds_until_read(WRITE_INTERVAL_S), self._on_timer)
         self.sample()
         for archive in self._archives:
             archive.buffer.allow_routine(WRITE_MAX_COUNT)

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, contextmanager
 
 from ..core.schema.requests import Answer, Call
 from ..hub import Hub
+from ..runtime.blocking import result_of
 from ..runtime.execution.children import fork_server
 from ..runtime.execution.children.link import Link
 from ..runtime.execution.children.program import Program
@@ -34,7 +35,7 @@ class ParentNode(Hub):
 
     async def ask(self, call: Call) -> Answer:
         """Send a call to the node and wait for its reply."""
-        return await asyncio.wrap_future(self._link.call(call))
+        return await result_of(self._link.call(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call to the node from any thread, and return a future of its reply."""

@@ -49,6 +49,18 @@ def enqueue_sync(task: str | Task, params: Mapping[str, Any] | None = None, **op
     return cast("Hub", channel).enqueue_sync(task, params, **options)
 
 
+def get_hub() -> Hub:
+    """Return the object through which this process reaches the cluster, in the way that `enqueue_sync` does.
+
+    This is the node of this process. In a child process, or in a process without a node, it is an object with the same
+    calls, such as `status_sync` and `cancel_sync`. It needs no opening or closing.
+
+    Raises:
+        NotBound: This process has several nodes.
+    """
+    return cast("Hub", running_nodes.any_channel("(any)", None))
+
+
 def producer_of(node: Node, start_hint: str = ZHERO_RUN) -> Producer:
     """Return the producer that has the settings and the middleware of a node that is not running in this process."""
     producer = _producers.get(node)

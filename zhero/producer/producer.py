@@ -20,6 +20,7 @@ from ..core.schema.ids import IdSource, JobId, display_id
 from ..core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue, Refusal, Refused
 from ..errors import NotReached
 from ..hub import Hub
+from ..runtime.blocking import result_of
 from ..runtime.inbox.files import InboxEntry
 from ..settings.resolve import Settings
 from ..tasks.internals import internals
@@ -87,7 +88,7 @@ class Producer(Hub):
         Raises:
             NotReached: No node replied. For an enqueue call, the message says whether the job may exist.
         """
-        return await asyncio.wrap_future(self.ask_soon(call))
+        return await result_of(self.ask_soon(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call from any thread, and return a future of its reply. The program's exit waits for enqueues."""

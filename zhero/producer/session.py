@@ -59,7 +59,8 @@ class SessionClient(Client):
 
     @property
     def _has_serving_node(self) -> bool:
-        return self._connection not in (self._suspect_connection, self._dead_connection)
+        connection = self._connection
+        return not (connection is None or connection is self._suspect_connection or connection.has_exited)
 
 
 class Session:

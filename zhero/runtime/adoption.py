@@ -25,9 +25,11 @@ from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from random import Random
 
 from ..cluster.addresses import is_loopback
 from ..cluster.directory import parse_endpoint
+from ..cluster.seeds import scan_interval_s
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken
 from ..core.schema.ids import NodeId
@@ -37,7 +39,8 @@ from ..core.schema.requests import MemberStatus
 from ..diagnostics.logger import LOG
 from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
 from .blocking import in_thread
-from .driver import Driver, DriverSetup, open_journal_in
+from .driver import Driver
+from .driver_setup import DriverSetup, open_journal_in
 from .journal.data_dir import DataDir, last_holders, unlocked_slots
 from .lookups import RECOVERY_WAIT_S, REPEAT_S
 from .network.network import NetworkConfig
@@ -105,6 +108,12 @@ def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bo
     return may_use_spare_port and not advertised_port and not majority
 
 
+def _count_local(members: list[MemberStatus]) -> int:
+    """Return the number of members on this node's host."""
+    hosts = [status.member.host for status in members if status.is_self]
+    return sum(status.member.host in hosts for status in members)
+
+
 class JournalAdopter:
     """A background task that finds the journals of stopped nodes, and moves the jobs in these journals into the
     cluster.
@@ -131,6 +140,7 @@ class JournalAdopter:
         self._durability = durability
         self._members = members
         self._is_waiting_for_peers = is_waiting_for_peers
+        self._rng = Random()
         self._retry_at: dict[Path, float] = {}
         self._recovery_nodes: list[_RecoveryNode] = []
         self._scan_requested = asyncio.Event()
@@ -183,15 +193,19 @@ class JournalAdopter:
         with contextlib.suppress(NotRunning):  # the node has stopped by itself
             while not self._stopping.is_set():
                 is_waiting_for_peers = self._is_waiting_for_peers()
+                members = self._alive_members()
+                alive = {status.member.incarnation.node for status in members}
                 orphans = await in_thread(
                     "zhero-journals",
-                    partial(self._lock_orphans, self._alive_node_ids(), is_waiting_for_peers=is_waiting_for_peers),
+                    partial(self._lock_orphans, alive, is_waiting_for_peers=is_waiting_for_peers),
                 )
                 self._recovery_nodes = [self._create_recovery_node(data_dir) for data_dir in orphans]
                 if self._recovery_nodes:
                     await self._run_recovery_nodes()
+                elif is_waiting_for_peers:
+                    await self._wait(JOINING_SCAN_INTERVAL_S)
                 else:
-                    await self._wait(JOINING_SCAN_INTERVAL_S if is_waiting_for_peers else SCAN_INTERVAL_S)
+                    await self._wait(scan_interval_s(SCAN_INTERVAL_S, _count_local(members), self._rng))
 
     def _alive_node_ids(self) -> Collection[NodeId]:
         return {status.member.incarnation.node for status in self._alive_members()}
@@ -222,7 +236,7 @@ class JournalAdopter:
                     self._recovering_until = -math.inf
                     return
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(REPEAT_S):
+                    async with asyncio.timeout(scan_interval_s(REPEAT_S, len(holders), self._rng)):
                         await self._stopping.wait()
 
     def _is_recovered(self, holders: dict[Path, int]) -> bool:

@@ -1,8 +1,8 @@
 """Merge the enqueue calls of many callers into one engine call.
 
 The engine needs almost as much time for a call with one job as for a call with a hundred jobs, so batching saves time.
-Calls share a batch if they arrive in the same event loop iteration and have the same task and options. Each caller
-still gets the answer for its own job.
+Calls share a batch if they arrive in the same event loop iteration and have the same task and options. Only their
+custom ids and the lengths of their delays may differ. Each caller still gets the answer for its own job.
 
 Batching starts when one caller is already waiting for an answer. A call that cannot be batched is submitted after all
 earlier batches.
@@ -12,13 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable, Container, Hashable
-from dataclasses import replace
+from collections.abc import Callable, Hashable
 from operator import attrgetter
 
-from ..core.schema.requests import Accepted, Answer, Enqueue, Refusal, Refused
+from ..core.schema.merged_enqueues import MERGED_JOBS_MAX_COUNT, answers_by_job, merge_calls, shorten_delay
+from ..core.schema.requests import Answer, Enqueue
 
-JOBS_MAX_COUNT = 1_000
 PARAMS_MAX_BYTES = 64 * 1024
 
 Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
@@ -34,18 +33,20 @@ SHARED_FIELDS = (
     "queue",
     "expires_ms",
     "is_extra",
+    "keyed",
+    "unique",
 )
 """Fields of `Enqueue` that apply to every job of a call. Calls can share a batch only if these are equal."""
+PER_JOB_FIELDS = ("jobs", "key", "delay_ms")
+"""Fields of `Enqueue` for which a batch has a value per job."""
 UNBATCHABLE_FIELDS = (
-    "delay_ms",
-    "keyed",
+    "merged",
     "is_resent",
+    "is_in_doubt",
     "overdue_ms",
-    "key",
     "typed",
     "replaces",
     "follows",
-    "unique",
     "steps",
     "result_step",
     "result_ttl_ms",
@@ -55,17 +56,20 @@ UNBATCHABLE_FIELDS = (
 _get_shared_fields, _get_unbatchable_fields = attrgetter(*SHARED_FIELDS), attrgetter(*UNBATCHABLE_FIELDS)
 
 
-def batch_key(call: Enqueue, unbatched_tasks: Container[str] = ()) -> Hashable | None:
+def batch_key(call: Enqueue) -> Hashable | None:
     """Return a key that is equal for calls that can share a batch, or None if this call cannot be batched."""
-    return (
-        None
-        if len(call.jobs) != 1 or call.task in unbatched_tasks or any(_get_unbatchable_fields(call))
-        else _get_shared_fields(call)
-    )
+    if len(call.jobs) != 1 or any(_get_unbatchable_fields(call)) or (call.key and not call.keyed) or call.delay_ms < 0:
+        return None
+    return _get_shared_fields(call), call.delay_ms > 0
+
+
+def has_owner_options(call: Enqueue) -> bool:
+    """Return whether a call has options that only the owner of the delayed queue can apply."""
+    return call.keyed or call.delay_ms != 0 or call.unique is not None
 
 
 class EnqueueBatch:
-    """A single `Enqueue` call that contains the jobs of many callers.
+    """The enqueue calls of many callers, which are submitted as one call.
 
     The batch has the methods of a future. When the engine answers the batch, each caller receives the answer for its
     own job.
@@ -74,25 +78,46 @@ class EnqueueBatch:
         first: The call that starts the batch.
         waiter: The future for the answer to `first`.
         resubmit: Submits one caller's job as a separate call.
+        now_ms: Reads the clock. A job's delay counts from the time at which its call was added to the batch.
     """
 
-    def __init__(self, first: Enqueue, waiter: Waiter, resubmit: Callable[[Enqueue, Waiter], object]) -> None:
-        self.call = first
+    def __init__(
+        self, first: Enqueue, waiter: Waiter, resubmit: Callable[[Enqueue, Waiter], object], now_ms: Callable[[], int]
+    ) -> None:
+        self.calls = [first]
         self._resubmit = resubmit
+        self._now_ms = now_ms
         self._waiters = [waiter]
-        self._size_bytes = len(first.jobs[0][1])
+        self._added_at_ms = [now_ms()] if first.delay_ms else []
+        self._size_bytes = len(first.jobs[0][1]) + len(first.key)
 
     def try_add(self, call: Enqueue, waiter: Waiter) -> bool:
         """Add an enqueue call for one job, and the caller's future, to the batch. Return False if the batch is full."""
-        size_bytes, count = self._size_bytes + len(call.jobs[0][1]), len(self._waiters)
-        if count >= JOBS_MAX_COUNT or size_bytes > PARAMS_MAX_BYTES:
+        size_bytes = self._size_bytes + len(call.jobs[0][1]) + len(call.key)
+        if size_bytes > PARAMS_MAX_BYTES or len(self.calls) >= MERGED_JOBS_MAX_COUNT:
             return False
-        if count == 1:  # copy the call, which still belongs to the first caller
-            self.call = replace(self.call, jobs=[*self.call.jobs])
-        self.call.jobs += call.jobs
+        self.calls.append(call)
         self._waiters.append(waiter)
         self._size_bytes = size_bytes
+        if call.delay_ms:
+            self._added_at_ms.append(self._now_ms())
         return True
+
+    def build_call(self) -> Enqueue:
+        """Return the call that submits the batch now."""
+        if len(self.calls) == 1:
+            return self._single_call(0)
+        waits = zip(self.calls, self._waits_ms(self._added_at_ms), strict=False)
+        return merge_calls(self.calls, [max(1, call.delay_ms - waited_ms) for call, waited_ms in waits])
+
+    def _single_call(self, index: int) -> Enqueue:
+        call = self.calls[index]
+        return shorten_delay(call, *self._waits_ms([self._added_at_ms[index]])) if call.delay_ms > 0 else call
+
+    def _waits_ms(self, added_at_ms: list[int]) -> list[int]:
+        # The clock rounds down, so a difference can be up to 1 ms too large. That would make a job run early.
+        until_ms = self._now_ms() - 1 if added_at_ms else 0
+        return [max(0, until_ms - at_ms) for at_ms in added_at_ms]
 
     def done(self) -> bool:
         """Return whether every caller in the batch has either received an answer or cancelled its call."""
@@ -100,23 +125,14 @@ class EnqueueBatch:
 
     def set_result(self, answer: Answer) -> None:
         """Give each caller the answer for its own job."""
-        # This module has no task definitions, so it relies on the engine's answer. The engine answers a duplicate
-        # (`unique`) job with the id of the existing job, and refuses a batch for a periodic task.
-        if isinstance(answer, Accepted):
-            for (requested_id, _), job, waiter in zip(self.call.jobs, answer.jobs, self._waiters, strict=True):
-                if not waiter.done():
-                    waiter.set_result(Accepted([job], answer.existed and job != requested_id))
-            return
-        waiting = [pair for pair in zip(self.call.jobs, self._waiters, strict=True) if not pair[1].done()]
-        if len(self._waiters) == 1:
-            for _, waiter in waiting:
-                waiter.set_result(answer)
-        elif isinstance(answer, Refused) and answer.reason is Refusal.NOT_ACCEPTED:
-            for (job, _), waiter in waiting:
-                waiter.set_result(Refused(answer.reason, f"{job:032x}"))
-        else:  # Nothing was enqueued. Resubmit one by one: some jobs may succeed, and the rest get their own errors.
-            for entry, waiter in waiting:
-                self._resubmit(replace(self.call, jobs=[entry]), waiter)
+        answers = [answer] if len(self.calls) == 1 else answers_by_job([call.jobs[0][0] for call in self.calls], answer)
+        for index, waiter in enumerate(self._waiters):
+            if waiter.done():
+                continue
+            if answers is None:
+                self._resubmit(self._single_call(index), waiter)
+            else:
+                waiter.set_result(answers[index])
 
     def set_exception(self, error: BaseException) -> None:
         """Fail every caller that is still waiting."""
@@ -142,10 +158,13 @@ class Batcher:
         batches: The batches, in the order in which they were started.
     """
 
-    def __init__(self, resubmit: Callable[[Enqueue, Waiter], object]) -> None:
+    def __init__(self, resubmit: Callable[[Enqueue, Waiter], object], now_ms: Callable[[], int]) -> None:
         self._resubmit = resubmit
+        self._now_ms = now_ms
         self.batches: list[EnqueueBatch] = []
         self._open: dict[Hashable, EnqueueBatch] = {}
+        self._newest: dict[str, EnqueueBatch] = {}  # by task
+        self._ordered_tasks: set[str] = set()
 
     def add(self, key: Hashable, call: Enqueue, waiter: Waiter, *, in_order: bool = False) -> bool:
         """Add an enqueue call to the batch for `key`, or start a new batch. Return True if a new batch was started.
@@ -153,10 +172,15 @@ class Batcher:
         Args:
             in_order: If true, only the newest batch can take the call, so that the call never overtakes earlier calls.
         """
-        batch = self._open.get(key)
-        if batch is not None and (not in_order or batch is self.batches[-1]) and batch.try_add(call, waiter):
-            return False
-        batch = self._open[key] = EnqueueBatch(call, waiter, self._resubmit)
+        batch, task = self._open.get(key), call.task
+        if batch is not None:
+            newest = self.batches[-1] if in_order else self._newest[task] if task in self._ordered_tasks else batch
+            if batch is newest and batch.try_add(call, waiter):
+                return False
+        # The order of a task's calls decides which of two duplicates wins, and which of two jobs of a limit is first.
+        if has_owner_options(call):
+            self._ordered_tasks.add(task)
+        batch = self._open[key] = self._newest[task] = EnqueueBatch(call, waiter, self._resubmit, self._now_ms)
         self.batches.append(batch)
         return True
 
@@ -164,4 +188,6 @@ class Batcher:
         """Remove and return all batches. Calls that are added afterwards go into new batches."""
         taken, self.batches = self.batches, []
         self._open.clear()
+        self._newest.clear()
+        self._ordered_tasks.clear()
         return taken

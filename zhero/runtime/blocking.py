@@ -1,6 +1,6 @@
-"""Run blocking calls in threads, so that they do not block the event loop.
+"""Run blocking calls from coroutines, and coroutines from blocking calls.
 
-A node uses this module instead of `asyncio.to_thread` when it starts and stops, for two reasons:
+A node uses `in_thread` instead of `asyncio.to_thread` when it starts and stops, for two reasons:
 
 - The threads of `to_thread` stay alive after the node has stopped, until the event loop is closed.
 - `to_thread` no longer works in an `atexit` function, and a program may stop its node there.
@@ -9,14 +9,39 @@ A node uses this module instead of `asyncio.to_thread` when it starts and stops,
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
 T = TypeVar("T")
+
+
+running_loop: Callable[[], asyncio.AbstractEventLoop | None] = asyncio._get_running_loop  # pyright: ignore[reportPrivateUsage]
+"""Return the event loop that is running in this thread, or None. asyncio exports this function despite its name."""
+
+
+async def result_of(future: concurrent.futures.Future[T]) -> T:
+    """Wait for a future that another thread completes. Inside `run_without_loop`, block this thread instead."""
+    return future.result() if running_loop() is None else await asyncio.wrap_future(future)
+
+
+def run_without_loop(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that waits only in `result_of` and `asyncio.sleep(0)`, and return its result.
+
+    Creating an event loop would cost more than an enqueue. Like a task, the coroutine gets a copy of the context.
+    """
+    context = copy_context()
+    try:
+        while True:
+            context.run(coroutine.send, None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
 
 
 async def in_thread(name: str, function: Callable[[], T]) -> T:

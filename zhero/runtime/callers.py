@@ -13,7 +13,6 @@ from functools import partial
 
 from ..core.schema.effects import Reply
 from ..core.schema.requests import Answer, Call, Enqueue
-from ..core.schema.values import TaskSpec
 from ..errors import NotRunning
 from .batching import Batcher, EnqueueBatch, Waiter, batch_key, fail_waiter
 from .mailbox import Mailbox, ThreadCall
@@ -36,6 +35,7 @@ class Callers:
         wake: Schedules the event loop callback that passes pending work to the engine.
         abandon: Notifies the engine that the caller with the given reference number has stopped waiting.
         not_running_error: Creates the error for a call that arrives before `open` or after `close`.
+        now_ms: Reads the node's clock.
 
     Attributes:
         mailbox: The queue for calls from other threads.
@@ -47,6 +47,7 @@ class Callers:
         wake: Callable[[], None],
         abandon: Callable[[int], None],
         not_running_error: Callable[[], NotRunning],
+        now_ms: Callable[[], int],
     ) -> None:
         # `submit` must also apply the engine's effects, and schedule a driver step if one is needed. It must be safe to
         # call from within `on_loop_iteration` and `on_reply`.
@@ -56,10 +57,10 @@ class Callers:
         self._not_running_error = not_running_error
         self._running = False
         self._futures: dict[int, Waiter | EnqueueBatch] = {}  # by reference number
-        self._uncommitted_count = 0  # unbatched enqueues that are waiting to be committed
+        self._uncommitted_count = 0  # enqueues that are waiting to be committed
         self._has_many_callers = False  # many callers enqueue in each loop iteration, and are answered at once
-        self._unbatched_tasks: set[str] = set()
-        self._batcher = Batcher(self._submit_for)
+        self._now_ms = now_ms
+        self._batcher = Batcher(self._submit_for, now_ms)
         self._immediate_answer: Answer | None = None  # a reply that arrived before `submit` returned
         self._last_ref = 0
         self._current_ref = 0
@@ -71,12 +72,6 @@ class Callers:
         self._loop = asyncio.get_running_loop()
         self._running = True
         self.mailbox.open()
-
-    def define(self, specs: list[TaskSpec]) -> None:
-        """Record which tasks have the `unique` option, so that their enqueue calls are never batched."""
-        # A duplicate job gets the id of the existing job. If the engine answered a whole batch with `NOT_ACCEPTED`, the
-        # callers could not learn these ids.
-        self._unbatched_tasks = {spec.name for spec in specs if spec.unique is not None}
 
     def close(self) -> None:
         """Stop accepting calls. The driver must call `fail_pending` afterwards."""
@@ -104,13 +99,18 @@ class Callers:
             raise self._not_running_error()
         jobs_count = 0
         if type(call) is Enqueue:
-            if (self._uncommitted_count or self._has_many_callers) and (
-                key := batch_key(call, self._unbatched_tasks)
-            ) is not None:
+            if (self._uncommitted_count or self._has_many_callers) and (key := batch_key(call)) is not None:
                 future: asyncio.Future[Answer] = self._loop.create_future()
                 if self._batcher.add(key, call, future, in_order=not self._uncommitted_count):
                     self._wake()
-                return await future
+                # The callers of a batch resume one after another. Because the others still count, the first of them
+                # does not submit its next job alone, which would cost a frame and a journal write.
+                is_uncommitted = self._uncommitted_count > 0
+                self._uncommitted_count += is_uncommitted
+                try:
+                    return await future
+                finally:
+                    self._uncommitted_count -= is_uncommitted
             jobs_count = len(call.jobs)
         if self._batcher.batches:
             self._flush_batches()
@@ -156,9 +156,7 @@ class Callers:
         if batches := self._batcher.batches:
             self._flush_batches()
             is_answered = self._last_ref not in self._futures
-            self._has_many_callers = is_answered and sum([len(batch.call.jobs) for batch in batches]) >= 2 * len(
-                batches
-            )
+            self._has_many_callers = is_answered and sum([len(batch.calls) for batch in batches]) >= 2 * len(batches)
 
     def on_reply(self, reply: Reply) -> None:
         """Deliver the engine's reply to its caller."""
@@ -181,7 +179,7 @@ class Callers:
                     raise self._not_running_error()
                 if self._batcher.batches:
                     self._flush_batches()
-                ref = self._submit_for(waiter.call, waiter)
+                ref = self._submit_for(waiter.call if isinstance(waiter, ThreadCall) else waiter.build_call(), waiter)
             except Exception as error:  # raised in the caller's thread instead
                 fail_waiter(waiter, error)
             else:
@@ -199,11 +197,11 @@ class Callers:
         previous_key: Hashable = None
         for thread_call in thread_calls:
             call = thread_call.call
-            if type(call) is not Enqueue or (key := batch_key(call, self._unbatched_tasks)) is None:
+            if type(call) is not Enqueue or (key := batch_key(call)) is None:
                 batch = None
                 merged.append(thread_call)
             elif batch is None or key != previous_key or not batch.try_add(call, thread_call):
-                batch, previous_key = EnqueueBatch(call, thread_call, self._submit_for), key
+                batch, previous_key = EnqueueBatch(call, thread_call, self._submit_for, self._now_ms), key
                 merged.append(batch)
         return merged
 
@@ -215,4 +213,4 @@ class Callers:
 
     def _flush_batches(self) -> None:
         for batch in self._batcher.take():
-            self._submit_for(batch.call, batch)
+            self._submit_for(batch.build_call(), batch)

@@ -21,18 +21,15 @@ from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from ..cluster.cluster import Cluster
 from ..cluster.identity import new_id
 from ..codec.matching import earlier_unique_keys, matches, read_param, unique_key
 from ..codec.restores import decode_part
 from ..codec.schedules import SCHEDULES
 from ..codec.splicing import VALUES
 from ..core.engine import Engine
-from ..core.lazy_dataclass import dataclass
-from ..core.limits import LARGE_BYTES, Limits, Profile
+from ..core.limits import LARGE_BYTES
 from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
 from ..core.schema.events import EngineEvent
 from ..core.schema.gossip import Heartbeat
@@ -50,10 +47,10 @@ from ..core.schema.requests import (
     Leave,
     LeaveResult,
     MemberStatus,
-    PauseJobs,
     Refusal,
     Refused,
 )
+from ..core.schema.timestamps import earliest
 from ..core.schema.values import RunReport, TaskSpec
 from ..errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid
 from ..history.service import HistoryConfig, HistoryService
@@ -62,13 +59,14 @@ from .alarm import Alarm
 from .blocking import in_thread
 from .callers import Callers
 from .clock import Clock
+from .driver_setup import CallWithParams, DriverSetup
 from .execution.caller_thread import CallerThread
 from .execution.executor import Executor
 from .execution.handlers import Handler
 from .log_limit import EventLogger
 from .lookups import LOOKUPS, HeldLookups
 from .network.heartbeat_thread import HeartbeatConfig, HeartbeatThread
-from .network.network import Network, NetworkConfig
+from .network.network import Network
 from .payload_registry import PayloadRegistry
 from .preloader import Preloader
 
@@ -77,6 +75,8 @@ if TYPE_CHECKING:
 
 SNAPSHOT_INTERVAL_MS = 20
 """Minimum time between updates of the node state that the heartbeat thread publishes."""
+SNAPSHOT_DELAY_MS = 200
+"""Maximum time for which a change of the node state is not passed to the heartbeat thread."""
 
 LATE_MS = 50
 """Delay of the timeout timer from which the node assumes that its own event loop was too busy to read heartbeats.
@@ -85,73 +85,13 @@ The node then reads the waiting heartbeats before it handles timeouts, so that i
 """
 YIELD_MS = 1
 """Pause between two parts of a long engine operation. During the pause, the application can use the event loop."""
-# All heartbeats that arrive during the delay share one computation. Otherwise each heartbeat would wake the process
-# again, and on an idle node in a large cluster a wake-up costs more than the computation.
-HEARTBEAT_STEP_DELAY_S = 0.2
-"""Delay between receiving a routine heartbeat and recomputing when the next timeout is due.
-
-A timeout can fire late by up to this delay.
-"""
+SHARED_WAKE_UP_MS = 3
+"""A timeout that is due at most this long before the next heartbeat tick waits for that tick."""
 
 WALL_CHECK_INTERVAL_S = 10.0
 """Maximum time between two checks of whether the system's wall clock has been changed."""
 WALL_STEP_MIN_MS = 3
 """Smallest jump of the wall clock that is reported to the engine. Smaller jumps do not matter to cron schedules."""
-
-CallWithParams = Enqueue | PauseJobs
-"""The engine calls that contain task arguments. The node validates these arguments if a client has sent the call."""
-
-
-@dataclass(frozen=True, slots=True)
-class DriverSetup:
-    """The configuration and callbacks of a `Driver`.
-
-    Attributes:
-        pools: The number of slots in each of the node's slot pools, by name.
-        validate_client_call: Returns the validated form of a client's call, or raises `ParamsInvalid`.
-        on_event: Called on the event loop with each engine event.
-        on_failure: Called from another thread if the heartbeat thread stops unexpectedly. The node must then stop too.
-        has_job_listeners: Returns whether any listener other than the log needs events about individual jobs.
-        open_journal: A function that takes the current time and opens the journal. None if the node has no journal.
-        is_journal_optional: Whether the node keeps running without a journal if the journal fails. This is the case if
-            the user did not explicitly ask for a journal.
-        zone: The node's failure domain, or an empty string.
-        durable_disk: Whether the journal outlives the node. It is ignored if the journal cannot be opened.
-        history: Where and how long finished jobs are kept.
-        clock: The clock to use, or None for a clock that starts at the current wall time.
-    """
-
-    network_config: NetworkConfig
-    pools: Mapping[str, int]
-    limits: Limits
-    profile: Profile
-    stuck_after_ms: int
-    node: Any
-    validate_client_call: Callable[[CallWithParams], CallWithParams]
-    on_event: Callable[[EngineEvent], None]
-    on_failure: Callable[[], None]
-    has_job_listeners: Callable[[], bool]
-    open_journal: Callable[[int], Journal] | None = None
-    is_journal_optional: bool = False
-    zone: str = ""
-    durable_disk: bool = False
-    clock: Clock | None = None
-    history: HistoryConfig | None = None
-
-
-def open_journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> Journal:
-    """Open the journal in `folder`. `durability` is the failure that it must survive: "process" or "power"."""
-    try:
-        from .journal.journal import Journal  # imported late: a node without a journal needs no SQLite
-    except ModuleNotFoundError as error:
-        if error.name not in ("sqlite3", "_sqlite3"):
-            raise
-        raise ConfigError(
-            "this Python was built without sqlite3, which the journal needs: install a Python that has it, or run "
-            'without a journal (`zhero run --no-data`, data_dir = "none")'
-        ) from error
-
-    return Journal(folder, cluster.name, durability, now_ms, cluster.id_prefix, cluster.was_named)
 
 
 class Driver:
@@ -162,7 +102,7 @@ class Driver:
         self._setup = setup
         self._log = logger
         self.lookups = HeldLookups()
-        self._callers = Callers(self._submit, self.wake, self._abandon, self._not_running_error)
+        self._callers = Callers(self._submit, self.wake, self._abandon, self._not_running_error, self.clock.now_ms)
         self.ask = self._callers.ask
         """A coroutine function that submits a call to the engine. Use it only on the driver's loop."""
         self.ask_soon = self._callers.mailbox.put
@@ -170,8 +110,9 @@ class Driver:
         self.thread_calls = self._callers.mailbox.incoming
         """The calls from `ask_soon` that the loop has not collected yet. Do not change this queue."""
         self._step_handle: asyncio.Handle | None = None
+        self._has_delayed_reports = False
         self._is_idle = False  # the engine has no pending calls, and no effect is being applied
-        self._heartbeat_timer: asyncio.TimerHandle | None = None
+        self._tick_at_ms = 0  # the next call of `_on_heartbeat_tick`
         self._wall_timer: asyncio.TimerHandle | None = None
         self._wall_offset_ms = 0  # wall clock minus node clock, as last passed to the engine
         self._running = False
@@ -181,13 +122,15 @@ class Driver:
         self._rng = random.Random()
         self._event_logger = EventLogger(logger)
         self._journal: Journal | None = None
+        self._unwritten: list[Persist] = []
         self.before_leaving: Callable[[], None] = lambda: None
         """A hook that is called when this node is asked to leave."""
         self._executor = Executor(
             setup.pools,
             handlers,
-            self.wake,
-            step_driver=self._step,
+            self._on_reports,
+            step_driver=self._step_for_worker,
+            delay_start_report=partial(self._delay_reports, frees_slots=False),
             node=setup.node,
             rng=self._rng,
             logger=logger,
@@ -208,7 +151,7 @@ class Driver:
             RuntimeDirInvalid: The runtime directory cannot be used.
         """
         setup, config = self._setup, self._setup.network_config
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()
         self._alarm = Alarm(self.clock, partial(self._step, check_deadline=True))
         stack.callback(self._event_logger.close)
@@ -255,6 +198,7 @@ class Driver:
         stack.push_async_callback(self._history.close)
         self._engine.set_duration_source(self._executor.run_times)
         self._engine.set_stack_source(self._executor.stack)
+        self._engine.set_unreported_source(self._executor.unreported_jobs)
         write = None if self._journal is None else self._journal.preload
         submit = partial(self._submit, is_preloaded=True)
         self._preloader = Preloader(self._engine, self._network, write, submit, self._report, self._on_preloaded)
@@ -264,10 +208,10 @@ class Driver:
         stack.callback(self._callers.fail_pending)
         stack.push_async_callback(self._executor.close)
         heartbeat_config = HeartbeatConfig(
-            self._network.publisher, self._update_heartbeat, setup.stuck_after_ms, self._network.gate, setup.on_failure
+            self._network.publisher, self._on_heartbeat_tick, setup.stuck_after_ms, self._network.gate, setup.on_failure
         )
         self._heartbeat_thread = HeartbeatThread(
-            self._loop, self._log, self._executor.describe_current_job, config=heartbeat_config
+            self.loop, self._log, self._executor.describe_current_job, config=heartbeat_config
         )
         stack.callback(self._heartbeat_thread.stop)
         self._heartbeat_thread.start()
@@ -318,7 +262,7 @@ class Driver:
         def on_loop(callback: Callable[..., None]) -> Callable[..., None]:
             def schedule(*args: object) -> None:
                 with contextlib.suppress(RuntimeError):  # the loop is closed
-                    self._loop.call_soon_threadsafe(callback, *args)
+                    self.loop.call_soon_threadsafe(callback, *args)
 
             return schedule
 
@@ -359,7 +303,6 @@ class Driver:
         """Replace the node's tasks. Running jobs keep their old code."""
         self.update_listening()
         self._executor.restart_children()
-        self._callers.define(specs)
         self._history.sample()
         self._apply_effects(self._engine.set_tasks(specs, self.clock.now_ms()))
         self.wake()
@@ -385,7 +328,7 @@ class Driver:
         self._history.stop()
         self.lookups.pending.clear()
         self._alarm.close()
-        for handle in (self._step_handle, self._heartbeat_timer, self._wall_timer):
+        for handle in (self._step_handle, self._wall_timer):
             if handle is not None:
                 handle.cancel()
 
@@ -405,13 +348,9 @@ class Driver:
     # --- calls ----------------------------------------------------------------------------------------------------
 
     @property
-    def loop(self) -> asyncio.AbstractEventLoop:
-        return self._loop
-
-    @property
     def is_on_loop(self) -> bool:
         """Whether the node's event loop is running, and the calling code is in that loop's thread."""
-        return threading.get_ident() == self._thread and self._loop.is_running()
+        return threading.get_ident() == self._thread and self.loop.is_running()
 
     @property
     def is_in_job(self) -> bool:
@@ -469,6 +408,8 @@ class Driver:
         elif not self._running:
             return
         engine, now_ms = self._engine, self.clock.now_ms()
+        if self._has_delayed_reports and type(call) is not Enqueue:  # The caller may be asking for one of them.
+            self.wake()
         if (self.lookups.is_recovering is not None or self.lookups.expects_jobs) and type(call) in LOOKUPS:
             self.lookups.on_call(ref, call, partial(self._submit, ref, call))
         was_idle, self._is_idle = self._is_idle, False
@@ -505,6 +446,7 @@ class Driver:
             self._step_handle is not None
             or self._callers.has_batches
             or self._engine.has_more
+            or self._engine.has_postponed
             or self._executor.is_busy
             or self._preloader.is_busy
         )
@@ -529,8 +471,27 @@ class Driver:
     def wake(self) -> None:
         """Schedule `_step`, which passes pending work to the engine, unless it is already scheduled."""
         if self._step_handle is None and self._running:
-            self._step_handle = self._loop.call_soon(self._step)
+            self._step_handle = self.loop.call_soon(self._step)
             self._is_idle = False
+
+    def _on_reports(self) -> None:
+        if not self._delay_reports():
+            self.wake()
+
+    def _step_for_worker(self) -> None:
+        if self._engine.has_more or self._engine.pacing.has_waiters or not self._delay_reports():
+            self._step()
+
+    def _delay_reports(self, *, frees_slots: bool = True) -> bool:
+        """Under steady load, leave the executor's reports to the next journal write or the alarm, and return True."""
+        engine, now_ms = self._engine, self.clock.now_ms()
+        if not self._running or engine.has_more or not engine.may_delay_reports(now_ms, frees_slots=frees_slots):
+            return False
+        if frees_slots and self._executor.has_queued:  # That job could block the event loop, and with it the reports.
+            return False
+        self._has_delayed_reports = True
+        self._alarm.check_soon(now_ms)
+        return True
 
     def _step(self, *, check_deadline: bool = False) -> None:
         """Pass pending calls and job reports to the engine, and perform the I/O that the engine requests.
@@ -543,29 +504,37 @@ class Driver:
         self._callers.on_loop_iteration()  # first, so that submitting the batches schedules no further step
         self._step_handle = None
         self._heartbeat_thread.mark()
-        engine, executor, now_ms = self._engine, self._executor, self.clock.now_ms()
-        effects: list[Effect] = []
-        has_reports = bool(executor.started or executor.finished)
-        if executor.started:
-            self.update_listening()
-            effects += engine.handle_started(executor.take_started(), now_ms, more=True)
-        if executor.has_progress:
-            effects += engine.handle_progress(executor.take_progress(), now_ms, more=True)
-        if executor.finished:
-            effects += engine.handle_finished(
-                self._preloader.filter_reports(executor.take_finished()), now_ms, more=True
-            )
-        capacities = executor.capacities()
-        if capacities != self._capacities:
-            self._capacities = capacities
-            for pool, capacity, ahead in capacities:
-                effects += engine.set_capacity(capacity, now_ms, ahead, executor.waiting_count, pool, more=True)
+        engine, now_ms = self._engine, self.clock.now_ms()
+        has_reports = bool(self._executor.started or self._executor.finished)
+        effects = self._collect_reports(now_ms)
         self._is_idle = True
         starts_job = engine.has_more and self._apply_effects(effects + engine.process_pending(now_ms))
         if check_deadline:
             self._check_deadline()
         elif has_reports or not starts_job:  # the check was left to this step, and every later step may start a job too
             self._alarm.check_soon(now_ms)
+
+    def _collect_reports(self, now_ms: int) -> list[Effect]:
+        """Pass the executor's reports and capacities to the engine. `Engine.process_pending` must follow."""
+        engine, executor = self._engine, self._executor
+        self._has_delayed_reports = False
+        effects: list[Effect] = []
+        if executor.started:
+            self.update_listening()
+            effects += engine.handle_started(executor.take_started(), now_ms, more=True)
+        if executor.has_progress:
+            effects += engine.handle_progress(executor.take_progress(), now_ms, more=True)
+        if executor.finished:
+            reports = self._preloader.filter_reports(executor.take_finished())
+            effects += engine.handle_finished(reports, now_ms, more=True)
+        capacities = executor.capacities()
+        if capacities != self._capacities:
+            self._capacities = capacities
+            for pool, capacity, ahead in capacities:
+                effects += engine.set_capacity(capacity, now_ms, ahead, executor.waiting_count, pool, more=True)
+        if executor.delayed_pools:
+            effects += engine.handle_returned(executor.take_delayed(engine.can_return), now_ms, more=True)
+        return effects
 
     def _check_deadline(self) -> None:
         """Process due timeouts, set the timer for the next deadline, and update the heartbeat's contents."""
@@ -581,14 +550,32 @@ class Driver:
             deadline_ms = engine.deadline_ms()
             if deadline_ms is not None and deadline_ms <= now_ms:
                 deadline_ms = now_ms + YIELD_MS
-        self._alarm.set(deadline_ms, now_ms)
         if now_ms - self._snapshot_at_ms >= SNAPSHOT_INTERVAL_MS:
             self._update_heartbeat()
+        else:
+            deadline_ms = earliest(deadline_ms, self._snapshot_at_ms + SNAPSHOT_DELAY_MS)
+        if deadline_ms is not None and now_ms < self._tick_at_ms - SHARED_WAKE_UP_MS <= deadline_ms:
+            deadline_ms = None
+        self._alarm.set(deadline_ms, now_ms)
+
+    def _on_heartbeat_tick(self, next_in_s: float) -> None:
+        """Read the heartbeats and check the members. This is all that an idle node does in a heartbeat interval."""
+        if not self._running:
+            return
+        self._network.catch_up(next_in_s)
+        now_ms = self.clock.now_ms()
+        self._tick_at_ms = now_ms + round(next_in_s * 1000)
+        self._sync_wall_clock(now_ms)
+        # The failure detector's next deadline is one interval after a tick, so it now coincides with the next call.
+        self._apply_effects(self._engine.tick(now_ms))
+        if self._step_handle is not None:
+            self._step_handle.cancel()
+        self._step(check_deadline=True)
 
     def _on_wall_timer(self) -> None:
         self._payloads.sweep()
         self._sync_wall_clock(self.clock.now_ms())
-        self._wall_timer = self._loop.call_later(WALL_CHECK_INTERVAL_S, self._on_wall_timer)
+        self._wall_timer = self.loop.call_later(WALL_CHECK_INTERVAL_S, self._on_wall_timer)
 
     def _sync_wall_clock(self, now_ms: int) -> None:
         """Notify the engine if the system's wall clock has been changed, so that cron tasks follow the new time."""
@@ -635,15 +622,8 @@ class Driver:
         starts_job = self._apply_effects(effects)
         if more:
             self.wake()
-        elif effects or frame.to is not None:
-            if not starts_job:
-                self._alarm.check_soon(now_ms)
-        elif self._heartbeat_timer is None:  # a heartbeat without effects shares one delayed step with later ones
-            self._heartbeat_timer = self._loop.call_later(HEARTBEAT_STEP_DELAY_S, self._on_heartbeat_timer)
-
-    def _on_heartbeat_timer(self) -> None:
-        self._heartbeat_timer = None
-        self._step(check_deadline=True)
+        elif not starts_job:
+            self._alarm.check_soon(now_ms)
 
     def peer_lost(self, incarnation: Incarnation) -> None:
         """Handle the loss of an established connection to a peer."""
@@ -734,10 +714,11 @@ class Driver:
                     if type(effect.answer) is LeaveResult:
                         self._executor.clear_queue()  # now, because the caller of `leave` resumes only later
                 case Start():
+                    if self._has_delayed_reports:  # Send them first, because a job may block the event loop.
+                        self.wake()
                     starts_job |= self._executor.submit(effect.runs)
                 case Persist():
-                    if self._journal is not None:
-                        self._journal.append(effect)
+                    self._unwritten.append(effect)
                 case Preload():
                     self._preloader.execute(effect)
                 case Emit():
@@ -748,8 +729,23 @@ class Driver:
                         self._apply_effects(self._engine.handle_cannot_stop(effect.job, self.clock.now_ms()))
                 case _:
                     self._network.execute(effect)
+        if self._unwritten:  # last, so that the backups store the entries while this node does
+            starts_job |= self._write_journal()
         self._is_idle = was_idle and self._step_handle is None
         return starts_job
+
+    def _write_journal(self) -> bool:
+        """Perform the pending `Persist` effects. Return True if a completed write starts a job now."""
+        assert self._journal is not None
+        writes, self._unwritten, written = self._unwritten, [], 0
+        for persist in writes:
+            if self._journal.write(persist):
+                written = persist.ticket
+        if not written:
+            return False
+        engine, now_ms, more = self._engine, self.clock.now_ms(), self._engine.has_more
+        effects = self._collect_reports(now_ms) if self._has_delayed_reports else []
+        return self._apply_effects(effects + engine.handle_persisted(written, now_ms, more=more))
 
     def _emit(self, event: EngineEvent) -> None:
         self._event_logger.log(event)

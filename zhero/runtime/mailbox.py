@@ -92,16 +92,22 @@ class Mailbox:
             return thread_call
         self.incoming.append(thread_call)
         if not self._is_wakeup_pending:
-            self._is_wakeup_pending = True
             try:
-                loop.call_soon_threadsafe(self._collect)
-            except RuntimeError:  # the loop has been closed since the check above
+                self._is_wakeup_pending = True
+                loop.call_soon_threadsafe(self._collect, thread_call)
+            except BaseException as error:
+                self._is_wakeup_pending = False
+                if not (isinstance(error, RuntimeError) and loop.is_closed()):
+                    # A signal handler has raised. Other threads may have relied on this wakeup.
+                    with contextlib.suppress(RuntimeError):
+                        loop.call_soon_threadsafe(self._collect)
+                    raise
                 self._loop = None
         if self._loop is None:  # `close` may have missed this call, and the loop may never run again
             self._collect()
         return thread_call
 
-    def _collect(self) -> None:
+    def _collect(self, waking_call: ThreadCall | None = None) -> None:
         self._is_wakeup_pending = False
         thread_calls: list[ThreadCall] = []
         try:
@@ -111,6 +117,8 @@ class Mailbox:
             pass
         if self._loop is None:
             self._refuse(thread_calls)
+        elif thread_calls == [waking_call] and not self._collected:
+            self._handler(thread_calls)
         elif thread_calls:
             self._collected.append(thread_calls)
             # Deliver one iteration later. The wakeup may be older than some of these calls, and whatever their threads

@@ -1,8 +1,11 @@
-"""The task options that apply only to child processes: `grace`, `jobs_per_child` and `child_memory`."""
+"""The task options that apply only to child processes: `grace`, `jobs_per_child`, `child_memory`, `factory`."""
 
 from __future__ import annotations
 
+import inspect
+import json
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from ..core.limits import MIB
@@ -10,7 +13,7 @@ from ..errors import TaskInvalid
 from ..runtime.execution.handlers import ChildOptions
 from ..settings.sizes import parse_size
 
-NAMES = ("grace", "jobs_per_child", "child_memory")
+NAMES = ("grace", "jobs_per_child", "child_memory", "factory")
 
 
 def parse_job_count(value: object) -> int | None:
@@ -30,6 +33,26 @@ def parse_memory(value: object) -> int | None:
     if size < MIB:
         raise ValueError('the size must be at least 1 MiB, and a number means bytes: write a size such as "512MiB"')
     return size
+
+
+def parse_factory(value: Any) -> str | None:
+    """Convert the option `factory` to the form of `TaskSource.finder`. Raise `ValueError` if it is invalid."""
+    if value is None:
+        return None
+    call: Any = partial(value) if callable(value) else None  # This also flattens a `partial`.
+    if (
+        call is None
+        or not inspect.isfunction(call.func)
+        or not call.func.__qualname__.isidentifier()
+        or call.func.__module__ == "__main__"
+        or call.keywords
+        or not all(isinstance(argument, str) for argument in call.args)
+    ):
+        raise ValueError(
+            "expected a function at the top level of an importable module, or a `functools.partial` of such a "
+            "function with positional string arguments"
+        )
+    return json.dumps([call.func.__module__, call.func.__name__, *call.args])
 
 
 def from_values(values: Mapping[str, Any], label: str) -> ChildOptions:

@@ -95,6 +95,7 @@ class TaskOptions(TypedDict, total=False):
     grace: float | timedelta
     jobs_per_child: int | None
     child_memory: int | str | None
+    factory: Callable[[str], Task] | None
     result_ttl: float | timedelta
     reenqueue_on_error: bool
     history: bool

@@ -382,7 +382,8 @@ class TaskInternals:
                     f"{label}: the function cannot take the parameter `api` (the node), because a child process has "
                     "no node; remove `api`, or use another executor"
                 )
-            if "<" in getattr(self._declaration, "__qualname__", "<") or inspect.ismethod(self._declaration):
+            is_local = "<" in getattr(self._declaration, "__qualname__", "<") or inspect.ismethod(self._declaration)
+            if is_local and not self._definition.factory:
                 raise TaskInvalid(
                     f"{label}: a child process must import the task but cannot; define the task's function at the top "
                     "level of a module"
@@ -458,6 +459,9 @@ class TaskInternals:
     def _source(self) -> TaskSource:
         """Return the module name and attribute name that a child process uses to import this task."""
         module = sys.modules.get(self._declaration.__module__)
+        if self._definition.factory:
+            path = getattr(module, "__file__", None)
+            return TaskSource(self._declaration.__module__, path, "", self.name, self._definition.factory)
         task = self if self._instance is None else self._instance
         names = [name for name, value in vars(module).items() if value is task] if module is not None else []
         is_bound_method = inspect.ismethod(self._function) and not isinstance(self._declaration, type)

@@ -42,6 +42,7 @@ from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import Bug, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, TaskInvalid, ZheroError
 from ..history import queries as history_queries
+from ..runtime.blocking import run_without_loop, running_loop
 from ..runtime.execution.context import RUNNING
 from ..views.finished import finished_view
 from ..views.models import JobView
@@ -117,11 +118,16 @@ class Channel(ABC):
         """Block the calling thread until the future completes, and return its result."""
         return future.result(timeout)
 
-    def run_sync(self, question: Coroutine[Any, Any, R]) -> R:
+    def run_sync(self, question: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
         """Run a coroutine that uses this node or client, block until it has finished, and return its result.
 
         Call this method only in a thread that has no running event loop.
+
+        Args:
+            needs_loop: Whether the coroutine waits for anything but `ask`, such as a timer or concurrent requests.
         """
+        if not needs_loop:
+            return run_without_loop(question)
         loop = asyncio.new_event_loop()  # `asyncio.run` would unset a loop that the thread may have set
         try:
             return loop.run_until_complete(question)
@@ -776,9 +782,7 @@ class Job(Generic[R_co]):
 
 def require_no_event_loop(operation: str, hint: str) -> None:
     """Raise `NotRunning` if an event loop is running in this thread, because `operation` would block it."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
+    if running_loop() is None:
         return
     raise NotRunning(
         f"{operation} would block the event loop of this thread, and the job may need that loop in order to run: {hint}"

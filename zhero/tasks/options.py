@@ -60,8 +60,23 @@ _MAYBE_SECONDS = frozenset((15, 30, 120, 180, 240, 300, 600, 900, 1200))
 """Values of the `frequency` option (in milliseconds) that cause a warning, because the user may have meant seconds."""
 _SPECIAL_SPELLINGS = {"to_announce": "announce"}
 # These entries override the search for the most similar name, which would suggest the wrong option.
-_PREFERRED_SUGGESTIONS = {"retry": "retries"}
-"""A map from a common misspelling of an option to the option name that the error message suggests instead."""
+_PREFERRED_SUGGESTIONS = {
+    "retry": "retries",
+    "max_retries": "retries",
+    "time_limit": "timeout",
+    "soft_time_limit": "timeout",
+    "rate_limit": "rate",
+    "acks_late": "delivery",
+    "autoretry_for": "retry_on",
+    "retry_backoff": "backoff",
+    "default_retry_delay": "backoff",
+    "max_tasks_per_child": "jobs_per_child",
+    "max_memory_per_child": "child_memory",
+    "countdown": "run_in",
+    "eta": "run_at",
+    "task_id": "id",
+}
+"""The option that an error message suggests for a common misspelling, or for the name that Celery uses."""
 NEWER_THAN_TASK_CLASSES = ("history", "queue", "expires", "on_failure")
 """The options whose names a task class of zhero 0.2.0 could use for its own attributes and methods."""
 # Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
@@ -87,6 +102,7 @@ class TaskDefinition:
         middleware: The task's own middleware.
         child: The options for child processes.
         on_failure: The task that handles this task's failures, or None.
+        factory: How a child process creates the task, as in `TaskSource.finder`.
     """
 
     spec: TaskSpec
@@ -100,6 +116,7 @@ class TaskDefinition:
     middleware: tuple[MiddlewareLike, ...] = ()
     child: ChildOptions = dataclass_field(default_factory=ChildOptions)
     on_failure: Any = None
+    factory: str = ""
 
 
 # --- durations and timestamps -----------------------------------------------------------------------------------------
@@ -398,6 +415,7 @@ _PARSERS: dict[str, Callable[[object], Any]] = {
     "grace": duration_ms,
     "jobs_per_child": child_options.parse_job_count,
     "child_memory": child_options.parse_memory,
+    "factory": child_options.parse_factory,
     "result_ttl": duration_ms,
     "reenqueue_on_error": flag,
     "history": flag,
@@ -451,7 +469,8 @@ def normalize_names(fields: Mapping[str, object], known: Iterable[str], kind: st
     for key, value in cast("Mapping[object, object]", fields).items():
         canonical = canonical_name(key) if isinstance(key, str) else ""
         if canonical not in known:
-            suggestion = _PREFERRED_SUGGESTIONS.get(canonical) or closest_match(canonical, known)
+            preferred = _PREFERRED_SUGGESTIONS.get(canonical)
+            suggestion = preferred if preferred in known else closest_match(canonical, known)
             hint = f"did you mean {suggestion}?" if suggestion else f"expected one of {', '.join(known)}"
             raise ValueError(f"unknown {kind} {key!r}; {hint}")
         if canonical in found:
@@ -538,6 +557,7 @@ def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition
         values.get("middleware", ()),
         child=child_options.from_values(values, label),
         on_failure=failure_task,
+        factory=values.get("factory") or "",
     )
 
 

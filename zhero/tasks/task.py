@@ -14,7 +14,7 @@ Type checkers derive the parameter types and the result type of `enqueue` from t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta, tzinfo
 from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
@@ -106,6 +106,8 @@ class Task(TaskInternals):
         jobs_per_child: The number of this task's jobs after which a child process is replaced. None means no limit.
         child_memory: The resident memory above which a child process is replaced after a job of this task, in bytes or
             as a size such as "1GiB". None means no limit.
+        factory: For a task that is created at run time, a function that a child process calls with the task's name to
+            get the task. It can be a `functools.partial` with string arguments.
         result_ttl: How long the result of a finished job stays available.
         reenqueue_on_error: Whether a periodic task stays scheduled after a failed run.
         history: Whether finished jobs are written to the history file. If not, they are known for `result_ttl`.
@@ -152,6 +154,7 @@ class Task(TaskInternals):
     grace: float | timedelta = 5
     jobs_per_child: int | None = None
     child_memory: int | str | None = None
+    factory: Callable[[str], Task] | None = None
     result_ttl: float | timedelta = 60
     reenqueue_on_error: bool = True
     history: bool = True

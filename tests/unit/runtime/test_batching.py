@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import Accepted, Answer, Enqueue, Refusal, Refused
+from zhero.core.schema.merged_enqueues import MERGED_JOBS_MAX_COUNT
+from zhero.core.schema.requests import Accepted, Answer, Enqueue, EnqueueResults, JobOverrides, Refusal, Refused
 from zhero.runtime.batching import (
-    JOBS_MAX_COUNT,
     PARAMS_MAX_BYTES,
+    PER_JOB_FIELDS,
     SHARED_FIELDS,
     UNBATCHABLE_FIELDS,
     Batcher,
@@ -28,10 +29,10 @@ def call(job: int, task: str = "t", params: bytes = b"\x80", priority: int | Non
 
 
 def make_batches(
-    *calls: Enqueue, resubmit: Callable[[Enqueue, Waiter], None] | None = None
+    *calls: Enqueue, resubmit: Callable[[Enqueue, Waiter], None] | None = None, now_ms: Callable[[], int] = int
 ) -> tuple[list[EnqueueBatch], list[Waiter]]:
     """Batch the calls, and return the batches and each call's future."""
-    batcher = Batcher(resubmit or (lambda call, waiter: None))
+    batcher = Batcher(resubmit or (lambda call, waiter: None), now_ms)
     waiters: list[Waiter] = [asyncio.get_running_loop().create_future() for _ in calls]
     for enqueue, waiter in zip(calls, waiters, strict=True):
         batcher.add(batch_key(enqueue), enqueue, waiter)
@@ -44,8 +45,8 @@ def make_batches(
 def test_enqueue_calls_with_the_same_task_and_options_share_a_batch() -> None:
     async def main() -> None:
         (one, other, urgent), waiters = make_batches(call(1), call(2, "u"), call(3), call(4, priority=5))
-        assert [job for job, _ in one.call.jobs] == [1, 3]
-        assert (other.call.task, urgent.call.priority) == ("u", 5)
+        assert [job for job, _ in one.build_call().jobs] == [1, 3]
+        assert (other.build_call().task, urgent.build_call().priority) == ("u", 5)
         waiters[0].cancel()
         one.set_result(Accepted([JobId(1), JobId(3)]))
         assert waiters[2].result() == Accepted([JobId(3)])
@@ -58,7 +59,7 @@ def test_calls_with_different_headers_use_separate_batches() -> None:
     async def main() -> None:
         traced = [replace(call(number), carried=(("trace", trace),)) for number, trace in enumerate("aab")]
         batches, _ = make_batches(call(9), *traced)
-        assert [(item.call.carried, len(item.call.jobs)) for item in batches] == [
+        assert [(item.build_call().carried, len(item.calls)) for item in batches] == [
             ((), 1),
             ((("trace", "a"),), 2),
             ((("trace", "b"),), 1),
@@ -69,8 +70,8 @@ def test_calls_with_different_headers_use_separate_batches() -> None:
 
 def test_batch_is_limited_in_count_and_bytes() -> None:
     async def main() -> None:
-        batches, _ = make_batches(*(call(number) for number in range(JOBS_MAX_COUNT + 1)))
-        assert [len(item.call.jobs) for item in batches] == [JOBS_MAX_COUNT, 1]
+        batches, _ = make_batches(*(call(number) for number in range(MERGED_JOBS_MAX_COUNT + 1)))
+        assert [len(item.calls) for item in batches] == [MERGED_JOBS_MAX_COUNT, 1]
         large = b"." * (PARAMS_MAX_BYTES // 2 + 1)
         assert len(make_batches(call(1, params=large), call(2, params=large))[0]) == 2
 
@@ -116,7 +117,9 @@ def test_each_caller_gets_its_own_job_id_when_the_batch_times_out() -> None:
 
 def test_every_enqueue_field_is_classified_as_batchable_or_not_batchable() -> None:
     """A new field must be in one of the lists, or a batch would apply the first call's value to all of its jobs."""
-    assert sorted(item.name for item in fields(Enqueue)) == sorted(["jobs", *SHARED_FIELDS, *UNBATCHABLE_FIELDS])
+    assert sorted(item.name for item in fields(Enqueue)) == sorted(
+        [*PER_JOB_FIELDS, *SHARED_FIELDS, *UNBATCHABLE_FIELDS]
+    )
 
 
 @pytest.mark.parametrize("field", [*SHARED_FIELDS, *UNBATCHABLE_FIELDS])
@@ -132,5 +135,44 @@ def test_adding_a_second_request_to_a_batch_does_not_modify_the_first_request() 
         first = call(1)
         make_batches(first, call(2))
         assert first == call(1)
+
+    asyncio.run(main())
+
+
+def keyed(job: int, task: str = "t") -> Enqueue:
+    return replace(call(job, task), keyed=True, key=f"key-{job}")
+
+
+def test_calls_with_custom_ids_share_a_batch_and_get_separate_answers() -> None:
+    async def main() -> None:
+        (batch,), waiters = make_batches(keyed(1), keyed(2), keyed(3))
+        assert batch.build_call().merged == JobOverrides(["key-1", "key-2", "key-3"], [])
+        full = Refused(Refusal.QUEUE_FULL, "")
+        batch.set_result(EnqueueResults([JobId(1), JobId(2), JobId(3)], [1], [(2, full)]))
+        assert [waiter.result() for waiter in waiters] == [Accepted([JobId(1)]), Accepted([JobId(2)], True), full]
+
+    asyncio.run(main())
+
+
+def test_delay_counts_from_the_call_and_is_never_too_short() -> None:
+    async def main() -> None:
+        resubmitted: list[int] = []
+        times_ms = iter([1_000, 1_030, 1_050, 1_050, 1_061, 1_061, 1_061])
+        (batch,), _ = make_batches(
+            *(replace(call(job), delay_ms=delay_ms) for job, delay_ms in ((1, 20), (2, 100), (3, 100))),
+            resubmit=lambda call, waiter: resubmitted.append(call.delay_ms),
+            now_ms=times_ms.__next__,
+        )
+        assert batch.build_call().merged == JobOverrides([], [1, 81, 100])
+        batch.set_result(Refused(Refusal.PARAMS_INVALID, ""))
+        assert resubmitted == [1, 70, 90]
+
+    asyncio.run(main())
+
+
+def test_call_does_not_overtake_a_call_of_its_task_with_a_custom_id() -> None:
+    async def main() -> None:
+        batches, _ = make_batches(call(1), keyed(2), keyed(3, "u"), keyed(4), call(5), keyed(6), keyed(7, "u"))
+        assert [[job for job, _ in batch.build_call().jobs] for batch in batches] == [[1], [2, 4], [3, 7], [5], [6]]
 
     asyncio.run(main())

@@ -8,6 +8,7 @@ import pytest
 
 from zhero.core.schema.effects import Reply
 from zhero.core.schema.ids import JobId
+from zhero.core.schema.merged_enqueues import merge_calls
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, AwaitResult, Call, Enqueue
 from zhero.errors import Bug, NotRunning
@@ -20,7 +21,7 @@ class FakeEngine:
     def __init__(self) -> None:
         self.calls: dict[int, Call] = {}
         self.abandoned: list[int] = []
-        self.callers = Callers(self._put, lambda: None, self.abandoned.append, lambda: NotRunning("stopped"))
+        self.callers = Callers(self._put, lambda: None, self.abandoned.append, lambda: NotRunning("stopped"), int)
         self.callers.open()
         self.submit_threadsafe = self.callers.mailbox.put
 
@@ -34,6 +35,10 @@ def enqueue(*jobs: int, task: str = "t") -> Enqueue:
     return Enqueue(task, [(JobId(job), NO_PARAMS) for job in jobs])
 
 
+def merged(*jobs: int) -> Enqueue:
+    return merge_calls([*map(enqueue, jobs)], [])
+
+
 async def yield_to_loop(count: int = 3) -> None:
     for _ in range(count):
         await asyncio.sleep(0)
@@ -45,7 +50,7 @@ def test_consecutive_enqueue_calls_from_threads_are_batched() -> None:
         others: list[Call] = [enqueue(3, task="u"), enqueue(4), AwaitResult(JobId(4)), enqueue(5)]
         first, second, *_ = map(engine.submit_threadsafe, [enqueue(1), enqueue(2), *others])
         await yield_to_loop()
-        assert [*engine.calls.values()] == [enqueue(1, 2), *others]
+        assert [*engine.calls.values()] == [merged(1, 2), *others]
         first.cancel()
         engine.callers.on_reply(Reply(1, Accepted([JobId(1), JobId(2)])))
         assert second.result(0) == Accepted([JobId(2)])
@@ -122,12 +127,31 @@ def test_many_concurrent_callers_are_batched_in_order() -> None:
         def wake() -> None:
             loop.call_soon(callers.on_loop_iteration)
 
-        callers = Callers(put, wake, lambda ref: None, lambda: NotRunning("stopped"))
+        callers = Callers(put, wake, lambda ref: None, lambda: NotRunning("stopped"), int)
         callers.open()
         alone = [enqueue(9)] * (CALLS_PER_ITERATION + 1)
         await asyncio.gather(*map(callers.ask, [*alone, enqueue(1), enqueue(2), enqueue(3, task="u"), enqueue(4)]))
-        assert calls == [*alone, enqueue(1, 2), enqueue(3, task="u"), enqueue(4)]
+        assert calls == [*alone, merged(1, 2), enqueue(3, task="u"), enqueue(4)]
         with pytest.raises(StopIteration):  # a single caller is answered without suspending
             callers.ask(enqueue(5)).send(None)
+
+    asyncio.run(main())
+
+
+def test_callers_of_one_batch_share_the_next_batch_too() -> None:
+    async def main() -> None:
+        engine = FakeEngine()
+
+        async def caller(*jobs: int) -> None:
+            for job in jobs:
+                await engine.callers.ask(enqueue(job))
+
+        running = asyncio.gather(caller(1), caller(2, 4), caller(3, 5))
+        for ref, jobs in enumerate(([1], [2, 3], [4, 5]), 1):
+            await yield_to_loop()
+            engine.callers.on_loop_iteration()
+            engine.callers.on_reply(Reply(ref, Accepted([*map(JobId, jobs)])))
+        await running
+        assert [*engine.calls.values()] == [enqueue(1), merged(2, 3), merged(4, 5)]
 
     asyncio.run(main())

@@ -254,6 +254,7 @@ def test_periodic_task_can_use_at_most_once_delivery() -> None:
         ("grace", [-1, None, "5"]),
         ("jobs_per_child", [0, True, 1.5]),
         ("child_memory", ["big", 512, True]),
+        ("factory", ["text", 1]),
         ("result_ttl", [-1, "60", None, True]),
         ("reenqueue_on_error", [None, 1]),
         ("history", [None, 1]),

@@ -11,7 +11,7 @@ import concurrent.futures
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any
 
 from ...codec.values import decode, encode
@@ -26,7 +26,7 @@ from ...views.redaction import Redactor
 from ..cron import in_zone
 from .attempt_notes import AttemptNotes
 from .progress import parse_progress
-from .results import Raised, decode_params
+from .results import Raised, decode_params, delay_to_ms
 
 
 class RunningJob:
@@ -91,6 +91,10 @@ SaveCallback = Callable[[RunningJob, bytes], "concurrent.futures.Future[str]"]
 
 The callback returns a future, which resolves to "" on success and otherwise to an error message.
 """
+
+
+TimeoutCallback = Callable[[RunningJob, int], None]
+"""A callback that makes a running job time out after a number of milliseconds. Calls can come from any thread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,6 +234,24 @@ class Context:
             raise TypeError(f"interrupt_with takes a function that returns an exception, not {convert!r}")
         INTERRUPT_WITH.set(convert)
 
+    def set_timeout(self, timeout: float | timedelta) -> None:
+        """Make this run time out `timeout` from now, in place of the task's `timeout` option.
+
+        Use this if the time limit depends on the job's arguments. The call has no effect in `task.run()`.
+
+        Args:
+            timeout: The remaining time, in seconds or as a `timedelta`.
+
+        Raises:
+            ParamsInvalid: `timeout` is not a duration between 0 and ten years.
+        """
+        try:
+            timeout_ms = delay_to_ms(timeout)
+        except ValueError:
+            raise ParamsInvalid(f"timeout={timeout!r}: expected seconds or a timedelta, from 0 to ten years") from None
+        if (on_timeout := ON_TIMEOUT.get(None)) is not None:
+            on_timeout(self._running, timeout_ms)
+
     @property
     def saved(self) -> Any:
         """The latest checkpoint that this run or an earlier run of the job saved, or None if there is none."""
@@ -298,6 +320,8 @@ ON_PROGRESS: ContextVar[ProgressCallback] = ContextVar("zhero_report")
 """The callback that receives the current job's progress."""
 ON_SAVE: ContextVar[SaveCallback] = ContextVar("zhero_keep")
 """The callback that stores the current job's checkpoints."""
+ON_TIMEOUT: ContextVar[TimeoutCallback] = ContextVar("zhero_timeout")
+"""The callback that changes the current job's timeout."""
 INTERRUPT_WITH: ContextVar[Callable[[Interrupted], BaseException | None]] = ContextVar("zhero_interrupt_with")
 """The function that the current job has passed to `Context.interrupt_with`. If it returns None, nothing is raised."""
 # `RUNNING` is set only for jobs that occupy a worker slot, and a direct call occupies none.

@@ -8,7 +8,7 @@ To stop a run early, the executor cancels the worker's asyncio task and with it 
 `overdue.py` decides what happens when it exceeds its timeout.
 
 The executor reports jobs to the driver through the lists `started` and `finished`. Every submitted run is reported as
-finished exactly once, unless the executor is closed first.
+finished exactly once, unless the executor is closed first or the driver takes the run back with `take_delayed`.
 """
 
 from __future__ import annotations
@@ -23,8 +23,7 @@ import threading
 import time
 import types
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
+from collections.abc import Callable, Generator, Mapping
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -49,26 +48,32 @@ from ...views.failure_reports import report_run
 from ...views.log import printable
 from ..cron import format_timestamp
 from . import stacks
+from .active_run import ActiveRun
 from .caller_thread import CallerThread
 from .children.connection import WITHDRAWN
 from .children.pool import ProcessPool
-from .context import ON_PROGRESS, ON_SAVE, PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save
+from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, PROGRESS_INTERVAL_S, RUNNING, RunningJob, pending_save
 from .coroutines import CoroutineRunner, Suspended
 from .handlers import Handler
+from .job_waits import JobWaits
 from .overdue import OverdueThreads
 from .redaction import redact_progress
 from .results import CallResult, Raised, ResultOrAwaitable, call_task, result_from_exception
-from .slots import SlotHolder, Slots
+from .slots import Slots
 from .threads import JobThreadPool
 from .worker_task import WorkerTask
 
-SHORT_JOB_S = 0.001
-"""Jobs count as short if their mean run time is below this value. The executor prefetches short jobs in batches."""
-PREFETCH_PER_WORKER = 32
-"""Number of jobs that are requested in advance for each worker slot while jobs are short."""
-PREFETCH_PER_WORKER_MAX = 128
-PREFETCH_TARGET_S = 0.004
-"""Approximate amount of work, in seconds of run time, that a node fetches in advance for each worker slot."""
+QUEUE_CHECK_S = 0.1
+"""Interval at which the executor looks for prefetched jobs that have waited since the previous check.
+
+Such jobs go back to their primaries, because the jobs before them take longer than expected.
+"""
+OVERRUN_S = 0.01
+"""A running job overruns if it takes this much longer than twice the mean run time."""
+REPORT_DELAY_S = 0.004
+"""Time for which a pool that has enough prefetched jobs collects its reports, so that they share one driver step."""
+CROWDED_COUNT = 32
+"""Number of running coroutines from which their reports are collected, although the next job could block the loop."""
 BURST_S = 0.001
 """Maximum time that a worker runs coroutine jobs without a break. The worker then yields to the event loop."""
 RUN_TIME_MARGIN = 1.5
@@ -92,42 +97,6 @@ _CANCELLED = Outcome(Status.CANCELLED)
 _BUCKET_BOUNDS_S = [bound_ms / 1000 for bound_ms in DURATION_BUCKETS_MS]
 
 
-class _ActiveRun(SlotHolder):
-    """The state of one execution of a job, from its start until it is reported as finished.
-
-    Attributes:
-        is_start_reported: Whether the job has been added to `Executor.started`.
-        deadline: The `time.monotonic` time at which the job times out or is cancelled again, or None.
-    """
-
-    __slots__ = ("deadline", "handler", "is_start_reported", "started_at", "worker")
-
-    def __init__(
-        self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], slots: Slots, started_at: float
-    ) -> None:
-        # Calling super().__init__ would add a tenth to the cost of a job that does nothing.
-        self.run = run
-        self.node = node
-        self.zone = handler.zone
-        self.sensitive = handler.sensitive_in(run) if run.header.sensitive else handler.sensitive
-        self.reported = self.interrupted = False
-        self.stop = self.notes = None
-        self.slots = slots
-        self.has_slot = True
-        self.wait_count = 0
-        self.is_finished = False
-        self.handler = handler
-        self.worker = worker
-        self.started_at = started_at
-        self.is_start_reported = False
-        self.deadline: float | None = None
-        self.code = None
-
-    @property
-    def is_last_attempt(self) -> bool:
-        return not self.handler.has_retries_left(self.run)
-
-
 class Executor:
     """The component that runs task code. Call its methods on the event loop, unless their docstrings say otherwise.
 
@@ -139,6 +108,7 @@ class Executor:
         wake: Notifies the driver of new reports. It is not called again until the driver has fetched the reports.
         step_driver: Makes the driver fetch the reports immediately. The driver may submit new jobs during this call.
             Defaults to `wake`.
+        delay_start_report: Returns True if the driver will soon fetch a new start report without being notified.
         node: The value of `zhero.current().node` in jobs.
         rng: The random generator for the jitter of retry delays.
         result_max_bytes: The size limit of an encoded result.
@@ -155,6 +125,7 @@ class Executor:
         logger: logging.Logger,
         result_max_bytes: int = MIB,
         step_driver: Callable[[], None] | None = None,
+        delay_start_report: Callable[[], bool] = lambda: False,
     ) -> None:
         # When nothing else is running, a worker calls the driver's step directly, before a job (`offer_step`) and after
         # the job. That halves the loop iterations for a single job. Invariant: while `owes_step` is set, a worker is
@@ -163,6 +134,7 @@ class Executor:
         self._deadline = math.inf  # end of a drain, if unstarted jobs can wait for the next start
         self._drain_s = 0.0
         self._step_driver = step_driver or wake
+        self._delay_start_report = delay_start_report
         self._stepping: Slots | None = (
             None  # the pool of a worker that is inside `step_driver`, and takes its first run
         )
@@ -179,30 +151,34 @@ class Executor:
         self._log = logger
         self._result_max_bytes = result_max_bytes
         self._start_by: dict[JobId, float] = {}  # the `time.monotonic` deadlines of the queued jobs that expire
-        self._active: dict[JobId, _ActiveRun] = {}
+        self._active: dict[JobId, ActiveRun] = {}
         self.running_jobs = self._active.keys()
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_wake_pending = False
         self._progress: dict[JobId, tuple[RunningJob, Progress]] = {}  # updates not yet taken; written by any thread
         self._progress_lock = threading.Lock()
         self.has_progress = False
+        self._woken_at = 0.0  # when the oldest report that the driver has not fetched was made
+        self._report_timer: asyncio.TimerHandle | None = None
+        self._queue_timer: asyncio.Handle | None = None
+        self._last_queued: dict[Slots, Run] = {}  # the end of each pool's queue at the last check
+        self.delayed_pools: list[Slots] = []  # the pools whose queued jobs have waited too long
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        # Threads whose jobs are waiting to get a slot back.
-        self._resuming_threads: set[concurrent.futures.Future[None]] = set()
-        self._resume_tasks: set[asyncio.Task[None]] = set()  # the tasks that acquire those slots
         self._force_timer: asyncio.TimerHandle | None = None
         self._closing = False
-        self._closed = False
+        self._waits = JobWaits(self._active)
+        self.waiting, self.waiting_sync = self._waits.waiting, self._waits.waiting_sync
 
     def open(self) -> None:
         """Prepare the executor to run jobs on the current event loop. Jobs inherit the caller's context variables."""
         self._loop = asyncio.get_running_loop()
         self._node_task = asyncio.current_task()
-        self._thread_id = threading.get_ident()
+        self._waits.open()
         self._context = copy_context()
         self._context.run(ON_PROGRESS.set, self._on_progress)
         self._context.run(ON_SAVE.set, self._save_checkpoint)
+        self._context.run(ON_TIMEOUT.set, self._on_timeout)
         self._pools = {
             name: Slots(self._loop, count, self._start_worker, self._wake) for name, count in self._pool_sizes.items()
         }
@@ -220,17 +196,15 @@ class Executor:
 
     async def close(self) -> None:
         """Cancel coroutines, kill child processes and abandon busy threads. Their jobs are not reported as finished."""
-        self._closing = True
-        for timer in (self._timer, self._force_timer):
+        self._closing = self._waits.is_closing = True
+        for timer in (self._timer, self._force_timer, self._queue_timer, self._report_timer):
             if timer is not None:
                 timer.cancel()
         if not self._loop.is_closed():  # coroutines on a closed loop never resume
             await self._cancel_handlers()
         self._threads.close()
         await self._processes.close()
-        self._closed = True
-        for resumed in list(self._resuming_threads):
-            _unblock_thread(resumed)
+        self._waits.close()
 
     async def _cancel_handlers(self) -> None:
         for slots in self._pools.values():
@@ -245,10 +219,7 @@ class Executor:
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks, timeout=CANCEL_RETRY_S)
-        for task in self._resume_tasks:
-            task.cancel()
-        if self._resume_tasks:
-            await asyncio.wait(self._resume_tasks)
+        await self._waits.cancel_resumptions()
 
     def _enable_force_close(self) -> None:
         """Make the next cancellation close a job's coroutine by force, and log which jobs are still running.
@@ -268,6 +239,10 @@ class Executor:
         for run in runs:
             slots = self._pools[run.pool]
             slots.queue.append(run)
+            prefetch = slots.prefetch
+            prefetch.submitted_count += 1
+            if prefetch.submitted_count > prefetch.probe_count:
+                prefetch.end_probe(time.monotonic())
             if run.expires_in_ms is not None:
                 self._start_by[run.job] = time.monotonic() + run.expires_in_ms / 1000
             if slots is self._stepping:
@@ -275,7 +250,36 @@ class Executor:
             elif slots.free:
                 starts_job = True
                 slots.activate_worker()
+            elif self._queue_timer is None:
+                self._queue_timer = self._loop.call_soon(self._check_queues)
         return starts_job
+
+    def _check_queues(self) -> None:
+        """Notify the driver of the pools in which a job has been waiting for a slot since the last check."""
+        previous = self._last_queued
+        self._last_queued = {slots: slots.queue[-1] for slots in self._pools.values() if slots.queue}
+        self._queue_timer = self._loop.call_later(QUEUE_CHECK_S, self._check_queues) if self._last_queued else None
+        self.delayed_pools = [slots for slots, last in previous.items() if any(run is last for run in slots.queue)]
+        if self.delayed_pools:
+            self._wake()
+
+    def take_delayed(self, can_return: Callable[[JobId], bool]) -> list[JobId]:
+        """Remove and return the queued jobs that `delayed_pools` no longer want, if `can_return` accepts them.
+
+        Call `capacities` first. These jobs are not reported as finished.
+        """
+        jobs: list[JobId] = []
+        for slots in self.delayed_pools:
+            runs, wanted_count = list(slots.queue), slots.free + slots.prefetch.count
+            slots.queue.clear()
+            for position, run in enumerate(runs):
+                if position >= wanted_count and can_return(run.job):
+                    jobs.append(run.job)
+                    self._start_by.pop(run.job, None)
+                else:
+                    slots.queue.append(run)
+        self.delayed_pools = []
+        return jobs
 
     def finish_within(self, drain_s: float) -> None:
         """From now on, start only those jobs that are likely to finish within the next `drain_s` seconds."""
@@ -395,16 +399,25 @@ class Executor:
         return True
 
     def restart_children(self) -> None:
-        """Replace the child processes after a code reload. A busy child process finishes its current job first."""
+        """Prepare new child processes for the current tasks. A busy child process finishes its current job first."""
         self._processes.restart_children()
+        if any(self._pool_sizes.values()):
+            self._processes.start_server()
+
+    def unreported_jobs(self) -> set[JobId]:
+        """Return the ids of the jobs whose start or result the driver has not fetched yet."""
+        return {*self.started, *(report.job for report in self.finished)}
 
     def take_started(self) -> list[JobId]:
         """Return the ids of the jobs that have started since the last call of this method.
 
-        A coroutine job that succeeded without ever yielding to the event loop is not included. A job in a child
-        process starts when the child has imported the task.
+        A job that has already succeeded is not included, because its result implies the start. A job in a child process
+        starts when the child has imported the task.
         """
         taken, self.started = self.started, []
+        if self.finished:
+            succeeded = {report.job for report in self.finished if report.outcome.status is Status.SUCCEEDED}
+            taken = [job for job in taken if job not in succeeded]
         self._is_wake_pending = False
         return taken
 
@@ -461,8 +474,19 @@ class Executor:
     def capacities(self) -> list[tuple[str, int, int]]:
         """Return each pool's name, how many unfinished jobs it accepts now, and how many of these are prefetched."""
         capacities: list[tuple[str, int, int]] = []
+        freed_at, self._woken_at = self._woken_at, 0.0
         for name, slots in self._named_pools:
-            ahead = self._prefetch_count(slots) if slots.mean_s < SHORT_JOB_S and not slots.off_loop_count else 0
+            prefetch = slots.prefetch
+            if prefetch.ended_count < prefetch.submitted_count:  # otherwise the pool has been idle since the last call
+                now = time.monotonic()
+                prefetch.update(
+                    slots.active_count + (len(slots.queue) if slots.queue else 0),
+                    freed_at or now,
+                    now,
+                    is_stalled=slots.active_count > slots.count // 4 and self._is_stalled(slots, now),
+                    is_on_loop=not slots.off_loop_count,
+                )
+            ahead = prefetch.count
             capacities += [(name, slots.count + slots.waiting_count + ahead, ahead)]
         return capacities
 
@@ -471,17 +495,21 @@ class Executor:
         """The number of running jobs that are waiting for another job's result."""
         return sum([slots.waiting_count for slots in self._pools.values()])
 
-    def _prefetch_count(self, slots: Slots) -> int:
-        """Return how many jobs a pool with short jobs should request in advance, beyond one job for each slot."""
-        for oldest in self._active.values() if self._active else ():
-            if oldest.slots is slots:
-                if time.monotonic() - oldest.started_at >= SHORT_JOB_S:
-                    return 0
+    def _is_stalled(self, slots: Slots, now: float) -> bool:
+        """Return whether more than a quarter of a pool's slots have a job that overruns."""
+        started_by, count = now - 2 * slots.prefetch.mean_s - OVERRUN_S, 0
+        for active in self._active.values():  # oldest first
+            if active.taken_at > started_by:
                 break
-        window = PREFETCH_PER_WORKER
-        while window < PREFETCH_PER_WORKER_MAX and 2 * window * slots.mean_s < PREFETCH_TARGET_S:
-            window *= 2
-        return window * slots.count
+            count += active.slots is slots and active.has_slot
+            if count > slots.count // 4:
+                return True
+        return False
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether a job is waiting for a worker slot."""
+        return any(slots.queue for slots in self._pools.values())
 
     @property
     def is_busy(self) -> bool:
@@ -490,13 +518,12 @@ class Executor:
 
         A job that is waiting for another job's result does not count as running.
         """
-        has_queued = any(slots.queue for slots in self._pools.values())
-        return bool(has_queued or self.started or self.finished) or len(self._active) > self.waiting_count
+        return bool(self.has_queued or self.started or self.finished) or len(self._active) > self.waiting_count
 
     @property
     def is_in_job(self) -> bool:
         """Whether the calling code is a job of this executor, on the loop or in a thread."""
-        return self._current_run() is not None
+        return self._waits.current_run() is not None
 
     def stack(self, job: JobId) -> str:
         """Return the current stack trace of a job, or "" if it is not running here."""
@@ -538,7 +565,7 @@ class Executor:
     async def _work(self, slots: Slots) -> None:
         worker = asyncio.current_task()
         assert isinstance(worker, WorkerTask)
-        queue, monotonic = slots.queue, time.monotonic
+        queue, prefetch, monotonic = slots.queue, slots.prefetch, time.monotonic
         last_handler: Handler | None = None  # the handler whose histogram is cached below
         histogram: list[float] = []
         shortest_s, done = _BUCKET_BOUNDS_S[0], Disposition.DONE
@@ -581,7 +608,10 @@ class Executor:
                     continue
                 if run.header.carried and self._skip_if_late(run):
                     continue
-                active = self._active[run.job] = _ActiveRun(run, self._node, handler, worker, slots, now)
+                active = self._active[run.job] = ActiveRun(run, self._node, handler, worker, slots, now)
+                slots.active_count += 1
+                if handler.is_exclusive or run.header.once or run.header.limits:
+                    prefetch.urgent_at = now
                 if handler.timeout_ms is not None and handler.mode != "process":  # see `_try_begin_in_child`
                     active.deadline = now + handler.timeout_ms / 1000
                     self._arm_timer(active.deadline)
@@ -607,6 +637,7 @@ class Executor:
                     result = result_from_exception(error)
                 finally:
                     del self._active[run.job]
+                    slots.active_count -= 1
                     active.is_finished = True
                     if not active.has_slot:
                         has_slot = slots.finish_run(active)
@@ -615,7 +646,7 @@ class Executor:
                     return  # this worker may have been cancelled, so a new one takes over
                 now = monotonic()
                 elapsed_s = now - active.started_at
-                slots.mean_s += (elapsed_s - slots.mean_s) * _MEAN_WEIGHT
+                prefetch.mean_s += (now - active.taken_at - prefetch.mean_s) * _MEAN_WEIGHT
                 if handler is not last_handler:
                     last_handler, histogram = (
                         handler,
@@ -630,7 +661,11 @@ class Executor:
                     self._is_wake_pending = self.owes_step = True
                 if type(result) is Outcome and result.failure is None and active.stop is None:
                     self.finished.append(RunReport(run.job, run.attempt, done, result))
-                    if not self._is_wake_pending:
+                    if self._is_wake_pending:
+                        pass
+                    elif active.is_start_reported and queue and self._collects_reports(active):
+                        yielded_at = now  # the job has yielded, and no report must go out before the next job
+                    else:
                         self._wake_once()
                 else:
                     self._report_finished(active, result)
@@ -646,7 +681,7 @@ class Executor:
             if has_slot:
                 slots.release()
 
-    async def _run_off_loop(self, active: _ActiveRun, start_by: float | None) -> CallResult:
+    async def _run_off_loop(self, active: ActiveRun, start_by: float | None) -> CallResult:
         """Run a job in a thread or in a child process."""
         run, handler = active.run, active.handler
         active.slots.off_loop_count += 1
@@ -673,7 +708,7 @@ class Executor:
         finally:
             active.slots.off_loop_count -= 1
 
-    def _try_begin_in_child(self, active: _ActiveRun, start_by: float | None) -> bool:
+    def _try_begin_in_child(self, active: ActiveRun, start_by: float | None) -> bool:
         """Start the timeout of a job whose child process is ready. Return False if the job has expired or must stop."""
         now = time.monotonic()
         if active.stop is not None or (start_by is not None and now >= start_by):
@@ -690,18 +725,39 @@ class Executor:
     def _wake_once(self) -> None:
         if not self._is_wake_pending:
             self._is_wake_pending = True
+            self._woken_at = self._woken_at or time.monotonic()
             self._wake()
 
-    def _report_started(self, active: _ActiveRun) -> None:
+    def _report_started(self, active: ActiveRun) -> None:
         active.is_start_reported = True
         self.started.append(active.run.job)
-        self._wake_once()
+        if not (self._is_wake_pending or self._collects_reports(active) or self._delay_start_report()):
+            self._wake_once()
+
+    def _collects_reports(self, active: ActiveRun) -> bool:
+        """Return whether a job's report can wait for `REPORT_DELAY_S`. If so, wake the driver after that time."""
+        slots = active.slots
+        if not slots.queue or not 0 < slots.prefetch.count < 2 * len(slots.queue):
+            return False  # the pool needs more jobs now
+        # A coroutine that blocks the loop would hold the report back. Among many coroutines, any of them could do that.
+        may_block = active.handler.mode == "async" or slots.queue[0].header.task != active.handler.name
+        if may_block and slots.active_count < CROWDED_COUNT:
+            return False
+        if self._report_timer is None:
+            self._woken_at = self._woken_at or time.monotonic()
+            self._report_timer = self._loop.call_later(REPORT_DELAY_S, self._on_report_timer)
+        return True
+
+    def _on_report_timer(self) -> None:
+        self._report_timer = None
+        if self.started or self.finished:
+            self._wake_once()
 
     def _report_unstarted(self, report: RunReport) -> None:
         self.finished.append(report)
         self._wake_once()
 
-    def _unstarted_report(self, active: _ActiveRun, result: CallResult) -> RunReport | None:
+    def _unstarted_report(self, active: ActiveRun, result: CallResult) -> RunReport | None:
         """Return the report for a job that was stopped or expired while its child process was starting, or None."""
         run = active.run
         if active.is_start_reported:
@@ -739,7 +795,7 @@ class Executor:
         self.finished.append(finished)
         self._wake_once()
 
-    def _report_finished(self, active: _ActiveRun, result: CallResult) -> None:
+    def _report_finished(self, active: ActiveRun, result: CallResult) -> None:
         run, stop = active.run, active.stop
         if active.interrupted or (stop is None and self._is_cancelled_with_loop(result)):
             # Whatever it returned or raised, it was not allowed to finish.
@@ -749,7 +805,7 @@ class Executor:
             finished = active.handler.decide_disposition(run, result, stop, self._rng)
         step = run.header.step
         is_needed = step is not None and step.is_result_used  # Without its result, such a step fails on its primary.
-        if finished.disposition is Disposition.DONE and finished.outcome.failure is not None and not is_needed:
+        if finished.outcome.status is Status.SUCCEEDED and finished.outcome.failure is not None and not is_needed:
             self._log.warning(
                 "! %s succeeded, but its result was dropped: %s",
                 _describe_job(run),
@@ -779,6 +835,20 @@ class Executor:
         self._timer_at = at
         self._timer = self._loop.call_later(max(0.0, at - time.monotonic()), self._check_deadlines)
 
+    def _on_timeout(self, running: RunningJob, timeout_ms: int) -> None:
+        """Replace the timeout of a running job. Implements `TimeoutCallback`."""
+        deadline = time.monotonic() + timeout_ms / 1000
+
+        def apply() -> None:
+            active = self._active.get(running.run.job)
+            if active is not None and active is running and active.stop is None:
+                active.handler = replace(active.handler, timeout_ms=timeout_ms)
+                active.deadline = deadline
+                self._arm_timer(deadline)
+
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(apply)
+
     def _check_deadlines(self) -> None:
         """Cancel the runs whose deadline has passed, and set the timer for the next deadline."""
         self._timer = None
@@ -795,7 +865,7 @@ class Executor:
         if earliest < math.inf:
             self._arm_timer(earliest)
 
-    def _stop_overdue(self, active: _ActiveRun) -> float | None:
+    def _stop_overdue(self, active: ActiveRun) -> float | None:
         """Stop a run whose deadline has passed. Return the `time.monotonic` time at which to try again, or None."""
         is_exiting = self._force_timer is not None
         if active.handler.mode != "thread" or is_exiting:
@@ -809,7 +879,7 @@ class Executor:
                 active.deadline = time.monotonic() + CANCEL_RETRY_S
         return active.deadline
 
-    def _cancel_worker(self, active: _ActiveRun) -> float:
+    def _cancel_worker(self, active: ActiveRun) -> float:
         """Cancel the worker coroutine that executes a job, or interrupt the job in its child process.
 
         Return the `time.monotonic` time at which to repeat the cancellation if the job is still running.
@@ -822,83 +892,12 @@ class Executor:
     def _describe_active_jobs(self) -> str:
         return ", ".join(_describe_job(active.run) for active in self._active.values())
 
-    # --- waiting for other jobs -----------------------------------------------------------------------------------
-
-    def waiting(self) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that frees the current job's worker slot while the job waits for another job.
-
-        Outside a job, the context manager does nothing.
-        """
-        active = self._current_run()
-        return nullcontext() if active is None else self._without_slot(active)
-
-    @asynccontextmanager
-    async def _without_slot(self, active: SlotHolder) -> AsyncGenerator[None]:
-        active.slots.begin_wait(active)
-        try:
-            yield
-        finally:
-            # If several asyncio tasks of one job wait at once, the job takes a slot when the last of them stops
-            # waiting.
-            await active.slots.end_wait(active)
-
-    @contextmanager
-    def waiting_sync(self) -> Generator[None]:
-        """Free the current job's worker slot while the `with` block runs. Call this from the job's thread.
-
-        Raises:
-            RuntimeError: This method was called in the event loop's thread, where blocking would deadlock.
-        """
-        if threading.get_ident() == self._thread_id and self._loop.is_running():
-            raise RuntimeError(
-                "waiting for a result synchronously would block the event loop: await the result instead"
-            )
-        active = self._current_run()
-        if active is None:
-            yield
-            return
-        self._loop.call_soon_threadsafe(active.slots.begin_wait, active)
-        try:
-            yield
-        finally:
-            self._wait_for_slot(active)
-
-    def _wait_for_slot(self, active: SlotHolder) -> None:
-        """Block the calling thread until the thread's job has a worker slot again.
-
-        Return without a slot if the job has been asked to stop or the executor is closing.
-        """
-        resumed: concurrent.futures.Future[None] = concurrent.futures.Future()
-        self._resuming_threads.add(resumed)  # before checking `_closed`, so that a concurrent `close` cannot miss it
-        try:
-            if not self._closed:
-                self._loop.call_soon_threadsafe(self._reacquire_slot, active, resumed)
-                resumed.result()
-        except RuntimeError:  # the loop is closed
-            pass
-        finally:
-            self._resuming_threads.discard(resumed)
-
-    def _reacquire_slot(self, active: SlotHolder, resumed: concurrent.futures.Future[None]) -> None:
-        if self._closing:
-            _unblock_thread(resumed)
-            return
-        task = self._loop.create_task(active.slots.end_wait(active), name="zhero-return")
-        self._resume_tasks.add(task)
-        task.add_done_callback(self._resume_tasks.discard)
-        task.add_done_callback(lambda _: _unblock_thread(resumed))
-
-    def _current_run(self) -> SlotHolder | None:
-        """Return the state of the job that the calling code belongs to, or None if it is not running here."""
-        running = RUNNING.get(None)
-        return running if isinstance(running, SlotHolder) and self._active.get(running.run.job) is running else None
-
 
 def _record_nothing(running: RunningJob, report: RunReport, now: float, elapsed_s: float) -> None:
     pass
 
 
-def _in_thread(active: _ActiveRun, result_max_bytes: int) -> ResultOrAwaitable:
+def _in_thread(active: ActiveRun, result_max_bytes: int) -> ResultOrAwaitable:
     active.code = threading.get_ident()
     try:
         return call_task(active.handler.call, active.run.params, result_max_bytes)
@@ -908,11 +907,6 @@ def _in_thread(active: _ActiveRun, result_max_bytes: int) -> ResultOrAwaitable:
 
 def _describe_job(run: Run) -> str:
     return printable(f"job {display_id(run.job, run.header.key)} ({run.header.task})")
-
-
-def _unblock_thread(resumed: concurrent.futures.Future[None]) -> None:
-    if not resumed.done():
-        resumed.set_result(None)
 
 
 @types.coroutine

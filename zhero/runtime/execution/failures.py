@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import traceback
 from types import TracebackType
+from typing import cast
 
 from ...core.schema.values import (
     Failure,
@@ -17,6 +18,8 @@ TRACEBACK_MAX_BYTES = 16 * 1024
 """Maximum size of a stored traceback. Only the end of a longer traceback is kept, because the end shows the error."""
 MESSAGE_MAX_LENGTH = 4 * 1024
 """Maximum length of an exception message, in characters. A longer message is cut off at the end."""
+STACKS_MAX_COUNT = 200
+"""Maximum number of formatted stacks that are kept for reuse."""
 
 _PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 
@@ -35,11 +38,62 @@ def failure_from_exception(error: BaseException) -> Failure:
 
 def _traceback_text(error: BaseException) -> str:
     try:
-        lines = traceback.format_exception(type(error), error, _skip_own_frames(error.__traceback__))
+        trace = _skip_own_frames(error.__traceback__)
+        summary = traceback.TracebackException(type(error), error, trace, limit=0, compact=True)
+        _add_stacks(summary, error, trace)
+        lines = [*summary.format()]
     except Exception as format_error:  # formatting runs the exception's own code
         return f"(no traceback: formatting it raised {type(format_error).__name__})"
     data = "".join(lines).encode(errors="backslashreplace")
     return data[-TRACEBACK_MAX_BYTES:].decode(errors="ignore")
+
+
+class _FormattedStack(traceback.StackSummary):
+    """The frames of a traceback, which are formatted only once."""
+
+    def __init__(self, trace: TracebackType) -> None:
+        frames = traceback.extract_tb(trace)
+        super().__init__(frames[:1])  # An empty stack would be left out.
+        self._lines = ["".join(frames.format())[-TRACEBACK_MAX_BYTES:]]
+
+    def format(self, **options: object) -> list[str]:
+        return self._lines
+
+
+_stacks: dict[tuple[object, ...], _FormattedStack] = {}
+
+
+def _stack_of(trace: TracebackType) -> _FormattedStack:
+    # Formatting reads and parses source code, and costs more than the rest of a short job. When a service is down,
+    # thousands of jobs fail at the same place.
+    places: list[object] = []
+    step: TracebackType | None = trace
+    while step is not None:
+        code = step.tb_frame.f_code
+        places += (code, code.co_filename, step.tb_lasti, step.tb_lineno)  # Equal code can be in different files.
+        step = step.tb_next
+    key = tuple(places)
+    stack = _stacks.get(key)
+    if stack is None:
+        if len(_stacks) >= STACKS_MAX_COUNT:
+            _stacks.clear()
+        stack = _stacks[key] = _FormattedStack(trace)
+    return stack
+
+
+def _add_stacks(summary: traceback.TracebackException, error: BaseException, trace: TracebackType | None) -> None:
+    """Add the frames to the summary of an exception, and to the summaries of its causes and its group members."""
+    pending = [(summary, error, trace)]
+    while pending:
+        summary, error, trace = pending.pop()
+        if trace is not None:
+            summary.stack = _stack_of(trace)
+        related = [(summary.__cause__, error.__cause__), (summary.__context__, error.__context__)]
+        if summary.exceptions:
+            related += zip(summary.exceptions, cast("BaseExceptionGroup[BaseException]", error).exceptions, strict=True)
+        pending += [
+            (part, other, other.__traceback__) for part, other in related if part is not None and other is not None
+        ]
 
 
 def _skip_own_frames(trace: TracebackType | None) -> TracebackType | None:

@@ -33,8 +33,8 @@ class TaskSource:
         path: The module's file. It is used if the module cannot be imported by name.
         attribute: The dotted name of the task object, task class or function within the module.
         name: The task name. If `attribute` does not exist, the child searches the module for a task with this name.
-        finder: The name of a module whose function `find_task(name)` returns the task once `module` has been imported,
-            or "" if the task is an attribute of `module`.
+        finder: "" if the task is an attribute of `module`. Otherwise the function that returns the task once `module`
+            has been imported, as a JSON list: its module, its name, and the arguments that precede the task's name.
     """
 
     module: str | None
@@ -129,6 +129,8 @@ class Handler:
             cause = None if result.failure.kind in ("CancelledError", "Interrupted") else result.failure
             return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED, failure=cause))
         outcome = Outcome(result.status, failure=result.failure)
+        if result.status is Status.SKIPPED:
+            return RunReport(run.job, run.attempt, Disposition.DONE, outcome)
         if result.action in ("snooze", "rest"):
             pauses_limits = result.action == "rest"
             return RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome, result.delay_ms or 0, pauses_limits)

@@ -18,12 +18,13 @@ from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import DURATION_MAX_MS
 from ...core.schema.values import (
+    JOB_EXPIRED,
     SUCCEEDED,
     Failure,
     Outcome,
     Status,
 )
-from ...errors import Discard, ParamsInvalid, Retry, Snooze, TooMany
+from ...errors import Discard, ParamsInvalid, Retry, Skip, Snooze, TooMany
 from .failures import failure_from_exception
 from .groups import find_signal, has_only_signals
 
@@ -38,7 +39,7 @@ class Raised:
             "retry": Retry the job if it has retries left.
             "snooze": Run the job again later, without counting a retry.
             "rest": Like "snooze", but also pause all jobs that share a rate or concurrency limit with this job.
-            "dead": Make the job a dead letter.
+            "dead": Make the job a dead letter or, if the status is SKIPPED, finish it.
         status: The status of the run.
         delay_ms: The delay before the next run, or None to use the task's backoff.
         reported: Whether middleware in a child process has sent the error to an error tracker.
@@ -152,6 +153,9 @@ def result_from_exception(error: BaseException) -> Raised:
         )
     if isinstance(error, ParamsUnfit):
         return Raised(Failure("ParamsInvalid", str(error)), "dead")
+    if isinstance(error, Skip):
+        failure = failure_from_exception(error)
+        return Raised(replace(failure, kind=JOB_EXPIRED) if error.expired else failure, "dead", Status.SKIPPED)
     if isinstance(error, Discard):
         return Raised(failure_from_exception(error), "dead", Status.DISCARDED)
     return Raised(failure_from_exception(error))

@@ -18,9 +18,7 @@ from typing import Any
 
 from ...core.schema.values import Run
 from .context import RunningJob
-
-INITIAL_MEAN_S = 0.01
-"""The mean run time that is assumed before the first job has run. Jobs this long are not prefetched."""
+from .prefetch import Prefetch
 
 
 class SlotHolder(RunningJob):
@@ -53,7 +51,7 @@ class Slots:
 
     Attributes:
         queue: The jobs that are waiting to start.
-        mean_s: A moving average of the run time of the pool's jobs.
+        active_count: The number of the pool's jobs that have left `queue` and have not finished.
         off_loop_count: The number of the pool's jobs that are running in threads and child processes.
     """
 
@@ -66,7 +64,8 @@ class Slots:
     ) -> None:
         self.count = self.free = count
         self.queue: deque[Run] = deque()
-        self.mean_s = INITIAL_MEAN_S
+        self.prefetch = Prefetch(count)
+        self.active_count = 0
         self.off_loop_count = 0
         self.waiting_count = 0  # runs without a slot
         self.parked: list[asyncio.Future[None]] = []

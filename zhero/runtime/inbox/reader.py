@@ -18,7 +18,7 @@ from functools import partial
 
 from ...cluster.private_files import try_lock
 from ...codec.encodings import WireError
-from ...core.schema.requests import Answer, Enqueue, Refusal, Refused
+from ...core.schema.requests import IN_DOUBT, Answer, Enqueue, Refusal, Refused
 from ...diagnostics.logger import LOG
 from ...errors import NotRunning
 from ...views.refusals import error_from_refusal
@@ -67,6 +67,7 @@ class InboxReader:
         self._lock: int | None = None
         self._expect_jobs = expect_jobs
         self._retry_at: dict[InboxEntry, float] = {}
+        self._in_doubt: set[InboxEntry] = set()  # at-most-once jobs that an unreachable owner may have started
         self._last_problems: set[str] = set()
         self._caught_up = asyncio.Event()
         self._is_refused = False  # whether the cluster has refused the last batch, for example because it is full
@@ -136,6 +137,7 @@ class InboxReader:
         entries = await in_thread("zhero-inbox", self._inbox.entries)
         now = time.monotonic()
         self._retry_at = {entry: self._retry_at[entry] for entry in self._retry_at.keys() & entries}
+        self._in_doubt.intersection_update(entries)
         waiting = deque(entry for entry in entries if self._retry_at.get(entry, now) <= now)
         accepted_count = 0
         while waiting and not self._is_stopping():
@@ -176,7 +178,7 @@ class InboxReader:
         while waiting and len(batch) < BATCH_COUNT and size_bytes < BATCH_BYTES:
             entry = waiting.popleft()
             try:
-                batch.append((entry, self._inbox.read(entry)))
+                batch.append((entry, replace(self._inbox.read(entry), is_in_doubt=entry in self._in_doubt)))
                 size_bytes += entry.size_bytes
             except (OSError, WireError) as error:
                 problems.add(f"cannot read {entry.name}: {error}")
@@ -199,7 +201,10 @@ class InboxReader:
                 if not self._is_stopping():
                     problems.add(f"task {call.task}: {error_from_refusal(answer)}")
                 self._postpone(entry)
-                may_continue = may_continue and answer.reason in _REFUSALS_OF_ONE_CALL
+                if answer == IN_DOUBT:
+                    self._in_doubt.add(entry)
+                elif answer.reason not in _REFUSALS_OF_ONE_CALL:
+                    may_continue = False
         return finished, may_continue
 
     def _postpone(self, *entries: InboxEntry) -> None:

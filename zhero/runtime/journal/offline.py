@@ -17,7 +17,7 @@ from ...core.schema.ids import NodeId
 from ...core.schema.journal import JournalContents, consistent_subset
 from ...errors import DataDirInvalid, DataDirLocked
 from .data_dir import DATABASE_FILE, LOCK_FILE, RENAMED_DATABASE_FILE
-from .journal import QUARANTINE_PREFIX, system_boot_id
+from .database import QUARANTINE_PREFIX, has_rebooted_unsynced
 from .payload_files import PayloadFiles
 from .tables import VERSION, Tables, is_damage
 from .wal import find_wal_damage
@@ -115,9 +115,10 @@ def _read_copy(folder: Path, file: Path) -> StoredJournal:
                 return journal
             journal.damage += [text for (text,) in tables.rows(db, "PRAGMA quick_check(10)") if text != "ok"]
             meta = tables.read_meta(db)
-            journal.damage += find_wal_damage(wal, may_be_torn=meta.get("unsynced", b"") not in (b"", system_boot_id()))
+            may_be_torn = has_rebooted_unsynced(meta)
+            journal.damage += find_wal_damage(wal, may_be_torn=may_be_torn)
             journal.node, journal.cluster = NodeId(meta.get("node", b"")), meta.get("cluster", b"").decode()
-            journal.contents = tables.read(db, meta, version)
+            journal.contents = tables.read(db, meta, version, may_be_torn=may_be_torn)
         except (sqlite3.Error, WireError, ValueError) as error:
             if isinstance(error, sqlite3.Error) and not is_damage(error):
                 raise

@@ -25,6 +25,7 @@ from ...codec.records import pack_row
 from ...core.limits import LARGE_BYTES
 from ..payload_registry import PayloadRegistry
 from .data_dir import sync_directory
+from .spool import GARBAGE_MAX_BYTES, Spool
 
 PAYLOADS_DIR = "payloads"
 PRELOADED_S = 120.0
@@ -43,10 +44,15 @@ class PayloadFiles:
     """The payload files of the journal in `folder`, and the rows that refer to them.
 
     Only `preload` may be called while another thread uses the object.
+
+    Attributes:
+        spool: The files for large log entries. They are in the same directory, and are written and removed together
+            with the payload files.
     """
 
     def __init__(self, folder: Path, registry: PayloadRegistry | None = None) -> None:
         self._folder = folder / PAYLOADS_DIR
+        self.spool = Spool(self._folder)
         self._registry = PayloadRegistry() if registry is None else registry
         self._references: dict[RowKey, set[bytes]] = {}
         self._counts = Counter[bytes]()  # payload id -> number of keys in `_references`
@@ -60,6 +66,9 @@ class PayloadFiles:
         """Encode the body of a row. Call `write_pending` before the row is committed."""
         assert encoding.pack is not None
         row = encoding.pack(value)
+        # The search costs more than the encoding. It is rarely needed, as a large payload is normally preloaded.
+        if not self._registry and len(body := pack_row(row)) <= LARGE_BYTES:
+            return body
         if not has_value_above(row, LARGE_BYTES):
             return pack_row(row)
 
@@ -108,6 +117,8 @@ class PayloadFiles:
 
     def release(self, segment: int, table: str | None = None, below: int | None = None) -> None:
         """Record that rows of a segment are deleted: all of them, or those of `table` whose number is `below`."""
+        if table in (None, "log"):
+            self.spool.release(segment)
         for key in [key for key in self._references if key[0] == segment and table in (None, key[1])]:
             if below is None or key[2] < below:
                 for payload_id in self._references.pop(key):
@@ -132,8 +143,14 @@ class PayloadFiles:
             raise PayloadMissing(f"checksum mismatch in {PAYLOADS_DIR}/{file.name}")
         return self._registry.add(payload_id, value)
 
+    @property
+    def has_work(self) -> bool:
+        """Whether there may be files to sync or to remove."""
+        return bool(self._unwritten or self._preloaded or self._released) or self.spool.needs_sync
+
     def write_pending(self) -> None:
         """Write the files that the packed rows need. After an `OSError`, the call can be repeated."""
+        self.spool.write_pending()
         for payload_id in [*self._unwritten]:
             if payload_id in self._counts:
                 self._write(payload_id, self._unwritten[payload_id])
@@ -172,17 +189,18 @@ class PayloadFiles:
                 del self._preloaded[payload_id]
                 if payload_id not in self._counts:
                     self._released.add(payload_id)
-        return bool(self._released)
+        return bool(self._released) or self.spool.garbage_bytes >= GARBAGE_MAX_BYTES
 
     def remove_garbage(self) -> None:
         """Remove the files that are no longer needed. The deletion of their rows must have been synced."""
+        self.spool.remove_garbage()
         released, self._released = self._released, set()
         _remove(self._folder / payload_id.hex() for payload_id in released)
 
     def remove_unreferenced(self) -> None:
         """Remove the files that a crash has left behind. All rows must have been read and synced."""
         if self._folder.is_dir():
-            names = {payload_id.hex() for payload_id in self._counts}
+            names = {payload_id.hex() for payload_id in self._counts} | {path.name for path in self.spool.paths}
             _remove([file for file in self._folder.iterdir() if file.name not in names])
 
 

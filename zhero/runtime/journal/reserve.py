@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from enum import Enum, auto
 from pathlib import Path
 
 from .data_dir import private_opener
@@ -19,6 +20,16 @@ PROBE_BYTES = 1024 * 1024
 _RANDOM_BYTES = 1024 * 1024 + 1
 """Length of the random pattern that is repeated to fill the file that reserves disk space."""
 _NO_SPACE_ERRNOS = {errno.ENOSPC, errno.EDQUOT}
+
+
+class ErrorCause(Enum):
+    """The reason why a write failed."""
+
+    NO_SPACE = auto()
+    """The disk is full, or a quota is exhausted."""
+    UNKNOWN = auto()
+    """The disk accepts a test write. Either space was freed after the error, or the fault affects only the journal."""
+    OTHER = auto()
 
 
 class DiskReserve:
@@ -49,21 +60,21 @@ class DiskReserve:
             return False
         return True
 
-    def is_disk_full(self, error: Exception) -> bool:
-        """Return whether the error was caused by a full disk or an exhausted quota."""
+    def diagnose(self, error: Exception) -> ErrorCause:
+        """Find out whether the error was caused by a full disk or an exhausted quota."""
         if isinstance(error, OSError):
-            return error.errno in _NO_SPACE_ERRNOS
+            return ErrorCause.NO_SPACE if error.errno in _NO_SPACE_ERRNOS else ErrorCause.OTHER
         name = getattr(error, "sqlite_errorname", "")
         if name != "SQLITE_IOERR_WRITE":
-            return name == "SQLITE_FULL"
+            return ErrorCause.NO_SPACE if name == "SQLITE_FULL" else ErrorCause.OTHER
         # SQLite reports an exhausted quota as a generic I/O error. A test write reveals the real error code.
         try:
             self._write(self._probe, PROBE_BYTES)
         except OSError as probe_error:
-            return probe_error.errno in _NO_SPACE_ERRNOS
+            return self.diagnose(probe_error)
         finally:
             self._probe.unlink(missing_ok=True)
-        return False
+        return ErrorCause.UNKNOWN
 
     def _is_allocated(self) -> bool:
         if not self._file.exists() or self._file.stat().st_size != RESERVE_BYTES:

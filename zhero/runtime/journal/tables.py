@@ -11,7 +11,8 @@ chunk.
     ended    id -> segment, forget_at_ms, chunk    results of finished jobs, one row per compaction
     log      id -> segment, entries                log entries since the last compaction
 
-Large payloads are stored in files beside the database (see `payload_files.py`).
+Large payloads are stored in files beside the database (see `payload_files.py`), and so are large rows of `log` (see
+`spool.py`).
 
 Every row has a CRC-32 checksum. `VERSION` is stored as SQLite's `user_version`.
 """
@@ -29,7 +30,7 @@ from zlib import crc32
 from ...codec.encodings import Encoding
 from ...codec.records import encoding_for, packer
 from ...core.lazy_dataclass import dataclass
-from ...core.schema.entries import Entry
+from ...core.schema.entries import Entry, Imported
 from ...core.schema.ids import JobId
 from ...core.schema.journal import (
     AppendToSegment,
@@ -48,7 +49,8 @@ from ...core.schema.members import Incarnation, ShardId
 from ...core.schema.records import Chunk
 from ...core.schema.values import Header
 from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
-from .payload_files import PayloadFiles, PayloadMissing, RowKey
+from .payload_files import PAYLOADS_DIR, PayloadFiles, PayloadMissing, RowKey
+from .spool import is_reference
 
 VERSION = 4
 # Jobs are written only in batches and never looked up individually, so a backlog costs little more than its encoding.
@@ -129,10 +131,14 @@ class Tables:
         name: The database file name, for messages.
         damage: Receives a message for everything that cannot be read.
         files: The payload files of the journal.
+
+    Attributes:
+        torn_logs: For each segment whose log a power failure has cut short, the id of the first row that is lost.
     """
 
     def __init__(self, name: str, damage: list[str], files: PayloadFiles) -> None:
         self.files = files
+        self.torn_logs: dict[int, int] = {}
         self._name = name
         self._damage = damage
         self._segment_rows: dict[int, _SegmentRow] = {}
@@ -173,8 +179,14 @@ class Tables:
         rows = self.rows(db, "SELECT key, body, crc FROM meta")
         return {key: body for key, body, crc in rows if self.verify_row(crc, f"meta {key}", 0, key.encode(), body)}
 
-    def read(self, db: sqlite3.Connection, meta: dict[str, bytes], version: int) -> JournalContents:
-        """Read all shards and replicas from a journal that has the given format version."""
+    def read(
+        self, db: sqlite3.Connection, meta: dict[str, bytes], version: int, *, may_be_torn: bool = False
+    ) -> JournalContents:
+        """Read all shards and replicas from a journal that has the given format version.
+
+        Args:
+            may_be_torn: Whether a power failure may have lost the last writes. That does not count as damage.
+        """
         contents = JournalContents()
         if "noted" in meta:
             contents.metadata = _unpack_cluster_state(meta["noted"])
@@ -200,15 +212,27 @@ class Tables:
             self._read_chunks(db, segments)
         self._read_headers(db, segments)
         self._read_results(db, segments)
-        for id_, segment, body, crc in self.rows(db, "SELECT id, shelf, body, crc FROM log ORDER BY id"):
-            self._log_id = max(self._log_id, id_)
-            if segment in segments and self.verify_row(crc, "entries", id_ ^ segment << 20, body):
-                segments[segment].entries += self._unpack(body, (segment, "log", 0)) or ()
+        self._read_log(db, segments, may_be_torn=may_be_torn)
         for segment, stored_segment in segments.items():
             stored_segment.contents.copy_schedules_from(self._segment_rows[segment].schedules)
             if stored_segment.last_index >= 0:  # a negative index marks an incomplete replica
                 contents.segments.append(stored_segment)
         return contents
+
+    def _read_log(self, db: sqlite3.Connection, segments: dict[int, StoredSegment], *, may_be_torn: bool) -> None:
+        for id_, segment, stored, crc in self.rows(db, "SELECT id, shelf, body, crc FROM log ORDER BY id"):
+            self._log_id = max(self._log_id, id_)
+            if segment not in segments or segment in self.torn_logs:
+                continue
+            if not self.verify_row(crc, "entries", id_ ^ segment << 20, stored):
+                continue
+            body = self.files.spool.read(segment, stored) if is_reference(stored) else stored
+            if body is not None:
+                segments[segment].entries += self._unpack(body, (segment, "log", 0)) or ()
+            elif may_be_torn:
+                self.torn_logs[segment] = id_
+            else:
+                self._damage.append(f"log entries in {PAYLOADS_DIR}/ are missing or have a wrong checksum")
 
     def _read_results(self, db: sqlite3.Connection, segments: dict[int, StoredSegment]) -> None:
         # A later row replaces the result of a job that was evicted, which must not be loaded into memory again.
@@ -289,6 +313,10 @@ class Tables:
         """Return the SQL statements that apply a journal operation."""
         if isinstance(step, AppendToSegment):
             body = self._pack(step.entries, (step.segment, "log", 0))
+            if Imported in map(type, step.entries):
+                self.files.spool.require_sync(step.segment)
+            else:
+                body = self.files.spool.add(step.segment, body)
             self._log_id += 1
             row = (self._log_id, step.segment, body, checksum(self._log_id ^ step.segment << 20, body))
             return [("INSERT INTO log VALUES (*)", [row])]

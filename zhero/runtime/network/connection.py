@@ -54,6 +54,7 @@ class ClientConnection:
     Attributes:
         peer: The node's incarnation. While it is None, frames from any node at the endpoint are accepted.
         is_old_peer: Whether the node runs a release that cannot fetch payloads.
+        has_exited: Whether the node's process is known to have ended.
 
     Raises:
         NotReached: The endpoint is invalid.
@@ -70,6 +71,7 @@ class ClientConnection:
     ) -> None:
         self.peer: Incarnation | None = None
         self.is_old_peer = False
+        self.has_exited = False
         self.endpoint = endpoint
         self._local = local
         self._tag = tag

@@ -25,6 +25,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import math
 import socket
 import struct
 import time
@@ -56,6 +57,11 @@ INFLOW_CHECK_INTERVAL_S, INFLOW_RECHECK_INTERVAL_S = 0.5, 0.05
 """The normal interval and the short interval between checks for peers that send data but never finish a message.
 
 The short interval applies while any connection has received many bytes without a complete message.
+"""
+INFLOW_CHECK_CPU_S, INFLOW_IDLE_INTERVAL_S = 0.02, 5.0
+"""A routine check waits until the process has used this much CPU time since the last one, or for this long.
+
+Receiving bytes takes CPU time, so a process that has used almost none cannot have received many.
 """
 INFLOW_CHECK_TIME_SHARE = 1 / 200
 """Maximum fraction of the heartbeat thread's time that is used to check for peers that never finish a message."""
@@ -100,7 +106,8 @@ class Gate:
         self._resume_check_at = 0.0  # used only while paused
         self._monitors: dict[Socket, Inflow] = {}
         self._ports: dict[Inflow, int] = {}
-        self._inflow_check_at = 0.0
+        self._inflow_check_at = self._inflow_checked_at = self._inflow_checked_cpu_s = 0.0
+        self._has_suspicious_inflow = False
         self._poller = zmq.Poller()
         self._wake_reader, self._wake_writer = socket.socketpair()
         for end in (self._wake_reader, self._wake_writer):
@@ -171,11 +178,11 @@ class Gate:
             if time.monotonic() >= self._inflow_check_at:
                 self._check_inflows()
             left_s = until - time.monotonic()
-            if any(inflow.has_suspicious for inflow in self._ports):
+            if self._has_suspicious_inflow:
                 left_s = min(left_s, self._inflow_check_at - time.monotonic())
             if self._is_paused:
                 left_s = min(left_s, self._resume_check_at - time.monotonic())
-            ready = dict(self._poller.poll(max(0, round(left_s * 1000))))
+            ready = dict(self._poller.poll(max(0, math.ceil(left_s * 1000))))
             if self._zap is not None and self._zap in ready:
                 self._read_batch(self._zap, self._authenticate)
             for monitor, inflow in self._monitors.items():
@@ -333,17 +340,19 @@ class Gate:
     # --- unfinished messages ------------------------------------------------------------------------------------------
 
     def _check_inflows(self) -> None:
-        started_at = time.monotonic()
+        started_at, cpu_s = time.monotonic(), time.process_time()
+        is_idle = cpu_s - self._inflow_checked_cpu_s < INFLOW_CHECK_CPU_S and not self._has_suspicious_inflow
+        if is_idle and started_at - self._inflow_checked_at < INFLOW_IDLE_INTERVAL_S:
+            return
+        self._inflow_checked_at, self._inflow_checked_cpu_s = started_at, cpu_s
         for inflow, port in self._ports.items():
             for address in inflow.enforce_limits(port):
                 self._count(_ENDLESS_MESSAGE, address)
         now = time.monotonic()
-        pause_s = (
-            INFLOW_RECHECK_INTERVAL_S
-            if any(inflow.has_suspicious for inflow in self._ports)
-            else INFLOW_CHECK_INTERVAL_S
-        )
-        self._inflow_check_at = now + max(pause_s, (now - started_at) / INFLOW_CHECK_TIME_SHARE)
+        self._has_suspicious_inflow = any(inflow.has_suspicious for inflow in self._ports)
+        pause_s = INFLOW_RECHECK_INTERVAL_S if self._has_suspicious_inflow else INFLOW_CHECK_INTERVAL_S
+        # A routine check runs when the thread wakes up for a heartbeat, and must not just miss the next wake-up.
+        self._inflow_check_at = now + max(0.9 * pause_s, (now - started_at) / INFLOW_CHECK_TIME_SHARE)
 
     def _count(self, reason: str, address: str = "") -> None:
         self._counts[reason] = self._counts.get(reason, 0) + 1

@@ -1,7 +1,7 @@
 """The heartbeat thread, which publishes heartbeats and warns about a blocked event loop.
 
-The event loop records a timestamp, called the *mark*, at least four times a second. The thread checks the mark twice a
-second. If the mark is older than `warn_ms`, the thread logs a warning that names the running job.
+The event loop records a timestamp, called the *mark*, at least twice a second, and the thread checks the mark as
+often. If the mark is older than `warn_ms`, the thread logs a warning that names the running job.
 
 Each heartbeat contains a sequence number and the age of the mark. From that age, other members can see that the node is
 alive but blocked. If the loop stays blocked for `stuck_after_ms`, heartbeats stop until the loop resumes. The other
@@ -25,10 +25,12 @@ from ...core.limits import BLOCKED_WARN_MS, STUCK_AFTER_MS
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.messages import Frame, Message
 from .gate import Gate
+from .heartbeat_times import EARLY_S, seconds_until_publish, seconds_until_read
 from .heartbeats import HeartbeatPublisher
 
-MARK_INTERVAL_S = 0.25
 CHECK_INTERVAL_S = 0.5
+"""Maximum time between two marks, and between two checks of the mark."""
+LAG_WINDOW_S = 15.0
 MIN_INTERVAL_MS = 50
 """Minimum time between two heartbeats, even if an update is urgent."""
 
@@ -38,7 +40,8 @@ class HeartbeatConfig:
     """The resources and callbacks that the heartbeat thread needs to publish heartbeats.
 
     Attributes:
-        on_mark: Called on the event loop every `MARK_INTERVAL_S` seconds.
+        on_mark: Called on the event loop in each heartbeat interval, when the heartbeats of the other members are due.
+            The argument is the number of seconds until the next call.
         stuck_after_ms: If the event loop is blocked for longer than this, the thread stops publishing heartbeats.
         gate: The component that authenticates incoming connections. The thread runs it between heartbeats.
         on_failure: Called if the thread ends unexpectedly, after an error or because the event loop was closed. The
@@ -46,7 +49,7 @@ class HeartbeatConfig:
     """
 
     publisher: HeartbeatPublisher
-    on_mark: Callable[[], None]
+    on_mark: Callable[[float], None]
     stuck_after_ms: int = STUCK_AFTER_MS
     gate: Gate | None = None
     on_failure: Callable[[], None] | None = None
@@ -75,13 +78,14 @@ class HeartbeatThread:
         self._describe_running = describe_running
         self._warn_s = warn_ms / 1000
         self._config = config
-        self._snapshot: Frame | None = None
+        self._snapshot: tuple[Frame, float] | None = None  # with the time at which it was set
         self._interval_s = CHECK_INTERVAL_S
         self._sequence = 0
         self._stuck_mark = -1.0  # when the loop last ran before the stall that last stopped the heartbeats
         self._marked_at = 0.0
-        self._timer_set_at = 0.0
-        self.lags_ms: deque[int] = deque(maxlen=round(15 / MARK_INTERVAL_S))  # lateness of the timer over about 15 s
+        self._idle_s = 0.0  # for how long the loop probably waited after the last mark
+        self._timer_due_at = 0.0
+        self.lags_ms: deque[int] = deque()  # the lateness of the timer during the last `LAG_WINDOW_S`
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = threading.Event()
         self._wakeup = threading.Event()  # set for an urgent snapshot and on stop
@@ -89,8 +93,8 @@ class HeartbeatThread:
 
     def start(self) -> None:
         """Start the thread. Call this on the event loop."""
-        self._marked_at = self._timer_set_at = time.monotonic()
-        self._timer = self._loop.call_later(MARK_INTERVAL_S, self._handle_timer)
+        self._marked_at = time.monotonic()
+        self._set_timer()
         self._thread = threading.Thread(target=self._run, name="zhero-heart", daemon=True)
         self._thread.start()
 
@@ -112,7 +116,7 @@ class HeartbeatThread:
 
         With `is_urgent`, also publish it immediately.
         """
-        self._snapshot = snapshot
+        self._snapshot = snapshot, time.monotonic()
         self._interval_s = interval_ms / 1000
         if is_urgent:
             self._wake()
@@ -125,19 +129,33 @@ class HeartbeatThread:
     def mark(self) -> None:
         """Record that the event loop is running, and log a warning if it was blocked."""
         now = time.monotonic()
-        blocked_s = now - self._marked_at
-        self._marked_at = now
+        blocked_s = now - self._marked_at - self._idle_s
+        self._marked_at, self._idle_s = now, 0.0
         if blocked_s > self._warn_s:
             # The loop logs the block itself, because the thread cannot run while an extension holds the GIL.
             self._log.warning("event loop resumed blocked_s=%.1f", blocked_s)
 
+    @property
+    def _mark_interval_s(self) -> float:
+        stuck_after_ms = STUCK_AFTER_MS if self._config is None else self._config.stuck_after_ms
+        return min(self._interval_s, CHECK_INTERVAL_S, stuck_after_ms / 2000)  # an idle loop must not look stuck
+
+    def _set_timer(self) -> float:
+        """Schedule the next mark, and return the number of seconds until then."""
+        delay_s = seconds_until_read(self._mark_interval_s)
+        self._timer_due_at = time.monotonic() + delay_s
+        self._timer = self._loop.call_later(delay_s, self._handle_timer)
+        return delay_s
+
     def _handle_timer(self) -> None:
         self.mark()
-        self.lags_ms.append(max(0, round(1000 * (self._marked_at - self._timer_set_at - MARK_INTERVAL_S))))
-        self._timer_set_at = self._marked_at
-        self._timer = self._loop.call_later(MARK_INTERVAL_S, self._handle_timer)
+        self.lags_ms.append(max(0, round(1000 * (self._marked_at - self._timer_due_at))))
+        while len(self.lags_ms) * self._mark_interval_s > LAG_WINDOW_S:
+            self.lags_ms.popleft()
+        delay_s = self._set_timer()
         if self._config is not None:
-            self._config.on_mark()
+            self._config.on_mark(delay_s)
+        self._idle_s = delay_s / 2  # other code can begin to block the loop at any time before the next mark
 
     # --- in the thread --------------------------------------------------------------------------------------------
 
@@ -157,23 +175,22 @@ class HeartbeatThread:
             self._config.on_failure()
 
     def _run_until_stopped(self) -> None:
-        now = time.monotonic()
-        check_at, publish_at, published_at, warned_mark = now + CHECK_INTERVAL_S, now, 0.0, -1.0
+        publish_at, published_at, warned_mark = 0.0, 0.0, -1.0
         while not (self._stopped.is_set() or self._loop.is_closed()):
             now = time.monotonic()
             is_urgent = self._wakeup.is_set()
             if now >= publish_at or (is_urgent and now - published_at >= MIN_INTERVAL_MS / 1000):
                 self._wakeup.clear()
                 self._publish(now)
-                published_at, publish_at, is_urgent = now, now + self._interval_s, False
-            if now >= check_at:
-                warned_mark = self._warn_if_blocked(now, warned_mark)
-                check_at = now + CHECK_INTERVAL_S
+                published_at, is_urgent = now, False
+                publish_at = time.monotonic() + seconds_until_publish(self._interval_s)
+            warned_mark = self._warn_if_blocked(now, warned_mark)
             # Too soon after the last heartbeat; the wake-up event is already set, so wait on the other one.
             if is_urgent:
                 self._wait(MIN_INTERVAL_MS / 1000 - (now - published_at), self._stopped)
             elif not self._stopped.is_set():
-                self._wait(min(check_at, publish_at) - time.monotonic(), self._wakeup)
+                wait_s = publish_at - time.monotonic()
+                self._wait(CHECK_INTERVAL_S if wait_s > CHECK_INTERVAL_S + EARLY_S else wait_s, self._wakeup)
 
     def _wait(self, seconds: float, event: threading.Event) -> None:
         gate = self._config.gate if self._config is not None else None
@@ -198,12 +215,17 @@ class HeartbeatThread:
                 )
             return
         self._sequence += 1
+        frame, set_at = snapshot
+        # The receivers compare `at_ms` with their own clocks, so it must not be as old as the snapshot.
+        elapsed_ms = max(0, int((now - set_at) * 1000))
         messages: list[Message] = [
-            replace(message, number=self._sequence, age_ms=age_ms) if isinstance(message, Heartbeat) else message
-            for message in snapshot.messages
+            replace(message, number=self._sequence, age_ms=age_ms, at_ms=message.at_ms and message.at_ms + elapsed_ms)
+            if isinstance(message, Heartbeat)
+            else message
+            for message in frame.messages
         ]
         try:
-            config.publisher.publish(Frame(snapshot.sender, None, messages))
+            config.publisher.publish(Frame(frame.sender, None, messages))
         except Exception:  # one bad snapshot must not end the thread
             self._log.exception("! heartbeat could not be published")
 
@@ -213,7 +235,7 @@ class HeartbeatThread:
         `warned_mark` is the time at which the last logged blockage began. Return the updated value of `warned_mark`.
         """
         mark = self._marked_at
-        blocked_s = now - mark
+        blocked_s = now - mark - self._idle_s
         if blocked_s <= self._warn_s or mark == warned_mark:
             return warned_mark
         culprit = self._describe_running() or "code outside any job"

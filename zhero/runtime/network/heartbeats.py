@@ -11,6 +11,7 @@ descriptors can also cause it.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -43,9 +44,9 @@ LOSS_REPORT_INTERVAL_S = 0.25
 
 If the connection is lost again sooner, the second report is delayed until this time has passed.
 """
-# Waking up for heartbeats is most of the work of an idle node. With 50 members, batching halves its CPU time.
+# A wake-up costs several times as much as reading a heartbeat.
 BATCH_INTERVAL_S = 0.1
-"""Time for which incoming heartbeats are collected, so that the node wakes up only once to read all of them."""
+"""Maximum time for which a heartbeat waits, so that the node can read it together with others."""
 BATCH_MAX_COUNT = 1_000
 SENDER_PREFIX_BYTES = 47
 """Length of the prefix that identifies the sender of a heartbeat. All heartbeats of one node have the same prefix."""
@@ -140,9 +141,10 @@ class HeartbeatSubscriber:
         self._loss_reported_at: dict[str, float] = {}
         self._loss_timers: dict[str, asyncio.TimerHandle] = {}
         self._reader = MessageReader(1)
+        self._read_at = self._catch_up_at = -math.inf  # the last read, and the next call of `catch_up`
         socket = new_socket(context, zmq.SUB, send_max=0, receive_max=_QUEUED_HEARTBEATS_MAX_COUNT, linger_ms=0)
         socket.setsockopt(zmq.SUBSCRIBE, b"")
-        self._socket = WatchedSocket(socket, self._read, batch_s=BATCH_INTERVAL_S)
+        self._socket = WatchedSocket(socket, self._read, delay_s=self._batch_delay_s)
         # The monitor's queue has no limit, so that libzmq never waits for a blocked event loop. The queue holds one
         # event per lost connection.
         self._monitor = monitor(context, self._socket, _MONITOR + key_id, zmq.EVENT_DISCONNECTED, self._read_event)
@@ -184,9 +186,17 @@ class HeartbeatSubscriber:
             with self._socket.access() as socket:
                 socket.disconnect(endpoint)
 
-    def catch_up(self) -> None:
-        """Read all waiting heartbeats immediately, instead of at the next periodic read."""
+    def catch_up(self, next_in_s: float | None = None) -> None:
+        """Read all waiting heartbeats immediately. `next_in_s` is the time until the next call, if that is known."""
+        if next_in_s is not None:
+            self._catch_up_at = self._loop.time() + next_in_s
         self._socket.drain()
+
+    def _batch_delay_s(self) -> float:
+        now = self._loop.time()
+        if now - BATCH_INTERVAL_S < self._catch_up_at < now + BATCH_INTERVAL_S:
+            return BATCH_INTERVAL_S  # `catch_up` comes first
+        return self._read_at + BATCH_INTERVAL_S - now
 
     def close(self) -> None:
         for timer in self._loss_timers.values():
@@ -213,6 +223,7 @@ class HeartbeatSubscriber:
         except zmq.Again:
             if not latest_by_sender:
                 raise
+        self._read_at = self._loop.time()
         for number, data in enumerate(latest_by_sender.values(), 1):
             self._deliver(data, number < len(latest_by_sender))
 

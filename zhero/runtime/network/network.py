@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import time
 from collections.abc import Collection, Coroutine
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
@@ -183,9 +184,9 @@ class Network:
         stack.callback(self.gate.close)
         self.publisher = self._transport.create_publisher(_heartbeat_endpoint(bound, inbox))
         stack.callback(self.publisher.close)
-        pid = os.getpid()
+        pid, now_ms = os.getpid(), time.time_ns() // 1_000_000
         self._entry = entry = NodeEntry(
-            incarnation.node, incarnation.boot, config.name, inbox, pid, config.version, incarnation.boot, keyring.mark
+            incarnation.node, incarnation.boot, config.name, inbox, pid, config.version, now_ms, keyring.mark
         )
         stack.callback(self.leave)
         self._announce(entry)
@@ -317,9 +318,9 @@ class Network:
         """Return the number of denied connections and dropped frames, by reason."""
         return {**self.gate.counts(), **self._transport.dropped}
 
-    def catch_up(self) -> None:
-        """Read all waiting heartbeats immediately, instead of at the next periodic read."""
-        self._transport.catch_up()
+    def catch_up(self, next_in_s: float | None = None) -> None:
+        """Read all waiting heartbeats immediately. `next_in_s` is the time until the next call, if that is known."""
+        self._transport.catch_up(next_in_s)
 
     @property
     def exchange(self) -> PayloadExchange:
@@ -393,6 +394,7 @@ class Network:
 
     async def _discover_seeds(self) -> None:
         last_error, is_alone = "", True
+        last_seeds: list[str] | None = None
         while True:
             await asyncio.sleep(self._seeds.next_delay_s(is_alone=is_alone))
             try:
@@ -405,7 +407,10 @@ class Network:
                 last_error = str(error)
             known = self._handler.known()
             is_alone = len(known) <= 1
-            self._handler.seeds(self._without_own(await self._seeds.refresh(known)))
+            seeds = await self._seeds.refresh(known)
+            if seeds != last_seeds:
+                last_seeds = seeds
+                self._handler.seeds(self._without_own(seeds))
 
     def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(coroutine, name="zhero-network")

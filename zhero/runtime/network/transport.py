@@ -96,10 +96,10 @@ class Transport:
         """The number of dropped frames, by reason."""
         return self._drop.counts
 
-    def catch_up(self) -> None:
-        """Read all waiting heartbeats immediately, instead of at the next periodic read."""
+    def catch_up(self, next_in_s: float | None = None) -> None:
+        """Read all waiting heartbeats immediately. `next_in_s` is the time until the next call, if that is known."""
         for subscriber in self._subscribers.values():
-            subscriber.catch_up()
+            subscriber.catch_up(next_in_s)
 
     def open(self, endpoint: str, local: Incarnation) -> str:
         """Bind the socket that receives frames, and return its endpoint with the actual port.

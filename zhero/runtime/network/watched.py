@@ -32,28 +32,33 @@ class WatchedSocket:
 
     Args:
         read: Reads and handles one message. It raises `zmq.Again` if no message is waiting.
-        batch_s: The pause after each read. Messages that arrive during the pause are read together afterwards.
+        delay_s: Returns how long to wait when a message arrives, so that later messages are read together with it.
         inflow: A tracker whose `drain_count` is increased each time all waiting messages have been read.
     """
 
     def __init__(
-        self, socket: Socket, read: Callable[[Socket], None], *, batch_s: float = 0.0, inflow: Inflow | None = None
+        self,
+        socket: Socket,
+        read: Callable[[Socket], None],
+        *,
+        delay_s: Callable[[], float] | None = None,
+        inflow: Inflow | None = None,
     ) -> None:
         self._socket = socket
         self._read = read
-        self._batch_s = batch_s
+        self._delay_s = delay_s
         self._inflow = inflow
         self._descriptor = int(socket.getsockopt(zmq.FD))
         self._scheduled: asyncio.Handle | None = None
         self._is_reading = False
-        self._is_batching = False
+        self._delay: asyncio.TimerHandle | None = None  # the descriptor is not watched during the delay
         self._more: bool | None = None  # cached result of `has_more` for the current message
 
     def start(self) -> None:
         """Start reading on the running loop."""
         self._loop = asyncio.get_running_loop()
         self._is_reading = True
-        self._loop.add_reader(self._descriptor, self.drain)
+        self._loop.add_reader(self._descriptor, self.drain if self._delay_s is None else self._drain_after_delay)
         self._check()
 
     def close(self, linger_ms: int | None = None) -> None:
@@ -61,8 +66,9 @@ class WatchedSocket:
         if self._is_reading:
             self._is_reading = False
             self._loop.remove_reader(self._descriptor)
-            if self._scheduled is not None:
-                self._scheduled.cancel()
+            for handle in (self._scheduled, self._delay):
+                if handle is not None:
+                    handle.cancel()
         self._socket.close(linger_ms)
 
     @contextmanager
@@ -89,7 +95,11 @@ class WatchedSocket:
 
     def drain(self) -> None:
         """Read the waiting messages for a limited time. The remaining messages are read in the next loop iteration."""
-        has_read, until = False, time.monotonic() + DRAIN_TURN_MAX_MS / 1000
+        if self._delay is not None and self._is_reading:
+            self._delay.cancel()
+            self._delay = None
+            self._loop.add_reader(self._descriptor, self._drain_after_delay)
+        until = time.monotonic() + DRAIN_TURN_MAX_MS / 1000
         while self._is_reading:
             self._more = None
             try:
@@ -100,7 +110,6 @@ class WatchedSocket:
                 # No edge will announce the messages behind the one whose handler failed.
                 self._schedule()
                 raise
-            has_read = True
             if not (self._is_reading and self.has_more()):  # half the cost of a read that raises `Again`
                 break
             if time.monotonic() >= until:
@@ -108,8 +117,6 @@ class WatchedSocket:
                 return
         if self._inflow is not None:
             self._inflow.drain_count += 1
-        if self._batch_s:
-            self._batch(has_read)
 
     def has_more(self) -> bool:
         """Return whether another message is waiting after the message that is being handled."""
@@ -132,19 +139,10 @@ class WatchedSocket:
         self._scheduled = None
         self.drain()
 
-    def _batch(self, has_read: bool) -> None:
-        """Decide when to read the socket next. `has_read` is true if the last read returned any message.
-
-        If it did, read again after `batch_s` seconds. Otherwise read as soon as the next message arrives.
-        """
-        if self._scheduled is not None or not self._is_reading:
-            return
-        if has_read:
-            # Batching pays off, because a wake-up costs several times as much as reading a small message.
-            self._scheduled = self._loop.call_later(self._batch_s, self._drain_scheduled)
-        if has_read is not self._is_batching:
-            self._is_batching = has_read
-            if has_read:
-                self._loop.remove_reader(self._descriptor)
-            else:
-                self._loop.add_reader(self._descriptor, self.drain)
+    def _drain_after_delay(self) -> None:
+        delay_s = 0.0 if self._delay_s is None else self._delay_s()
+        if delay_s <= 0:
+            self.drain()
+        else:
+            self._loop.remove_reader(self._descriptor)
+            self._delay = self._loop.call_later(delay_s, self.drain)

@@ -9,6 +9,7 @@ import random
 import threading
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, Self
@@ -66,6 +67,11 @@ class Harness:
             self.finished_jobs[finished.job] = finished
             self.order.append(finished.job)
         self._has_reports.set()
+
+    def slot_count(self) -> int:
+        """Return the executor's capacity without the jobs that it prefetches."""
+        ((_, capacity, ahead),) = self.executor.capacities()
+        return capacity - ahead
 
     def make_run(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> Run:
         self._run_count += 1
@@ -405,7 +411,7 @@ def test_executor_notifies_the_node_once_per_batch_of_finished_jobs() -> None:
     asyncio.run(scenario())
 
 
-def test_job_start_is_reported_unless_the_job_succeeds_immediately() -> None:
+def test_job_start_is_reported_unless_the_job_has_already_succeeded() -> None:
     async def scenario() -> None:
         async def turn(params: dict[str, Any]) -> None:
             await asyncio.sleep(0)
@@ -413,7 +419,11 @@ def test_job_start_is_reported_unless_the_job_succeeds_immediately() -> None:
         async def fail(params: dict[str, Any]) -> None:
             raise ValueError
 
-        tasks = {"it": task("it", nothing), "fail": task("fail", fail), "turn": task("turn", turn)}
+        async def hang(params: dict[str, Any]) -> None:
+            await asyncio.Event().wait()
+
+        functions = {"it": nothing, "fail": fail, "turn": turn, "hang": hang}
+        tasks = {name: task(name, function) for name, function in functions.items()}
         executor = Executor(
             {"": 3}, tasks, lambda: None, node=None, rng=random.Random(), logger=logging.getLogger("zhero.test")
         )
@@ -421,9 +431,33 @@ def test_job_start_is_reported_unless_the_job_succeeds_immediately() -> None:
         harness = Harness()
         runs = [harness.make_run(name) for name in tasks]
         executor.submit(runs)
-        await until(lambda: len(executor.finished) == 3)
-        assert executor.take_started() == [runs[1].job, runs[2].job]
+        await until(lambda: len(executor.finished) == 3 and runs[3].job in executor.running_jobs)
+        assert executor.unreported_jobs() == {run.job for run in runs}
+        assert executor.take_started() == [runs[1].job, runs[3].job]
+        executor.take_finished()
+        assert not executor.unreported_jobs()
         await executor.close()
+
+    asyncio.run(scenario())
+
+
+def test_pool_with_prefetched_jobs_collects_its_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zhero.runtime.execution.executor.REPORT_DELAY_S", 1000.0)
+    monkeypatch.setattr("zhero.runtime.execution.executor.QUEUE_CHECK_S", 1000.0)
+    monkeypatch.setattr("zhero.runtime.execution.prefetch.ROUND_TRIPS", 10**6)
+    ran: list[int] = []
+
+    async def scenario() -> None:
+        in_thread = replace(task("it", nothing), mode="thread", call=lambda params: ran.append(1))
+        async with Harness(in_thread, workers=1) as harness:
+            for _ in range(20):
+                await harness.wait_finished(harness.submit("it"))
+            ((_, _, ahead),) = harness.executor.capacities()
+            runs = [harness.make_run("it") for _ in range(ahead)]
+            harness.executor.submit(runs)
+            await harness.wait_finished(runs[0].job)
+            assert len(ran) - 20 >= ahead // 2 - 1 > 0  # The first report was held until the queue ran low.
+            await harness.wait_finished(runs[-1].job)
 
     asyncio.run(scenario())
 
@@ -754,7 +788,7 @@ def test_job_can_wait_for_several_jobs_at_once() -> None:
 
         async with Harness(task("parent", parent), workers=1) as harness:
             assert decode((await harness.run("parent", depth=3)).outcome.result) == 27
-            assert harness.executor.capacities()[0][1] == 1
+            assert harness.slot_count() == 1
 
     asyncio.run(scenario())
 
@@ -813,7 +847,7 @@ def test_concurrency_limit_holds_while_jobs_wait_and_resume() -> None:
             for job in jobs:
                 assert (await harness.wait_finished(job)).disposition is Disposition.DONE
             assert harness.started == jobs
-            assert harness.executor.capacities()[0][1] == 3
+            assert harness.slot_count() == 3
 
     asyncio.run(scenario())
     assert peak == 3

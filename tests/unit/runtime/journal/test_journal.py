@@ -64,11 +64,11 @@ from zhero.core.schema.policies import work_of
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED, Header, Outcome, Status
 from zhero.errors import ConfigError, DataDirInvalid
-from zhero.runtime.driver import open_journal_in
+from zhero.runtime.driver_setup import open_journal_in
 from zhero.runtime.journal.data_dir import DATABASE_FILE, DataDir
-from zhero.runtime.journal.journal import PAGE_BYTES, VERSION, Journal
+from zhero.runtime.journal.journal import PAGE_BYTES, Journal
 from zhero.runtime.journal.reserve import RESERVE_BYTES, DiskReserve
-from zhero.runtime.journal.tables import Op
+from zhero.runtime.journal.tables import VERSION, Op
 from zhero.runtime.journal.wal import find_wal_damage
 from zhero.sim.environment.disk import SimDisk
 
@@ -692,7 +692,7 @@ def torn(before: bytes, after: bytes, rng: random.Random) -> bytes:
 def simulate_boot(monkeypatch: pytest.MonkeyPatch, folder: Path, start: str) -> None:
     file = folder / "boot_id"
     file.write_text(f"{start}\n")
-    monkeypatch.setattr("zhero.runtime.journal.journal.BOOT_ID", file)
+    monkeypatch.setattr("zhero.runtime.journal.database.BOOT_ID", file)
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -984,6 +984,24 @@ def test_exhausted_quota_is_distinguished_from_disk_error(
             recorder.wait(1)
             assert recorder.has_space.wait(TIMEOUT_S)
         assert recorder.faults == [fault]
+
+
+@pytest.mark.parametrize("query", ["INSERT", "PRAGMA wal_checkpoint"])
+@pytest.mark.parametrize(("failures", "faults"), [(1, []), (2, [DiskFault.FAILED])])
+def test_write_is_retried_once_if_the_quota_may_have_been_freed_before_the_test_write(
+    tmp_path, monkeypatch, query, failures, faults
+):
+    remaining = []
+    failing = failing_at(query, "SQLITE_IOERR_WRITE", lambda: bool(remaining and remaining.pop()))
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing))
+    monkeypatch.setattr("zhero.runtime.journal.journal.WAL_CHECKPOINT_PAGES", 1)
+    with opened(tmp_path) as recorder:
+        remaining += [True] * failures
+        recorder.append(JournaledPrimary().apply(put(1, 10)))
+    assert (remaining, recorder.faults) == ([], faults)
+    if not faults:
+        with opened(tmp_path) as recorder:
+            assert len(rebuilt(recorder.journal)) == 10
 
 
 def test_idle_journal_detects_when_the_disk_is_no_longer_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 import pytest
 import zmq
@@ -140,7 +141,7 @@ class Subscriber(threading.Thread):
 
 @contextmanager
 def publishing(
-    *, stuck_after_ms: int = 60_000, on_mark: Callable[[], None] = lambda: None
+    *, stuck_after_ms: int = 60_000, on_mark: Callable[[float], None] = lambda next_in_s: None
 ) -> Iterator[tuple[HeartbeatThread, Subscriber]]:
     """Provide a running heartbeat thread and a subscriber, and stop both afterwards."""
     context = new_context()
@@ -206,6 +207,17 @@ def test_heartbeats_contain_the_node_state_and_consecutive_numbers() -> None:
     asyncio.run(scenario())
 
 
+def test_heartbeat_time_advances_while_the_snapshot_stays_the_same() -> None:
+    async def scenario() -> None:
+        with publishing() as (thread, subscriber):
+            set_at = time.monotonic()
+            thread.set_snapshot(Frame(ME, None, [replace(HEARTBEAT, at_ms=1_000)]), 20, is_urgent=True)
+            subscriber.wait_for(lambda heartbeats: bool(heartbeats) and heartbeats[-1].at_ms > 1_100)
+            assert subscriber.heartbeats[-1].at_ms <= 1_000 + 1000 * (time.monotonic() - set_at), "it is never ahead"
+
+    asyncio.run(scenario())
+
+
 def test_no_heartbeat_is_published_before_the_node_state_is_set() -> None:
     async def scenario() -> None:
         with publishing() as (thread, subscriber):
@@ -266,7 +278,7 @@ def test_heartbeats_stop_if_the_event_loop_is_blocked_for_too_long(lines: LogRec
 def test_heartbeat_thread_calls_its_timer_callback() -> None:
     async def scenario() -> None:
         on_mark = asyncio.Event()
-        with publishing(on_mark=on_mark.set):
+        with publishing(on_mark=lambda next_in_s: on_mark.set()):
             async with asyncio.timeout(TIMEOUT_S):
                 await on_mark.wait()
 
@@ -291,7 +303,10 @@ def test_starting_heartbeat_threads_repeatedly_leaks_no_descriptors() -> None:
         for number in range(200):
             publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0")
             thread = HeartbeatThread(
-                asyncio.get_running_loop(), LOGGER, lambda: None, config=HeartbeatConfig(publisher, lambda: None)
+                asyncio.get_running_loop(),
+                LOGGER,
+                lambda: None,
+                config=HeartbeatConfig(publisher, lambda next_in_s: None),
             )
             thread.start()
             thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 500, is_urgent=True)

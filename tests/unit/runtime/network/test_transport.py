@@ -492,18 +492,17 @@ def test_buffered_heartbeats_are_delivered_before_a_closed_connection_is_reporte
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
-        monkeypatch.setattr(heartbeat_endpoint, "BATCH_INTERVAL_S", 1000.0)
-        one = keep(Endpoint(1))
-        monkeypatch.undo()
-        witness, two = keep(Endpoint(3)), keep(Endpoint(2))
+        one, witness, two = keep(Endpoint(1)), keep(Endpoint(3)), keep(Endpoint(2))
         one.transport.connect(two.member)
         await receive_heartbeats(one, two)
         witness.transport.connect(two.member)
         await receive_heartbeats(witness, two)
+        monkeypatch.setattr(heartbeat_endpoint, "BATCH_INTERVAL_S", 1000.0)
+        await asyncio.sleep(0.2)  # let the earlier batch interval end
         received_count = len(one.received)
         last = replace(HEARTBEAT, number=99)
         two.publisher.publish(two.frame(None, last))
-        await until(lambda: witness.messages()[-1] == last)
+        await until(lambda: witness.transport.catch_up() or witness.messages()[-1] == last)
         assert len(one.received) == received_count, "the subscriber must wait for the next batch"
         two.publisher.close()
         await until(lambda: one.lost)

@@ -6,8 +6,8 @@ import logging
 import sys
 from typing import Any
 
-from zhero.django.backend import Backend
-from zhero.django.contract import BaseCommand, CommandError, task_backends
+from zhero.django.backend import Backend, configured_processes
+from zhero.django.contract import HAS_TASK_FRAMEWORK, BaseCommand, CommandError, task_backends
 from zhero.django.process import import_urlconf
 from zhero.hosting.serving import run
 
@@ -30,14 +30,19 @@ class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntyp
         Raises:
             CommandError: The backend is not a zhero backend, or jobs were lost.
         """
-        backend = task_backends[options["backend"]]
-        if not isinstance(backend, Backend):
+        import_urlconf()
+        backend = task_backends[options["backend"]] if HAS_TASK_FRAMEWORK else None
+        with_celery = [process for process in configured_processes() if process.celery_app is not None]
+        if isinstance(backend, Backend):
+            process = backend.process
+        elif with_celery and options["backend"] == "default":
+            process = with_celery[0]
+        else:
             raise CommandError(f'TASKS["{options["backend"]}"] is not a zhero.django.Backend')
         log = logging.getLogger("zhero")
         if options["verbosity"] and not log.handlers and log.getEffectiveLevel() > logging.INFO:
             log.setLevel(logging.INFO)
             log.addHandler(logging.StreamHandler(sys.stderr))
-        import_urlconf()
-        lost = run(backend.process.node())
+        lost = run(process.node())
         if lost:
             raise CommandError(f"accepted jobs that were lost at shutdown: {lost}")

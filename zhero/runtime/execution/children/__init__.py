@@ -6,7 +6,7 @@
 
 | process     | modules                                                                 |
 |-------------|-------------------------------------------------------------------------|
-| node        | `pool`, `launcher` (controls the fork server), `connection` (one child) |
+| node        | `pool`, `growth`, `launcher` (controls the fork server), `connection`   |
 | fork server | `fork_server`, `fork_safety`                                            |
 | child       | `job_loop`, `link` (its connection), `interrupts`                       |
 | several     | `protocol`, `program`, `imports`, `hooks`, `logs`, `frameworks`         |

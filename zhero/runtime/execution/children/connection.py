@@ -16,11 +16,13 @@ from ....codec.encodings import WireError
 from ....core.schema.requests import AwaitResult, Call
 from ....core.schema.values import Failure, Progress, Status
 from ....errors import InterruptReason, NotRunning
-from ..context import ON_PROGRESS, ON_SAVE, RUNNING, RunningJob
+from ...blocking import running_loop
+from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RUNNING, RunningJob
+from ..handlers import TaskSource
 from ..results import CallResult, Raised
 from .launcher import EXIT_TIMEOUT_S, ChildProcess
 from .logs import handle_record
-from .protocol import FrameReader, MemoryUse, Message, pack_answer, unpack_call, unpack_result
+from .protocol import FrameReader, Message, Usage, pack_answer, unpack_call, unpack_result
 
 WITHDRAWN = Raised(Failure("Withdrawn", "the job was withdrawn before its code began"))
 """The result of a job that was not allowed to begin when its child process was ready."""
@@ -37,8 +39,9 @@ class Child(asyncio.Protocol):
         on_lost: Called when the connection has closed.
 
     Attributes:
-        memory: The memory use that the child reported with its latest result.
+        usage: The resource use that the child reported with its latest result.
         job_counts: The number of jobs that the child has finished, by task.
+        imported: The tasks for which the child has been ready.
     """
 
     def __init__(
@@ -50,8 +53,9 @@ class Child(asyncio.Protocol):
         on_lost: Callable[[Child], None],
     ) -> None:
         self.process = process
-        self.memory = MemoryUse(0, 0)
+        self.usage = Usage()
         self.job_counts: Counter[str] = Counter()
+        self.imported: set[TaskSource] = set()
         self.is_usable = True
         self._loop = loop
         self._node = node
@@ -74,11 +78,12 @@ class Child(asyncio.Protocol):
         """Whether the child has a job without a result."""
         return self._result is not None and not self._result.done()
 
-    async def run(self, request: Message, running: RunningJob, try_begin: Callable[[], bool]) -> CallResult:
+    async def run(self, request: Message, running: RunningJob, try_begin: Callable[[], bool] | None) -> CallResult:
         """Send a job to the child, and wait for its result.
 
         Args:
             try_begin: Called when the child is ready to call the task. If it returns False, the result is `WITHDRAWN`.
+                None if the request includes the permission to begin.
         """
         self._context = self._idle_context.copy()
         self._context.run(RUNNING.set, running)
@@ -170,12 +175,14 @@ class Child(asyncio.Protocol):
                     self.send(Message(["skip"]))
                     self._finish(WITHDRAWN)
             case ["returned" | "raised", *_] if running is not None:
-                result, self.memory = unpack_result(message)
+                result, self.usage = unpack_result(message)
                 task = running.run.header.task
                 self.job_counts[task] += 1
                 self._finish(result)
             case ["progress", done, total, text] if running is not None:
                 self._context[ON_PROGRESS](running, Progress(done, total, text))
+            case ["timeout", timeout_ms] if running is not None:
+                self._context[ON_TIMEOUT](running, timeout_ms)
             case ["save", number] if running is not None:
                 saved = self._context[ON_SAVE](running, message.payload)
                 saved.add_done_callback(partial(self._in_loop, partial(self._on_saved, number)))
@@ -192,6 +199,9 @@ class Child(asyncio.Protocol):
                 raise ValueError("the child process sent an unexpected message")
 
     def _in_loop(self, callback: Callable[[Any], None], future: concurrent.futures.Future[Any]) -> None:
+        if running_loop() is self._loop:  # this saves the system calls that wake the loop
+            self._loop.call_soon(callback, future)
+            return
         with contextlib.suppress(RuntimeError):  # the loop is closed
             self._loop.call_soon_threadsafe(callback, future)
 

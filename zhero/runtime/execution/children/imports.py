@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import json
 import os
 import sys
 from collections.abc import Callable
@@ -57,18 +58,21 @@ def find_function(source: TaskSource, main_name: str | None = None) -> TaskFunct
     """
     module = import_source(source, main_name)
     target: Any = module
-    try:
-        for part in source.attribute.split("."):
-            target = getattr(target, part)
-    except AttributeError:
-        candidates = (
-            candidate
-            for candidate in vars(module).values()
-            if hasattr(candidate, "__zhero_call__") and getattr(candidate, "name", None) == source.name
-        )
-        target = next(candidates, None)
     if source.finder:
-        target = importlib.import_module(source.finder).find_task(source.name)
+        finder_module, finder, *arguments = json.loads(source.finder)
+        with main_module.importing_tasks():
+            target = getattr(importlib.import_module(finder_module), finder)(*arguments, source.name)
+    else:
+        try:
+            for part in source.attribute.split("."):
+                target = getattr(target, part)
+        except AttributeError:
+            candidates = (
+                candidate
+                for candidate in vars(module).values()
+                if hasattr(candidate, "__zhero_call__") and getattr(candidate, "name", None) == source.name
+            )
+            target = next(candidates, None)
     if target is None:
         raise TaskNotFound(
             f"task {source.name}: a child process cannot find {source.attribute} in {module.__name__}; "

@@ -13,6 +13,7 @@ import contextlib
 import inspect
 import os
 import sys
+import time
 from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
@@ -20,7 +21,7 @@ from typing import Any, NoReturn
 
 from ....core.schema.values import Outcome
 from ....errors import TaskNotFound
-from ..context import ON_PROGRESS, ON_SAVE, RUNNING, RunningJob
+from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RUNNING, RunningJob
 from ..failures import failure_from_exception
 from ..forks import watch_forks
 from ..handlers import TaskSource
@@ -29,10 +30,13 @@ from .imports import TaskFunction, find_function, snooze_if_deleted
 from .link import Link
 from .logs import adopt_levels, forward_records
 from .program import Loader, Program
-from .protocol import MemoryUse, Message, pack_result, unpack_run
+from .protocol import Message, RunOptions, Usage, pack_result, unpack_run
 
 ANSWER_TIMEOUT_S = 2.0
 """How long an exiting child waits for the answers to its `enqueue_soon` calls, so that it can log a refusal."""
+
+BLOCKED_MIN_S = 0.0002
+"""A job that waits for less than this, or for less than a fifth of its run time, counts as CPU-bound."""
 
 Connect = Callable[[Link, Program], None]
 """A function that makes the node available to the code of a child process."""
@@ -51,6 +55,7 @@ def run_jobs(link: Link, loader: Loader | None, connect: Connect) -> NoReturn:
     connect(link, program)
     ON_PROGRESS.set(link.report)
     ON_SAVE.set(link.save)
+    ON_TIMEOUT.set(link.set_timeout)
     while (command := link.commands.get()).fields[0] == "run":
         copy_context().run(runner.run, *unpack_run(command))
         del command  # an idle child must not keep large arguments
@@ -69,25 +74,38 @@ class _Runner:
         self._loader = loader
         self._functions: dict[TaskSource, TaskFunction] = {}
         self._initial_bytes = 0
+        import resource  # imported late: Windows does not have it
 
-    def run(self, running: RunningJob, source: TaskSource, result_max_bytes: int) -> None:
+        self._getrusage = partial(resource.getrusage, getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF))
+
+    def run(self, running: RunningJob, source: TaskSource, options: RunOptions) -> None:
         """Run a job and send its result, unless the node withdraws the job before it begins."""
         RUNNING.set(running)
         self._link.running = running
-        failure = self._prepare(source)
-        if failure is None and not self._may_begin():
+        is_prepared = source in self._functions and self._loader.has_run_hooks
+        failure = None if is_prepared else self._prepare(source)
+        if failure is None and not (options.has_begun or self._may_begin()):
             self._link.running = None
             return
+        started_at, (cpu_s, wait_count) = time.monotonic(), self._read_usage()
         result = failure or call_task(
-            partial(self._call, self._functions[source]), running.run.params, result_max_bytes
+            partial(self._call, self._functions[source]), running.run.params, options.result_max_bytes
         )
         assert isinstance(result, Outcome | Raised)
+        usage, elapsed_s = self._read_usage(), time.monotonic() - started_at
+        # Time without CPU alone could also mean that the machine is busy.
+        has_blocked = usage[1] > wait_count and elapsed_s - (usage[0] - cpu_s) > max(BLOCKED_MIN_S, elapsed_s / 5)
         flush_streams()
         if self._link.is_inherited:  # the job has forked, and both processes have returned from the task
             os._exit(0)
         if isinstance(result, Raised):
             result.reported = running.reported
-        self._link.send_result(pack_result(result, MemoryUse(self._initial_bytes, _resident_bytes())))
+        current_bytes = _resident_bytes() if options.measures_memory else 0
+        self._link.send_result(pack_result(result, Usage(self._initial_bytes, current_bytes, has_blocked)))
+
+    def _read_usage(self) -> tuple[float, int]:
+        """Return the CPU time of the main thread, and how often that thread has given up its core to wait."""
+        return time.thread_time(), self._getrusage().ru_nvcsw
 
     def _prepare(self, source: TaskSource) -> Raised | None:
         """Import the task and run the start hooks, unless that has been done. Return the job's failure, or None."""
@@ -113,13 +131,18 @@ class _Runner:
         return self._link.commands.get().fields == ["begin"]
 
     def _call(self, function: TaskFunction, params: dict[str, Any]) -> Any:
-        interrupter = self._link.interrupter
+        if not self._loader.frameworks:
+            return self._call_interruptibly(function, params)
         with contextlib.ExitStack() as stack:
             for framework in self._loader.frameworks:
                 stack.enter_context(framework.around_job())
-            with interrupter.allowed():
-                value = function(params)
-                return asyncio.run(interrupter.run_coroutine(value)) if inspect.isawaitable(value) else value
+            return self._call_interruptibly(function, params)
+
+    def _call_interruptibly(self, function: TaskFunction, params: dict[str, Any]) -> Any:
+        interrupter = self._link.interrupter
+        with interrupter.allowed():
+            value = function(params)
+            return asyncio.run(interrupter.run_coroutine(value)) if inspect.isawaitable(value) else value
 
 
 def flush_streams() -> None:

@@ -96,6 +96,11 @@ class Launcher:
                 if losses > 1:
                     raise
 
+    def start_server(self, program: Program) -> None:
+        """Start the fork server before a child is needed, so that the first job does not wait for the imports."""
+        if self._can_preload:
+            self._server_for(program)
+
     def replace_server(self) -> None:
         """Start further children from a new fork server, because the program's code has changed."""
         if self._current is not None:

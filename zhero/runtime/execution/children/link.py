@@ -121,6 +121,13 @@ class Link:
                     self.send(Message(["progress", latest.done, latest.total, latest.text]))
             time.sleep(PROGRESS_INTERVAL_S)
 
+    def set_timeout(self, running: RunningJob, timeout_ms: int) -> None:
+        """Ask the node to change the job's timeout. Implements `TimeoutCallback`."""
+        self._refuse_if_inherited()
+        with self._lock:
+            if running is self.running:
+                self.send(Message(["timeout", timeout_ms]))
+
     def save(self, running: RunningJob, state: bytes) -> concurrent.futures.Future[str]:
         """Ask the node to store a checkpoint. Implements `SaveCallback`."""
         self._refuse_if_inherited()

@@ -3,12 +3,14 @@
 The pool can stop a single child when its job times out. `ProcessPoolExecutor` is not used, because it fails as a whole
 when one child dies.
 
-A job runs in the most recently used idle child. If no child is idle, a new child is started. Each running job occupies
-a worker slot, so there are at most as many children as slots and jobs that wait for other jobs.
+A job runs in the most recently used idle child. If no child is idle, a new child is started, or the job waits briefly
+for a busy one (see `growth.py`). Each running job occupies a worker slot, so there are at most as many children as
+slots and jobs that wait for other jobs.
 
 A child has these state transitions:
 
     idle --job--> preparing --the job begins--> busy --result--> idle
+    busy --result, and a job of an imported task is waiting--> busy
     preparing --the import fails, or the job is withdrawn--> idle
     preparing --the job is stopped, or `START_TIMEOUT_S`--> killed with its process group
     preparing: connection closed  ->  the job gets another child, unless this child was new
@@ -34,11 +36,12 @@ from ....errors import Interrupted, InterruptReason
 from ..context import RunningJob
 from ..handlers import ChildOptions, Handler, TaskSource
 from ..results import CallResult, Raised
-from .connection import Child
+from .connection import WITHDRAWN, Child
+from .growth import BRIEF_S, Growth
 from .imports import CODE_DELETED, snooze_if_deleted
 from .launcher import Launcher
 from .program import Program
-from .protocol import Message, pack_run
+from .protocol import Message, RunOptions, pack_run
 
 IDLE_TIMEOUT_S = 60.0
 """Time after which a child process without a job exits."""
@@ -63,31 +66,48 @@ class _ChildJob:
 
     Attributes:
         child: The child process that runs the task's code, or None if that code has not begun.
+        began_at: When that code began, on the loop's clock.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, grace_s: float, try_begin: Callable[[], bool]) -> None:
         self.child: Child | None = None
+        self.began_at = 0.0
         self.reason: InterruptReason | None = None
         self._loop = loop
         self._grace_s = grace_s
         self._try_begin = try_begin
         self._timers: list[asyncio.TimerHandle] = []
 
-    async def run_in(self, child: Child, request: Message, running: RunningJob, source: TaskSource) -> CallResult:
-        """Send the job to a child, and wait for its result. Kill a child that is not ready in `START_TIMEOUT_S`."""
-        timer = self._loop.call_later(START_TIMEOUT_S, lambda: child.kill(_start_timed_out(source)))
+    async def run_in(
+        self, child: Child, running: RunningJob, source: TaskSource, pack: Callable[[bool], Message], *, is_ready: bool
+    ) -> CallResult:
+        """Send the job to a child, and wait for its result. Kill a child that is not ready in `START_TIMEOUT_S`.
+
+        Args:
+            pack: Builds the request. Its argument is whether the job has begun.
+            is_ready: Whether the child has imported the task, and has just shown that it is alive.
+        """
+        timer = None
         try:
-            return await child.run(request, running, partial(self._on_ready, child, timer))
+            if is_ready:
+                return await child.run(pack(True), running, None) if self._begin(child) else WITHDRAWN
+            timer = self._loop.call_later(START_TIMEOUT_S, lambda: child.kill(_start_timed_out(source)))
+            return await child.run(pack(False), running, partial(self._on_ready, child, source, timer))
         except BaseException:
             child.kill()
             raise
         finally:
-            timer.cancel()
+            if timer is not None:
+                timer.cancel()
 
-    def _on_ready(self, child: Child, start_timer: asyncio.TimerHandle) -> bool:
+    def _on_ready(self, child: Child, source: TaskSource, start_timer: asyncio.TimerHandle) -> bool:
         start_timer.cancel()
+        child.imported.add(source)
+        return self._begin(child)
+
+    def _begin(self, child: Child) -> bool:
         if self.reason is None and self._try_begin():
-            self.child = child
+            self.child, self.began_at = child, self._loop.time()
         return self.child is not None
 
     def interrupt(self, reason: InterruptReason) -> None:
@@ -146,6 +166,8 @@ class ProcessPool:
         self._oversized_tasks: set[str] = set()  # those for which a warning has been logged
         self._children: set[Child] = set()
         self._idle: dict[Child, asyncio.TimerHandle] = {}  # the most recently used child comes last
+        self._just_released: Child | None = None  # the idle child whose result has arrived in this loop iteration
+        self._growth = Growth(loop)
         self._exiting: set[asyncio.Future[int]] = set()
         self._jobs: dict[RunningJob, _ChildJob] = {}
         self._reload_count = 0
@@ -173,6 +195,7 @@ class ProcessPool:
             result = await self._run_in_live_child(job, source, options, running)
         finally:
             del self._jobs[running]
+            self._growth.remove(job)
             job.cancel_timers()
         if job.reason == "shutdown" and running.stop is None:
             # Wait until the executor interrupts the job at the deadline. Before that, this node could start it again.
@@ -190,27 +213,63 @@ class ProcessPool:
     async def _run_in_live_child(
         self, job: _ChildJob, source: TaskSource, options: ChildOptions, running: RunningJob
     ) -> CallResult:
-        request = pack_run(running, source, self._result_max_bytes)
+        def pack(has_begun: bool) -> Message:
+            measures_memory = options.memory_bytes is not None
+            return pack_run(running, source, RunOptions(self._result_max_bytes, measures_memory, has_begun))
+
         while True:
-            reload_count = self._reload_count
             idle = self._take_idle()
+            has_just_replied = idle is self._just_released
+            if idle is None and self._growth.must_wait(source.name):
+                idle, has_just_replied = await self._wait_for_child(job, source.name), True
+            reload_count = self._reload_count
             if idle is None and (snooze := snooze_if_deleted(self._launcher.interpreter)) is not None:
                 return snooze
+            if idle is None:
+                self._growth.admit(job, source.name, has_child=False)
             child = idle or await self._start()
-            result = await job.run_in(child, request, running, source)
-            self._release(child, source, options, reload_count)
+            self._growth.admit(job, source.name, has_child=True)
+            is_ready = has_just_replied and source in child.imported
+            result = await job.run_in(child, running, source, pack, is_ready=is_ready)
+            is_long = self._loop.time() - job.began_at >= BRIEF_S
+            self._release(child, source, options, reload_count, has_replied=job.child is not None)
+            if job.child is not None:
+                self._growth.record_run(source.name, has_blocked=child.usage.has_blocked, is_long=is_long)
+            self._growth.remove(job)
             # An idle child may have died unnoticed. If a new child dies, the import is the likely cause.
             if idle is None or job.child is not None or result.status is not Status.CRASHED:
                 return result
 
-    def _release(self, child: Child, source: TaskSource, options: ChildOptions, reload_count: int) -> None:
+    async def _wait_for_child(self, job: _ChildJob, task: str) -> Child | None:
+        """Wait until another job releases its child, and return that child. Return None to have a new one started."""
+        waiter, reload_count = self._growth.wait(job, task), self._reload_count
+        try:
+            child = await waiter
+        except asyncio.CancelledError:
+            if not waiter.cancelled() and (child := waiter.result()) is not None:
+                self._retire(child)
+            raise
+        if child is not None and not (child.is_usable and reload_count == self._reload_count):
+            self._retire(child)
+            return None
+        return child
+
+    def _release(
+        self, child: Child, source: TaskSource, options: ChildOptions, reload_count: int, *, has_replied: bool
+    ) -> None:
         """Keep a child for the next job, or end it. `reload_count` is the count from before the child got its job."""
         if not child.is_usable:
             child.kill()
         elif reload_count != self._reload_count or self._is_used_up(child, source.name, options):
             self._retire(child)
-        else:
+        elif not self._growth.pass_on(child):
             self._idle[child] = self._loop.call_later(IDLE_TIMEOUT_S, self._retire, child)
+            if has_replied:
+                self._just_released = child
+                self._loop.call_soon(self._forget_release)
+
+    def _forget_release(self) -> None:
+        self._just_released = None
 
     def interrupt(self, running: RunningJob) -> bool:
         """Stop a job for the reason in `running.stop`: raise an exception in it, and kill it after its grace period.
@@ -243,6 +302,7 @@ class ProcessPool:
         for timer in self._idle.values():
             timer.cancel()
         self._idle.clear()
+        self._growth.close()
         if not self._loop.is_closed():
             for child in self._children:
                 child.kill()
@@ -256,11 +316,19 @@ class ProcessPool:
                 return child
         return None
 
+    def start_server(self) -> None:
+        """Start the fork server now if any task runs in a child process."""
+        if any(handler.source is not None for handler in self._handlers.values()):
+            self._launcher.start_server(self._describe_program())
+
+    def _describe_program(self) -> Program:
+        sources = [handler.source for handler in self._handlers.values() if handler.source is not None]
+        return Program.current(sources, self._node, self._result_max_bytes)
+
     async def _start(self) -> Child:
         if self._exiting:  # a child must have released its memory before its replacement starts
             await asyncio.wait(self._exiting, return_when=asyncio.FIRST_COMPLETED)
-        sources = [handler.source for handler in self._handlers.values() if handler.source is not None]
-        program = Program.current(sources, self._node, self._result_max_bytes)
+        program = self._describe_program()
         process = await self._launcher.start_child(program)
         child = Child(self._loop, process, self._node, self._context, self._on_child_lost)
         self._children.add(child)
@@ -276,14 +344,14 @@ class ProcessPool:
 
     def _is_used_up(self, child: Child, task: str, options: ChildOptions) -> bool:
         """Return whether a child that has just finished a job must be replaced."""
-        if options.memory_bytes is not None and child.memory.current_bytes > options.memory_bytes:
-            if child.memory.initial_bytes > options.memory_bytes and task not in self._oversized_tasks:
+        if options.memory_bytes is not None and child.usage.current_bytes > options.memory_bytes:
+            if child.usage.initial_bytes > options.memory_bytes and task not in self._oversized_tasks:
                 self._oversized_tasks.add(task)
                 LOG.warning(
                     "! child_memory is too low task=%s: a new child process already uses %d MiB, so each job gets a "
                     "new one. Raise `child_memory`, or use jobs_per_child=1 if that is intended",
                     task,
-                    child.memory.initial_bytes // MIB,
+                    child.usage.initial_bytes // MIB,
                 )
             return True
         return options.jobs is not None and child.job_counts[task] >= options.jobs

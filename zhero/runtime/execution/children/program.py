@@ -17,7 +17,7 @@ from .. import main_module
 from ..handlers import TaskSource
 from . import django_setup, hooks
 from .frameworks import Describer, Framework, FrameworkModule
-from .imports import import_source
+from .imports import find_function, import_source
 from .logs import LogLevels, current_levels
 
 
@@ -107,6 +107,8 @@ class Loader:
         for source in (*program.hooks, *program.tasks):
             if source.path is not None:  # otherwise each child reports that it cannot import the task
                 import_source(source, program.main_name)
+                if source.finder:  # it may import more modules
+                    find_function(source, program.main_name)
         for framework in self.frameworks:
             framework.before_fork()
 
@@ -122,6 +124,12 @@ class Loader:
                 LOG.warning("! cannot set up %s in child processes: %r", framework.name, error, exc_info=True)
             else:
                 self.frameworks.append(module)
+
+    @property
+    def has_run_hooks(self) -> bool:
+        """Whether `run_hooks` has nothing to do."""
+        finished = self._finished_hooks
+        return self._node_hooks is not None and finished.issuperset((*self._node_hooks, *hooks.registered.values()))
 
     def run_hooks(self, program: Program) -> None:
         """Call each `on_child_start` function that has not yet succeeded in this process.

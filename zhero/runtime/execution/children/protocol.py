@@ -11,16 +11,18 @@ large arguments and results are not copied again for encoding.
                     "reply", number, error or ""                               `Answer`, if the request was "call"
                     "exit"
     child -> node   "ready" (the task is imported and the start hooks have run)
-                    "returned", `MemoryUse`, nil or [kind, message]            result
-                    "raised", `MemoryUse`, the fields of `Raised`
+                    "returned", `Usage`, nil or [kind, message]                result
+                    "raised", `Usage`, the fields of `Raised`
                     "progress", done, total, text
+                    "timeout", milliseconds from now
                     "log", whether it belongs to the current job               log record
                     "save", number                                             checkpoint
                     "call", number                                             `Call`
                     "abandon", number (the reply is no longer needed)
 
 A child calls the task only after "begin". Until the node has sent that message, it is certain that the task's code has
-not begun, whatever happens to the child.
+not begun, whatever happens to the child. A result also counts as "ready" for a job that is already waiting, if the
+child has run the job's task before. The "run" message then includes the "begin".
 
 The protocol does not use the standard streams, so a job's output appears wherever the node's output does.
 """
@@ -63,11 +65,31 @@ class Message(NamedTuple):
         return _LENGTHS.pack(len(array), len(self.payload)) + array
 
 
-class MemoryUse(NamedTuple):
-    """The resident memory of a child process before its first job and after its latest job."""
+class Usage(NamedTuple):
+    """The resources that a child process has used.
 
-    initial_bytes: int
-    current_bytes: int
+    Attributes:
+        initial_bytes: The resident memory before its first job.
+        current_bytes: The resident memory after its latest job, or 0 if the node has not asked for it.
+        has_blocked: Whether the latest job has spent much of its time waiting, for example for a socket.
+    """
+
+    initial_bytes: int = 0
+    current_bytes: int = 0
+    has_blocked: bool = False
+
+
+class RunOptions(NamedTuple):
+    """The settings that a child needs for a job, apart from the job itself.
+
+    Attributes:
+        measures_memory: Whether the node needs `Usage.current_bytes`.
+        has_begun: Whether the child calls the task without asking the node.
+    """
+
+    result_max_bytes: int
+    measures_memory: bool
+    has_begun: bool
 
 
 class FrameReader:
@@ -85,6 +107,12 @@ class FrameReader:
             ValueError: The stream is malformed.
         """
         rest = memoryview(data)
+        if self._lengths is None and len(data) > _LENGTHS.size and not self._buffer.tell():
+            array_bytes, payload_bytes = _LENGTHS.unpack_from(data)
+            array_end = _LENGTHS.size + array_bytes
+            if array_end + payload_bytes == len(data):  # the usual case: exactly one message
+                yield Message(list(unpackb(rest[_LENGTHS.size : array_end])), data[array_end:])
+                return
         while True:
             part_bytes = _LENGTHS.size if self._lengths is None else self._lengths[self._fields is not None]
             rest = rest[self._buffer.write(rest[: part_bytes - self._buffer.tell()]) :]
@@ -102,20 +130,20 @@ class FrameReader:
                 yield message
 
 
-def pack_run(running: RunningJob, source: TaskSource, result_max_bytes: int) -> Message:
+def pack_run(running: RunningJob, source: TaskSource, run_options: RunOptions) -> Message:
     """Build the message that gives a job to a child."""
     run = running.run
     header = (run.header.task, run.header.key, run.header.carried)
     counters = (run.attempt, run.tries, run.epoch, run.enqueued_at_ms, run.number)
     options = (running.zone, running.sensitive, running.is_last_attempt)
     location = (source.module, source.path, source.attribute, source.finder)
-    fields = ["run", run.job.to_bytes(16), header, counters, run.checkpoint, options, location, result_max_bytes]
+    fields = ["run", run.job.to_bytes(16), header, counters, run.checkpoint, options, location, run_options]
     return Message(fields, run.params)
 
 
-def unpack_run(message: Message) -> tuple[RunningJob, TaskSource, int]:
+def unpack_run(message: Message) -> tuple[RunningJob, TaskSource, RunOptions]:
     """Return the arguments of the `pack_run` call that built the message."""
-    _, job, (task, key, headers), counters, checkpoint, options, location, result_max_bytes = message.fields
+    _, job, (task, key, headers), counters, checkpoint, options, location, run_options = message.fields
     attempt, tries, epoch, enqueued_at_ms, number = counters
     zone, sensitive, is_last_attempt = options
     module, path, attribute, finder = location
@@ -123,31 +151,31 @@ def unpack_run(message: Message) -> tuple[RunningJob, TaskSource, int]:
     job_id = JobId(int.from_bytes(job))
     run = Run(job_id, header, message.payload, attempt, tries, epoch, enqueued_at_ms, number, checkpoint)
     running = RunningJob(run, None, zone, tuple(sensitive), is_last_attempt)
-    return running, TaskSource(module, path, attribute, task, finder), result_max_bytes
+    return running, TaskSource(module, path, attribute, task, finder), RunOptions(*run_options)
 
 
-def pack_result(result: CallResult, memory: MemoryUse) -> Message:
+def pack_result(result: CallResult, usage: Usage) -> Message:
     """Build the message that ends a job."""
     if isinstance(result, Outcome):
         result_error = None if result.failure is None else [result.failure.kind, result.failure.message]
-        return Message(["returned", memory, result_error], result.result)
+        return Message(["returned", usage, result_error], result.result)
     error = result.failure
     disposition = (result.action, result.status.value, result.delay_ms)
-    return Message(["raised", memory, error.kind, error.message, error.traceback, *disposition, result.reported])
+    return Message(["raised", usage, error.kind, error.message, error.traceback, *disposition, result.reported])
 
 
-def unpack_result(message: Message) -> tuple[CallResult, MemoryUse]:
+def unpack_result(message: Message) -> tuple[CallResult, Usage]:
     """Return the arguments of the `pack_result` call that built the message.
 
     Raises:
         ValueError, TypeError: The message is malformed.
     """
     tag, sizes, *fields = message.fields
-    memory = MemoryUse(*sizes)
+    usage = Usage(*sizes)
     if tag == "raised":
         kind, text, traceback, action, status, delay_ms, reported = fields
-        return Raised(Failure(kind, text, traceback), action, Status(status), delay_ms, reported), memory
+        return Raised(Failure(kind, text, traceback), action, Status(status), delay_ms, reported), usage
     (result_error,) = fields
     if result_error is not None:
-        return Outcome(Status.SUCCEEDED, message.payload, Failure(*result_error)), memory
-    return SUCCEEDED if message.payload == SUCCEEDED.result else Outcome(Status.SUCCEEDED, message.payload), memory
+        return Outcome(Status.SUCCEEDED, message.payload, Failure(*result_error)), usage
+    return SUCCEEDED if message.payload == SUCCEEDED.result else Outcome(Status.SUCCEEDED, message.payload), usage

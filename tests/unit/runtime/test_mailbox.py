@@ -1,0 +1,34 @@
+"""The queue for calls from other threads."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from zhero.core.schema.requests import ActionResult, GetStats
+from zhero.errors import NotRunning
+from zhero.runtime.mailbox import Mailbox
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError, RuntimeError])
+def test_exception_from_a_signal_handler_does_not_block_later_calls(error):
+    def answer(thread_calls):
+        for thread_call in thread_calls:
+            thread_call.set_result(ActionResult(True))
+
+    async def scenario():
+        loop, mailbox = asyncio.get_running_loop(), Mailbox(answer, NotRunning)
+        mailbox.open()
+
+        def interrupted(*arguments):
+            del loop.call_soon_threadsafe
+            raise error
+
+        loop.call_soon_threadsafe = interrupted
+        with pytest.raises(error):
+            mailbox.put(GetStats())
+        async with asyncio.timeout(30):
+            assert await asyncio.wrap_future(mailbox.put(GetStats())) == ActionResult(True)
+
+    asyncio.run(scenario())

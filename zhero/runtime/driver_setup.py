@@ -1,0 +1,78 @@
+"""The configuration and callbacks that a node passes to its `Driver`, and the function that opens the journal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from ..cluster.cluster import Cluster
+from ..core.lazy_dataclass import dataclass
+from ..core.limits import Limits, Profile
+from ..core.schema.events import EngineEvent
+from ..core.schema.requests import (
+    Enqueue,
+    PauseJobs,
+)
+from ..errors import ConfigError
+from ..history.service import HistoryConfig
+from .clock import Clock
+from .network.network import NetworkConfig
+
+if TYPE_CHECKING:
+    from .journal.journal import Journal
+
+CallWithParams = Enqueue | PauseJobs
+"""The engine calls that contain task arguments. The node validates these arguments if a client has sent the call."""
+
+
+@dataclass(frozen=True, slots=True)
+class DriverSetup:
+    """The configuration and callbacks of a `Driver`.
+
+    Attributes:
+        pools: The number of slots in each of the node's slot pools, by name.
+        validate_client_call: Returns the validated form of a client's call, or raises `ParamsInvalid`.
+        on_event: Called on the event loop with each engine event.
+        on_failure: Called from another thread if the heartbeat thread stops unexpectedly. The node must then stop too.
+        has_job_listeners: Returns whether any listener other than the log needs events about individual jobs.
+        open_journal: A function that takes the current time and opens the journal. None if the node has no journal.
+        is_journal_optional: Whether the node keeps running without a journal if the journal fails. This is the case if
+            the user did not explicitly ask for a journal.
+        zone: The node's failure domain, or an empty string.
+        durable_disk: Whether the journal outlives the node. It is ignored if the journal cannot be opened.
+        history: Where and how long finished jobs are kept.
+        clock: The clock to use, or None for a clock that starts at the current wall time.
+    """
+
+    network_config: NetworkConfig
+    pools: Mapping[str, int]
+    limits: Limits
+    profile: Profile
+    stuck_after_ms: int
+    node: Any
+    validate_client_call: Callable[[CallWithParams], CallWithParams]
+    on_event: Callable[[EngineEvent], None]
+    on_failure: Callable[[], None]
+    has_job_listeners: Callable[[], bool]
+    open_journal: Callable[[int], Journal] | None = None
+    is_journal_optional: bool = False
+    zone: str = ""
+    durable_disk: bool = False
+    clock: Clock | None = None
+    history: HistoryConfig | None = None
+
+
+def open_journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> Journal:
+    """Open the journal in `folder`. `durability` is the failure that it must survive: "process" or "power"."""
+    try:
+        from .journal.journal import Journal  # imported late: a node without a journal needs no SQLite
+    except ModuleNotFoundError as error:
+        if error.name not in ("sqlite3", "_sqlite3"):
+            raise
+        raise ConfigError(
+            "this Python was built without sqlite3, which the journal needs: install a Python that has it, or run "
+            'without a journal (`zhero run --no-data`, data_dir = "none")'
+        ) from error
+
+    return Journal(folder, cluster.name, durability, now_ms, cluster.id_prefix, cluster.was_named)

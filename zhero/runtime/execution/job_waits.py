@@ -1,0 +1,123 @@
+"""Freeing the worker slot of a job while it waits for another job, which may need that slot."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+from collections.abc import AsyncGenerator, Generator, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
+
+from ...core.schema.ids import JobId
+from .context import RUNNING
+from .slots import SlotHolder
+
+
+class JobWaits:
+    """The waits of one executor's jobs.
+
+    Args:
+        active: A live view of the executor's running jobs.
+
+    Attributes:
+        is_closing: Whether the executor is closing. Jobs then resume without a slot.
+    """
+
+    def __init__(self, active: Mapping[JobId, SlotHolder]) -> None:
+        self.is_closing = self._closed = False
+        self._active = active
+        # Threads whose jobs are waiting to get a slot back.
+        self._resuming_threads: set[concurrent.futures.Future[None]] = set()
+        self._resume_tasks: set[asyncio.Task[None]] = set()  # the tasks that acquire those slots
+
+    def open(self) -> None:
+        """Start serving the jobs on the running event loop."""
+        self._loop = asyncio.get_running_loop()
+        self._thread_id = threading.get_ident()
+
+    async def cancel_resumptions(self) -> None:
+        """Stop acquiring slots for the threads whose wait has ended."""
+        for task in self._resume_tasks:
+            task.cancel()
+        if self._resume_tasks:
+            await asyncio.wait(self._resume_tasks)
+
+    def close(self) -> None:
+        """Let every thread continue that waits for a slot, now or later."""
+        self._closed = True
+        for resumed in list(self._resuming_threads):
+            _unblock_thread(resumed)
+
+    def waiting(self) -> AbstractAsyncContextManager[None]:
+        """Return a context manager that frees the current job's worker slot while the job waits for another job.
+
+        Outside a job, the context manager does nothing.
+        """
+        active = self.current_run()
+        return nullcontext() if active is None else self._without_slot(active)
+
+    @asynccontextmanager
+    async def _without_slot(self, active: SlotHolder) -> AsyncGenerator[None]:
+        active.slots.begin_wait(active)
+        try:
+            yield
+        finally:
+            # If several asyncio tasks of one job wait at once, the job takes a slot when the last of them stops
+            # waiting.
+            await active.slots.end_wait(active)
+
+    @contextmanager
+    def waiting_sync(self) -> Generator[None]:
+        """Free the current job's worker slot while the `with` block runs. Call this from the job's thread.
+
+        Raises:
+            RuntimeError: This method was called in the event loop's thread, where blocking would deadlock.
+        """
+        if threading.get_ident() == self._thread_id and self._loop.is_running():
+            raise RuntimeError(
+                "waiting for a result synchronously would block the event loop: await the result instead"
+            )
+        active = self.current_run()
+        if active is None:
+            yield
+            return
+        self._loop.call_soon_threadsafe(active.slots.begin_wait, active)
+        try:
+            yield
+        finally:
+            self._wait_for_slot(active)
+
+    def _wait_for_slot(self, active: SlotHolder) -> None:
+        """Block the calling thread until the thread's job has a worker slot again.
+
+        Return without a slot if the job has been asked to stop or the executor is closing.
+        """
+        resumed: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._resuming_threads.add(resumed)  # before checking `_closed`, so that a concurrent `close` cannot miss it
+        try:
+            if not self._closed:
+                self._loop.call_soon_threadsafe(self._reacquire_slot, active, resumed)
+                resumed.result()
+        except RuntimeError:  # the loop is closed
+            pass
+        finally:
+            self._resuming_threads.discard(resumed)
+
+    def _reacquire_slot(self, active: SlotHolder, resumed: concurrent.futures.Future[None]) -> None:
+        if self.is_closing:
+            _unblock_thread(resumed)
+            return
+        task = self._loop.create_task(active.slots.end_wait(active), name="zhero-return")
+        self._resume_tasks.add(task)
+        task.add_done_callback(self._resume_tasks.discard)
+        task.add_done_callback(lambda _: _unblock_thread(resumed))
+
+    def current_run(self) -> SlotHolder | None:
+        """Return the state of the job that the calling code belongs to, or None if it is not running here."""
+        running = RUNNING.get(None)
+        return running if isinstance(running, SlotHolder) and self._active.get(running.run.job) is running else None
+
+
+def _unblock_thread(resumed: concurrent.futures.Future[None]) -> None:
+    if not resumed.done():
+        resumed.set_result(None)

@@ -1,0 +1,317 @@
+"""Opening and reading the database of a journal. `journal.py` writes to it.
+
+Opening a journal migrates an older format and refuses a newer format. It also checks for damage. Damaged files are
+moved to a quarantine directory, and the node gets a new id. The node keeps the data that is still readable, but prefers
+a replica from another node if one exists.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from ...cluster.identity import new_id
+from ...codec.encodings import WireError
+from ...core.schema.ids import NodeId
+from ...core.schema.journal import JournalContents, StoredSegment, consistent_subset
+from ...errors import DataDirInvalid
+from ..payload_registry import PayloadRegistry
+from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, make_private, sync_directory
+from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
+from .orphans import DELETED_DATABASE_FILE, close_unchanged
+from .payload_files import PAYLOADS_DIR, PayloadFiles
+from .reserve import DiskReserve, ErrorCause
+from .tables import MIGRATIONS, SCHEMA, VERSION, Tables, checksum, is_damage
+from .wal import find_wal_damage
+
+# Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
+ROWS_MAX_COUNT = 500
+"""Maximum number of rows that one SQL statement inserts."""
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+"""The Linux file that contains a random id, which changes at every reboot."""
+QUARANTINE_PREFIX = "damaged-"
+"""The start of the name of a directory to which damaged files were moved."""
+_FILES = (DATABASE_FILE, f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm")
+_ADVICE = {
+    sqlite3.SQLITE_FULL: "free some disk space",
+    sqlite3.SQLITE_BUSY: "stop the other program that has the journal open",
+    sqlite3.SQLITE_READONLY: "give this user write permission",
+    sqlite3.SQLITE_CANTOPEN: "check write permission and free disk space",
+}
+"""Advice for the user, by SQLite error code, when a journal cannot be opened."""
+
+
+def system_boot_id() -> bytes:
+    """Return an id that changes whenever the operating system reboots, or b"" if the system provides no such id."""
+    try:
+        return BOOT_ID.read_bytes().strip()
+    except OSError:
+        return b""
+
+
+def has_rebooted_unsynced(meta: dict[str, bytes]) -> bool:
+    """Return whether a power failure may have lost any part of the last writes. That does not count as damage."""
+    return meta.get("unsynced", b"") not in (b"", system_boot_id())
+
+
+class JournalDatabase:
+    """The database of a node's journal, which the constructor opens and reads. The directory must already be locked.
+
+    Args:
+        cluster: The cluster name, which is stored in the journal.
+        level: The failure that writes must survive: "process" (a crash) or "power" (a power failure).
+        prefix: The bytes that the node id must start with. They are a hash of the node's public key, if any.
+        was_named: Returns whether the cluster formerly had the given name.
+
+    Raises:
+        DataDirInvalid: The journal cannot be opened, or it belongs to another cluster or to a node with another key.
+
+    Attributes:
+        contents: The state that was read when the journal was opened.
+        payloads: The large payloads in `contents`, with their ids. The node adds its later payloads.
+        node: The id that this node must use.
+        boot: The time at which this node started. It is greater than every start time that the journal stored before.
+        damage: Descriptions of the damage that was found, if any.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        cluster: str,
+        level: str,
+        now_ms: int,
+        prefix: bytes = b"",
+        was_named: Callable[[str], bool] = lambda name: False,
+    ) -> None:
+        self.folder = folder
+        self.damage: list[str] = []
+        self._cluster = cluster.encode()
+        self._was_named = was_named
+        self._sync = "FULL" if level == "power" else "NORMAL"
+        self._prefix = prefix
+        self._file, self._renamed_file = folder / DATABASE_FILE, folder / RENAMED_DATABASE_FILE
+        self.payloads = PayloadRegistry()
+        self._tables = self._new_tables()
+        self._reserve = DiskReserve(folder)
+        self.contents = JournalContents()
+        self._open(now_ms)
+
+    def _new_tables(self) -> Tables:
+        return Tables(DATABASE_FILE, self.damage, PayloadFiles(self.folder, self.payloads))
+
+    def _open(self, now_ms: int) -> None:
+        try:
+            self._load_or_create(now_ms)
+        except (sqlite3.Error, OSError) as error:
+            # A journal that cannot be opened, because of a full disk or any other disk error, stays unchanged.
+            self._close_unchanged()
+            self._undo_quarantine(self._quarantine_dir(now_ms))
+            is_full = self._reserve.diagnose(error) is ErrorCause.NO_SPACE
+            if is_full and self._reserve.release():
+                self.damage.clear()
+                self.contents = JournalContents()
+                self._tables = self._new_tables()
+                self._open(now_ms)
+                return
+            code = sqlite3.SQLITE_FULL if is_full else getattr(error, "sqlite_errorcode", 0) & 0xFF
+            advice = _ADVICE.get(code, "check the system log for disk errors")
+            name = getattr(error, "sqlite_errorname", type(error).__name__)
+            raise DataDirInvalid(
+                f"can't open {self._file}: {error} ({name}); the journal is unchanged: {advice}, then start again"
+            ) from error
+        except DataDirInvalid:
+            self._close_unchanged()
+            raise
+        self._reserve.allocate()
+
+    def _load_or_create(self, now_ms: int) -> None:
+        node, boot = b"", 0
+        if self._renamed_file.exists() and not self._file.exists():  # a process was killed in `close_unchanged`
+            self._renamed_file.rename(self._file)
+        (self.folder / DELETED_DATABASE_FILE).unlink(missing_ok=True)  # a process was killed in `remove_journal`
+        if not self._file.exists():
+            self._connect()
+        else:
+            try:
+                node, boot = self._read()
+            except WireError as error:  # the row's checksum is valid, so this is an unknown format and not damage
+                if not self.damage:
+                    raise DataDirInvalid(
+                        f"{self._file} has rows in an unknown format: either run the zhero version that wrote it "
+                        "until all jobs have finished, or give this node another data directory (data_dir). The "
+                        "journal is unchanged"
+                    ) from error
+                self.damage.append(f"{self._file.name}: {error}")
+            except (sqlite3.Error, ValueError) as error:
+                if isinstance(error, sqlite3.Error) and not is_damage(error):
+                    raise
+                self.damage.append(f"{self._file.name}: {error}")
+        if node and not self.damage and not node.startswith(self._prefix):
+            raise DataDirInvalid(
+                f"{self.folder} holds the journal of a node that uses another key than this node (key_file). Stop that "
+                "node, so that other members take over its jobs. Then give this node another data directory"
+            )
+        if self.damage:
+            self._quarantine(now_ms)
+            self._connect()
+            node = b""
+        self.node = new_id(self._prefix) if not node else NodeId(node)
+        self.boot = max(now_ms, boot + 1)
+        identity, spool = self._identity(), self._tables.files.spool
+        spool.is_enabled = bool(identity["unsynced"])
+        spool.sync()
+        # Use one transaction, so that a crash or a full disk leaves either a complete journal or none.
+        self._db.executescript("BEGIN;" if node else f"BEGIN; {SCHEMA} PRAGMA user_version = {VERSION};")
+        self._write_meta(identity)
+        self._execute("DELETE FROM log WHERE shelf = ? AND id >= ?", [*self._tables.torn_logs.items()])
+        self._db.execute("COMMIT")
+        self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")  # syncs the identity at every durability level
+        sync_directory(self.folder)  # not every SQLite build does this, and a power failure could lose the new files
+        self._tables.files.remove_unreferenced()
+
+    def _write_meta(self, values: dict[str, bytes]) -> None:
+        rows = [(key, body, checksum(0, key.encode(), body)) for key, body in values.items()]
+        self._execute("INSERT OR REPLACE INTO meta VALUES (*)", rows)
+
+    def _close_unchanged(self) -> None:
+        """Close the database, if it is open, without modifying its files."""
+        close_unchanged(getattr(self, "_db", None), self._file)
+
+    def _identity(self) -> dict[str, bytes]:
+        unsynced = b"" if self._sync == "FULL" else system_boot_id()
+        return {"node": self.node, "boot": str(self.boot).encode(), "cluster": self._cluster, "unsynced": unsynced}
+
+    def _connect(self) -> None:
+        make_private(self._file)  # SQLite gives its other files the same mode
+        self._db = sqlite3.connect(self._file, isolation_level=None, check_same_thread=False, cached_statements=32)
+        # Set this before the WAL is opened. It keeps the WAL index in memory and not in a mapped file, where a write on
+        # a full disk would kill the process.
+        self._db.execute("PRAGMA locking_mode = EXCLUSIVE")
+        self._db.execute("PRAGMA journal_mode = WAL")
+        # An automatic checkpoint hides sync errors, and at level "process" it is the only sync. See `_maintain`.
+        self._db.execute("PRAGMA wal_autocheckpoint = 0")
+        self._db.execute(f"PRAGMA synchronous = {self._sync}")
+        self._db.execute(f"PRAGMA fullfsync = {self._sync == 'FULL'}")  # otherwise macOS syncs only to the disk's cache
+        self._db.execute("PRAGMA checkpoint_fullfsync = ON")  # or a power failure on macOS could corrupt the database
+        self._values_max = self._db.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
+
+    def _read(self) -> tuple[bytes, int]:
+        """Read the journal, and return the stored node id and boot time, or `(b"", 0)` if they are unknown."""
+        wal = self._file.with_name(DATABASE_FILE + "-wal")
+        if not self._file.stat().st_size and wal.exists() and wal.stat().st_size:
+            self.damage.append(f"{self._file.name} is empty, but {wal.name} is not")
+            return b"", 0
+        self._connect()
+        (version,) = self._db.execute("PRAGMA user_version").fetchone()
+        if version == 0 and not self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
+            self.damage += find_wal_damage(wal)
+            return b"", 0
+        if version > VERSION:
+            raise DataDirInvalid(
+                f"{self._file} has format version {version}, but this zhero supports versions up to {VERSION}: run "
+                "the newer zhero that wrote it, or give this node another data directory (data_dir)"
+            )
+        tables = self._tables
+        # Damage is detected by SQLite's integrity check, by row checksums and by a scan of the WAL.
+        for (text,) in tables.rows(self._db, "PRAGMA quick_check(10)"):
+            if text != "ok":
+                self.damage.append(f"{self._file.name}: {text}")
+        meta = tables.read_meta(self._db)
+        may_be_torn = has_rebooted_unsynced(meta)
+        self.damage += find_wal_damage(wal, may_be_torn=may_be_torn)
+        name = meta.get("cluster", self._cluster).decode(errors="replace")
+        if name != self._cluster.decode() and not self._was_named(name):
+            raise DataDirInvalid(
+                f"{self.folder} holds the journal of cluster {name!r}, but this "
+                f"node belongs to {self._cluster.decode()!r}: give this node another data directory"
+            )
+        if version != VERSION and version not in MIGRATIONS:
+            self.damage.append(f"{self._file.name}: unknown format version {version}")
+        self.contents = tables.read(self._db, meta, version, may_be_torn=may_be_torn)
+        if "node" not in meta or "boot" not in meta or "cluster" not in meta:
+            self.damage.append("the node's identity (id, start time or cluster name) is missing from the journal")
+            return b"", 0
+        if version != VERSION and not self.damage:
+            self._migrate(version)
+        return meta["node"], int(meta["boot"])
+
+    def _migrate(self, version: int) -> None:
+        """Migrate the journal from `version` to the current version, in one transaction."""
+        steps = "".join(MIGRATIONS[old_version] for old_version in range(version, VERSION))
+        self._reserve.release()
+        try:
+            self._db.executescript(f"BEGIN IMMEDIATE; {steps} PRAGMA user_version = {VERSION};")
+            if version <= LAST_ROW_PER_JOB_VERSION:
+                for segment in self.contents.segments:
+                    sql, rows = self._tables.chunks_op(
+                        segment.segment, segment.next_chunk, split_into_chunks(segment.contents)
+                    )
+                    self._tables.files.write_pending()
+                    self._execute(sql, rows)
+                    self._execute(*self._tables.segment_op(segment.segment))
+                    segment.next_chunk += len(rows)
+                    segment.chunks_bytes = sum(len(body) for _, _, body, _ in rows)
+            self._db.execute("COMMIT")
+        except sqlite3.Error as error:
+            if self._reserve.diagnose(error) is not ErrorCause.NO_SPACE:
+                raise
+            raise DataDirInvalid(
+                f"can't migrate {self._file} from version {version} to version {VERSION} because the disk is full; "
+                "the journal is unchanged: free some disk space, then start again"
+            ) from error
+
+    def _quarantine(self, now_ms: int) -> None:
+        """Move the damaged journal files to a subdirectory.
+
+        The shards that could still be read are kept in `contents`. They are marked as outdated, so that recovery
+        prefers the replicas on other nodes.
+        """
+        self._close_unchanged()
+        quarantine_dir = self._quarantine_dir(now_ms)
+        quarantine_dir.mkdir(mode=0o700)
+        for name in (*_FILES, PAYLOADS_DIR):
+            with contextlib.suppress(FileNotFoundError):
+                (self.folder / name).rename(quarantine_dir / name)
+        self.damage.append(f"the damaged files were moved to {quarantine_dir}")
+        salvaged: list[StoredSegment] = []
+        for segment in self.contents.segments:
+            segment.contents = consistent_subset(segment.contents)
+            segment.is_replica, segment.is_damaged, segment.last_index = True, True, 0
+            if segment.contents.jobs or segment.contents.schedules or segment.entries:
+                salvaged.append(segment)
+        self.contents.segments = salvaged
+        self._tables = self._new_tables()
+
+    def _quarantine_dir(self, now_ms: int) -> Path:
+        return self.folder / f"{QUARANTINE_PREFIX}{now_ms}"
+
+    def _undo_quarantine(self, quarantine_dir: Path) -> None:
+        """Move the damaged journal files back to their original place, because a new journal could not be created."""
+        if quarantine_dir.exists():
+            for name in _FILES:  # remove all new files first: a WAL must never lie beside the wrong database
+                (self.folder / name).unlink(missing_ok=True)
+            for file in quarantine_dir.iterdir():
+                file.rename(self.folder / file.name)
+            quarantine_dir.rmdir()
+
+    def _execute(self, sql: str, rows: list[tuple[Any, ...]]) -> None:
+        head, brackets, tail = sql.partition("(*)")
+        if not brackets:
+            for row in rows:
+                self._db.execute(sql, row)
+            return
+        rows_max = self._rows_max(rows)
+        for first in range(0, len(rows), rows_max):
+            row_group = rows[first : first + rows_max]
+            placeholders = f"({', '.join('?' * len(row_group[0]))})"
+            self._db.execute(
+                f"{head}{', '.join([placeholders] * len(row_group))}{tail}",
+                [value for row in row_group for value in row],
+            )
+
+    def _rows_max(self, rows: list[tuple[Any, ...]]) -> int:
+        """Return how many of these rows fit into one statement. SQLite before 3.32 allows only 999 values."""
+        return min(ROWS_MAX_COUNT, self._values_max // len(rows[0])) if rows else ROWS_MAX_COUNT
