@@ -137,7 +137,7 @@ soak: failed
 steady: $(INSTALLED)
 	@$(BIN)/python -m tests.chaos.steady --minutes $(MINUTES)
 
-# Runs every benchmark, and fails if any of them fails. BENCHES="local peers" selects some of them.
+# Runs every benchmark, and fails if any of them fails. BENCHES="peers members" selects some of them.
 bench: $(INSTALLED)
 	@$(BIN)/python -m bench $(BENCHES)
 

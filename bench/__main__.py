@@ -1,4 +1,4 @@
-"""Run the quick version of the benchmarks and print one summary table.
+"""Run the quick version of the benchmarks and print a summary.
 
     python -m bench [script]... [--json]
 
@@ -18,11 +18,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from .measure import format_number
+from .peers.tables import format_table
 
-SCRIPTS = (
-    *("throughput", "baseline", "local", "latency", "scale", "memory", "startup", "members", "journal", "delayed"),
-    *("history", "enqueue_methods", "loop_blocking", "encryption", "web", "dashboard", "peers"),
-)
+SCRIPTS = ("peers", "members", "delayed", "history", "loop_blocking", "dashboard")
 EXIT_UNAVAILABLE = 3
 """Exit code of a script that cannot run on this machine."""
 SCRIPT_MAX_S = 600.0
@@ -59,6 +57,14 @@ def rows_of(script: str, report: dict[str, Any]) -> list[list[str]]:
     ]
 
 
+def rows_of_goals(goals: Sequence[dict[str, Any]]) -> list[list[str]]:
+    """Return a table of the goals in the report of `peers`."""
+    rows = [["goal", "measure", "target", "measured"]]
+    for goal in goals:
+        rows.append([goal["row"], goal["measure"], f"{goal['target']:g}", format_number(goal["measured"]["median"])])
+    return rows
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the selected scripts. Return 0 if none failed, and 1 otherwise."""
     arg_parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -87,14 +93,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     if args.json:
         print(json.dumps(reports, indent=2))
     else:
-        widths = [max(len(row[index]) for row in rows) for index in range(len(rows[0]))]
-        for row in rows:
-            cells = (
-                cell.ljust(width) if index < 4 else cell.rjust(width)
-                for index, (cell, width) in enumerate(zip(row, widths, strict=True))
-            )
-            print("  ".join(cells).rstrip())
-        print(f"\n{time.monotonic() - started_at:.0f} s; lower is better; ratios are to a baseline from the same run")
+        if len(rows) > 1:
+            print(format_table(rows, 4), "Lower is better. Ratios are to a baseline from the same run.\n", sep="\n")
+        if goals := reports.get("peers", {}).get("goals"):
+            print(format_table(rows_of_goals(goals), 2), end="\n\n")
+        print(f"{time.monotonic() - started_at:.0f} s")
     for note in notes:
         print(note, file=sys.stderr)
     return 1 if failed else 0

@@ -7,7 +7,7 @@ Built-in functions count, as in `cProfile`. A stage includes the calls made by z
 asyncio and pyzmq count as `others`. The result is the lower quartile of many jobs, because heartbeats and timers add
 calls to some jobs and save a few others some work.
 
-Both nodes run in this process. The journal thread is not counted. Nor is the alarm, which is set and fires every few
+Both nodes run in this process. The journal's thread is not counted. Nor is the alarm, which is set and fires every few
 milliseconds regardless of the number of jobs.
 
     python -m bench.calls [--json] [--functions]
@@ -48,6 +48,7 @@ STAGES = {
     "Dispatcher.dispatch_single": "assign",
     "Dispatcher.process_pending": "assign",
     "JournalWriter.flush": "journal",
+    "Driver._write_journal": "journal",
     "Engine.handle_persisted": "journal",
     "Network.execute": "encode, send",
     "WatchedSocket.drain": "read, decode",

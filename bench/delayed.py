@@ -29,11 +29,9 @@ from typing import Any
 import zhero
 
 from . import jobs
-from .jobs import TO
-from .latency import DelayedJobs, start_time
-from .measure import Plan, Report, column, make_parser, plan_from_args, run
-from .memory import BATCH, resident_bytes
-from .processes import Child, start, within
+from .jobs import BATCH, TO
+from .measure import Plan, Report, column, make_parser, percentile, plan_from_args, run
+from .processes import Child, resident_bytes, start, within
 
 PLAN = Plan(jobs=1_000_000, repeats=3, seconds=600)
 QUICK = Plan(jobs=20_000, repeats=1, seconds=30)
@@ -47,6 +45,20 @@ FILL_MAX_S = 900.0
 
 
 # --- child process ----------------------------------------------------------------------------------------------------
+
+
+@zhero.task
+async def start_time() -> float:
+    return time.monotonic()
+
+
+async def lateness_ms(node: zhero.Node) -> list[float]:
+    """Enqueue delayed jobs one by one, and return how long after its due time each one started."""
+    enqueued: list[tuple[float, zhero.Job[float]]] = []
+    for _ in range(DUE_COUNT):
+        enqueued.append((time.monotonic() + AHEAD_S, await start_time.on(node).options(run_in=AHEAD_S).enqueue()))
+        await asyncio.sleep(0)
+    return [(await job.result(timeout=jobs.TIMEOUT_S) - due) * 1e3 for due, job in enqueued]
 
 
 async def fill(node: zhero.Node, count: int) -> dict[str, float]:
@@ -82,9 +94,7 @@ async def run_child(folder: Path, data: Path | None, count: int) -> None:
             if command == "fill":
                 Child.send_reply(await fill(node, count))
             else:
-                report = Report("", {})
-                late = await DelayedJobs(node, DUE_COUNT, AHEAD_S, report).jobs(instant=False)
-                Child.send_reply({"late": list(late), "counts": report.counts})
+                Child.send_reply({"late": await lateness_ms(node)})
         await node.aclose(drain_timeout=0)
 
 
@@ -100,10 +110,9 @@ async def start_child(folder: Path, data: Path | None, count: int) -> tuple[Chil
 
 async def late(child: Child, report: Report) -> list[float]:
     """Return the p50 and p99 lateness of due jobs in the child, in milliseconds."""
-    reply = await child.ask("late")
-    for name, (expected, counted) in reply["counts"].items():
-        report.count(name, expected, counted)
-    return list(reply["late"])
+    delays_ms: list[float] = (await child.ask("late"))["late"]
+    report.count("jobs that did not start early", DUE_COUNT, sum(delay_ms >= 0 for delay_ms in delays_ms))
+    return [percentile(delays_ms, share) for share in (0.5, 0.99)]
 
 
 async def measure_all(plan: Plan, report: Report) -> None:

@@ -1,13 +1,11 @@
-"""Measure the cost of the job history, and the speed of its search.
+"""Measure the speed of a search in the job history.
 
-Two nodes with journals run in one process, and differ only in `history`. Rows:
-
-- `enqueue_many and run`: enqueue batches and wait until all jobs have run.
-- `single job`: the time from the call of `enqueue` until the job starts.
-- `search`: a search that reads all `--stored` jobs, compared with the target of one second.
+- `search`: a search that reads all `--jobs` stored jobs, compared with the target of one second.
 - `longest stall`: how long the event loop was blocked during those searches, compared with the target of 20 ms.
 
-    python -m bench.history [--quick] [--json] [--jobs n] [--repeats n] [--seconds s] [--stored n]
+`python -m bench.peers --system zhero-no-history` measures what the history costs each job.
+
+    python -m bench.history [--quick] [--json] [--jobs n] [--repeats n] [--seconds s]
 """
 
 from __future__ import annotations
@@ -29,58 +27,18 @@ from zhero.history.service import HISTORY_FILE, HistoryConfig
 from zhero.history.store import Store
 from zhero.history.terms import field_hash, words_of
 
-from .local import WORKERS, enqueue_in_batches
-from .measure import BenchmarkError, Plan, Report, column, make_parser, percentile, plan_from_args, run, run_rounds
-from .stall_monitor import StallMonitor
+from .measure import Plan, Report, column, make_parser, plan_from_args, run, run_rounds
+from .stall_monitor import TICK_S, StallMonitor
 
-PLAN = Plan(jobs=100_000, repeats=7, seconds=40)
-QUICK = Plan(jobs=5_000, repeats=3, seconds=3)
+PLAN = Plan(jobs=1_000_000, repeats=7, seconds=40)
+QUICK = Plan(jobs=50_000, repeats=3, seconds=3)
 HISTORY_BYTES = 1 << 30
 """A million of these jobs take slightly more than the default size limit."""
-SINGLE_JOBS_DIVISOR = 200
-"""The number of single jobs per round is `--jobs` divided by this value."""
 
 
 @zhero.task
-async def send_invoice(customer: int, to: str) -> float:
-    return time.perf_counter()
-
-
-def make_node(folder: Path, name: str, *, history: bool) -> zhero.Node:
-    return zhero.Node(
-        [send_invoice],
-        cluster=f"bench-{name}",
-        runtime_dir=folder,
-        data_dir=folder / name,
-        workers=WORKERS,
-        history=history,
-        history_bytes=HISTORY_BYTES,
-    )
-
-
-def params(count: int) -> list[dict[str, Any]]:
-    return [{"customer": number, "to": "ann@example.com"} for number in range(count)]
-
-
-async def run_in_bulk(node: zhero.Node, count: int) -> list[float]:
-    """Return the microseconds per job to enqueue and run `count` jobs."""
-    batch = params(count)
-    started_at = time.perf_counter()
-    await (await enqueue_in_batches(node, send_invoice, batch)).result(60)
-    elapsed_s = time.perf_counter() - started_at
-    await node.history()  # so that this node does not write during the next round of the other one
-    return [elapsed_s / count * 1e6]
-
-
-async def run_singly(node: zhero.Node, count: int) -> list[float]:
-    """Return the p50 and p99 of the microseconds until a single job starts."""
-    delays_s: list[float] = []
-    for arguments in params(count):
-        await asyncio.sleep(0.002)
-        enqueued_at = time.perf_counter()
-        delays_s.append(await (await node.enqueue(send_invoice, arguments)).result(60) - enqueued_at)
-    await node.history()
-    return [percentile(delays_s, share) * 1e6 for share in (0.5, 0.99)]
+async def send_invoice(customer: int, to: str) -> None:
+    pass
 
 
 def fill(file: Path, count: int) -> None:
@@ -101,18 +59,22 @@ def fill(file: Path, count: int) -> None:
             store.add(Batch(rows))
 
 
-async def measure_search(plan: Plan, folder: Path, stored_count: int, report: Report) -> None:
-    async with make_node(folder, "search", history=True) as node:
-        await run_singly(node, 1)
-        await asyncio.to_thread(fill, folder / "search" / HISTORY_FILE, stored_count)
+async def measure_search(plan: Plan, folder: Path, report: Report) -> None:
+    data = folder / "data"
+    node = zhero.Node([send_invoice], cluster="bench", runtime_dir=folder, data_dir=data, history_bytes=HISTORY_BYTES)
+    async with node:
+        await (await send_invoice.enqueue(customer=0, to="ann@example.com")).result(60)
+        await node.history()  # This writes the job to the file.
+        await asyncio.to_thread(fill, data / HISTORY_FILE, plan.jobs)
         monitor, oldest = StallMonitor(cpu=False, where=False), 1 + 10**7
 
         async def search(filters: dict[str, Any]) -> list[float]:
             monitor.begin()
             started_at = time.perf_counter()
-            if len(await node.history(**filters)) != 1:
-                raise BenchmarkError("the search did not find the oldest job")
-            return [(time.perf_counter() - started_at) * 1e3, monitor.snapshot()["ms"]]
+            report.count("searches that found the oldest job", 1, len(await node.history(**filters)))
+            elapsed_ms = (time.perf_counter() - started_at) * 1e3
+            await asyncio.sleep(3 * TICK_S)  # The monitor records a stall only at its next tick.
+            return [elapsed_ms, monitor.snapshot()["ms"]]
 
         async def targets() -> list[float]:
             return [1_000, 20]
@@ -124,29 +86,14 @@ async def measure_search(plan: Plan, folder: Path, stored_count: int, report: Re
                 await run_rounds(plan, columns, partial(search, {name: value}), targets, warm_up=False)
 
 
-async def measure_all(plan: Plan, folder: Path, stored_count: int, report: Report) -> None:
-    async with make_node(folder, "on", history=True) as on, make_node(folder, "off", history=False) as off:
-        for labels, measure, count in (
-            (["enqueue_many and run"], run_in_bulk, plan.jobs),
-            (["single job, p50", "single job, p99"], run_singly, max(1, plan.jobs // SINGLE_JOBS_DIVISOR)),
-        ):
-            columns = [column(label, "history=False", "us/job") for label in labels]
-            report.measures += columns
-            await run_rounds(plan, columns, partial(measure, on, count), partial(measure, off, count))
-    await measure_search(plan, folder, stored_count, report)
-
-
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the benchmark, print its report and return the exit code."""
     assert __doc__ is not None
-    parser = make_parser(__doc__, PLAN, QUICK)
-    parser.add_argument("--stored", type=int, help="jobs in the searched history (default: ten times --jobs)")
-    args = parser.parse_args(argv)
+    args = make_parser(__doc__, PLAN, QUICK).parse_args(argv)
     plan = plan_from_args(args)
-    stored_count = args.stored or 10 * plan.jobs
-    report = Report("history: the cost of a job, and the time of a search", {**asdict(plan), "stored": stored_count})
+    report = Report("history: the time of a search", asdict(plan))
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
-        return run(measure_all(plan, Path(folder), stored_count, report), report, args.json)
+        return run(measure_search(plan, Path(folder), report), report, args.json)
 
 
 if __name__ == "__main__":

@@ -11,11 +11,13 @@ step:
 - `stop`: a third node joins and the second one shuts down. Measured on the leaving node and on its successor.
 - `due`: all jobs become due at the same time.
 
-The baseline is the event loop of a process without a node, measured at the same time.
+The nodes have journals and a history, as by default. The baseline is the event loop of a process without a node,
+measured at the same time. Each step has a second row, which leaves out the passes of Python's garbage collector.
 
 Further rounds run jobs with large arguments and results beside small jobs; see `large_payloads.py`.
 
     python -m bench.loop_blocking [--quick] [--json] [--jobs n]... [--million] [--repeats n] [--cpu] [--where]
+    python -m bench.loop_blocking --kind KIND [--jobs n]... [--repeats n] [--cpu] [--where]
     python -m bench.loop_blocking --payload MIB [--repeats n] [--cpu] [--where]
 """
 
@@ -23,6 +25,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -34,9 +37,8 @@ from typing import Any
 import zhero
 
 from . import jobs, large_payloads
-from .jobs import TO
+from .jobs import BATCH, TO
 from .measure import Measure, Plan, Report, column, make_parser, plan_from_args, run
-from .memory import BATCH
 from .processes import Child, start, within
 from .stall_monitor import StallMonitor
 
@@ -46,7 +48,8 @@ MILLION = 1_000_000
 PAYLOADS_MIB = (16, 128)
 QUICK_PAYLOAD_MIB = 4
 DAY_S = 86_400.0
-KINDS = ("ready", "delayed", "named")
+KINDS = ("ready", "delayed", "named", "due")
+WITHOUT_GC = ", without gc"
 FILL_S = 30e-6
 """Upper estimate of the time to enqueue one job."""
 STEP_MAX_S = 900.0
@@ -117,8 +120,10 @@ async def run_child(folder: Path, args: Any) -> None:
         if args.bare:
             await serve(None, commands, monitor)
             return
+        (folder / "pyproject.toml").touch()
+        os.chdir(folder)  # The default journals are in the project's directory.
         node = zhero.Node(
-            [jobs.on_loop], workers=0, cluster="bench-guest", runtime_dir=folder, data_dir="none", max_jobs=2 * MILLION
+            [jobs.on_loop], workers=0, cluster="bench-guest", runtime_dir=folder / "run", max_jobs=2 * MILLION
         )
         async with node:
             await serve(node, commands, monitor)
@@ -129,6 +134,7 @@ async def serve(node: zhero.Node | None, commands: asyncio.Queue[list[str]], mon
     monitor.begin()
     Child.send_reply({})
     events: zhero.Events | None = None
+    listed: zhero.JobViews | None = None
     while line := await commands.get():
         command, *rest = line
         found = 0
@@ -142,7 +148,8 @@ async def serve(node: zhero.Node | None, commands: asyncio.Queue[list[str]], mon
             case _, "copied":
                 await wait_until_replicated(node)
             case _, "list":
-                found = len(await node.all_jobs())
+                listed = await node.all_jobs()
+                found = len(listed)
             case _, "listen":
                 events = node.events()
             case _, "taken":
@@ -155,6 +162,7 @@ async def serve(node: zhero.Node | None, commands: asyncio.Queue[list[str]], mon
             case _:
                 pass  # Other commands only read or reset the monitor.
         if command == "begin":
+            listed = None  # Freeing a listing is the work of the application, so it is outside all steps.
             monitor.begin()
         Child.send_reply({"found": found, **monitor.snapshot()})
 
@@ -234,12 +242,18 @@ class Steps:
 
 
 async def measure_all(
-    plan: Plan, sizes: Sequence[int], payloads_mib: Sequence[int], options: Sequence[str], report: Report
+    plan: Plan,
+    sizes: Sequence[int],
+    kinds: Sequence[str],
+    payloads_mib: Sequence[int],
+    options: Sequence[str],
+    report: Report,
 ) -> None:
     """Run the planned rounds for each queue size and kind of job, and for each payload size."""
     for count in sizes:
-        for kind in (*KINDS, "due"):
-            names = ("due",) if kind == "due" else ROWS
+        for kind in kinds:
+            names: Sequence[str] = ("due",) if kind == "due" else ROWS
+            names = [row + suffix for row in names for suffix in ("", WITHOUT_GC)]
             rows = {row: column(f"{count:,} {kind}: {row}", "bare loop", "ms") for row in names}
             report.measures += rows.values()
             for _ in range(plan.repeats):
@@ -257,11 +271,12 @@ async def measure(kind: str, count: int, options: Sequence[str], rows: dict[str,
         finally:
             await steps.end()
     for row, (reply, bare_ms) in steps.stalls.items():
-        rows[row].subject.append(max(reply["ms"], 0.001))
-        rows[row].baseline.append(max(bare_ms, 0.001))
+        for name, stall_ms in ((row, reply["ms"]), (row + WITHOUT_GC, reply["without_gc_ms"])):
+            rows[name].subject.append(max(stall_ms, 0.001))
+            rows[name].baseline.append(max(bare_ms, 0.001))
         if reply["where"]:
             print(
-                f"{rows[row].name}: {reply['ms']:.1f} ms, longest gc pass {reply['collector_ms']:.1f} ms",
+                f"{rows[row].name}: {reply['ms']:.1f} ms, without gc {reply['without_gc_ms']:.1f} ms",
                 *reply["where"],
                 sep="\n    ",
                 file=sys.stderr,
@@ -275,6 +290,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     arg_parser.add_argument(
         "--million", action="store_true", help="also measure a million jobs (takes minutes and 4 GB)"
     )
+    arg_parser.add_argument("--kind", choices=KINDS, help="measure only this kind of job, and no payloads")
     arg_parser.add_argument("--payload", type=int, metavar="MIB", help="measure only payloads of this size")
     arg_parser.add_argument("--cpu", action="store_true", help="measure the loop thread's CPU time; for a busy machine")
     arg_parser.add_argument("--where", action="store_true", help="also print the calls that blocked the loop")
@@ -290,13 +306,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     sizes = [plan.jobs] if args.jobs or args.quick else [QUICK.jobs, plan.jobs]
     sizes += [MILLION] if args.million else []
     payloads_mib = [QUICK_PAYLOAD_MIB] if args.quick else [*PAYLOADS_MIB]
+    kinds: Sequence[str] = KINDS
+    if args.kind:
+        kinds, payloads_mib = (args.kind,), []
     if args.payload:
         sizes, payloads_mib = [], [args.payload]
     options = [f"--{name}" for name in ("cpu", "where") if getattr(args, name)]
     report = Report(
         "loop blocking: the longest stall of the event loop", {**asdict(plan), "sizes": sizes, "cpu": args.cpu}
     )
-    return run(measure_all(plan, sizes, payloads_mib, options, report), report, args.json)
+    return run(measure_all(plan, sizes, kinds, payloads_mib, options, report), report, args.json)
 
 
 if __name__ == "__main__":

@@ -1,19 +1,23 @@
-"""Measure how fast failures are detected, and what membership costs when the cluster is idle.
+"""Measure how fast failures are detected, and what a large cluster costs.
+
+Each node has its own process and the default settings, including a journal and a history.
 
 - `SIGKILL to dead`: the time until both surviving nodes of three declare a killed process dead. Baseline: the time
   until its port refuses connections, which is the earliest possible detection.
 - `SIGSTOP to dead`: the same for a stopped process, whose sockets stay open. Baseline: the profile's silence, ping and
   confirmed suspicion timeouts added together.
-- `idle traffic`: the bytes per second that an idle node sends, excluding TCP and IP headers. Baseline: its heartbeats.
-  This row uses `TCP_INFO` and exists only on Linux.
-- `idle cpu`: the CPU time of an idle node. Baseline: a single-node cluster in its own process.
+- `agreement`: the cluster grows to each size in `--nodes`. The new nodes have imported zhero and start together. The
+  row is the time until every node lists all nodes as alive. Baseline: the CPU time that the nodes use meanwhile,
+  divided by the number of cores. A ratio near 1 means that the cores are the limit.
+- `idle cpu`: the CPU time of an idle node at each size, in percent of a core. Baseline: a node that is alone.
 - `convergence`: the time until all simulated nodes have the same member list. They start within 50 ms, with the first
   node as their seed. Reported as virtual time and as CPU time of the simulator with its checkers. Baseline: three
   simulated nodes.
 
 Timestamps come from the monotonic clock, which all processes share.
 
-    python -m bench.members [--quick] [--json] [--repeats kills] [--seconds s] [--profile name] [--only part]...
+    python -m bench.members [--quick] [--json] [--repeats kills] [--seconds s] [--profile name] [--nodes n]...
+                            [--only part]...
 """
 
 from __future__ import annotations
@@ -25,10 +29,7 @@ import json
 import logging
 import math
 import os
-import resource
 import signal
-import socket
-import struct
 import sys
 import tempfile
 import time
@@ -39,27 +40,23 @@ from typing import Any
 
 import zhero
 from zhero.cluster.directory import parse_endpoint
-from zhero.codec import frames as wire
 from zhero.core.limits import PROFILES, Profile
-from zhero.core.schema.gossip import Heartbeat
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.messages import Frame
 from zhero.sim.checkers.membership import find_disagreement
 from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
 
 from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run
 
-PLAN = Plan(jobs=1, repeats=20, seconds=20)
+PLAN = Plan(jobs=1, repeats=20, seconds=10)
 QUICK = Plan(jobs=1, repeats=2, seconds=1)
-"""Here `repeats` is the number of kills, and `seconds` is the length of each traffic and CPU sample."""
-PARTS = ("kill", "stop", "idle", "sim")
+"""Here `repeats` is the number of kills, and `seconds` is the length of each CPU sample."""
+PARTS = ("kill", "stop", "size", "sim")
 CLUSTER = "bench"
-STOPS, SAMPLES, CONVERGENCE_ROUNDS = 3, 3, 3
-"""Number of rounds for the SIGSTOP, idle and convergence rows. `--quick` runs one of each."""
-PROCESS_COUNTS = {3: 3, 10: 5, 50: 5}
-"""Number of processes for each cluster size."""
+STOPS, CONVERGENCE_ROUNDS = 3, 3
+"""Number of rounds for the SIGSTOP and convergence rows. `--quick` runs one of each."""
+SIZES, QUICK_SIZES = (4, 10, 20, 40), (3, 6)
+IDLE_AFTER_S = 8.0
+"""Time after which the nodes have finished the frequent scans of their start."""
 SIMULATED = {50: CONVERGENCE_ROUNDS, 200: 1}
 """Number of rounds for each simulated cluster size. A round with 200 nodes takes a minute of CPU time."""
 SETTLE_HEARTBEATS = 4
@@ -67,59 +64,50 @@ SETTLE_HEARTBEATS = 4
 CHILD_MAX_S = 120.0
 """Time limit for any wait, after which the benchmark fails."""
 VIRTUAL_MAX_US = 120_000_000
-_BYTES_ACKED_AT = 120
-"""Offset of `tcpi_bytes_acked` in `struct tcp_info`."""
-_FRAME_HEADER_BYTES = 2
-"""Size of the ZMTP header of a message shorter than 256 bytes."""
+ROOT = Path(__file__).parents[1]
 
 
 # --- child process ----------------------------------------------------------------------------------------------------
 
 
-def sent_bytes() -> int:
-    """Return the bytes that peers have acknowledged on all TCP connections of this process."""
-    total = 0
-    for entry in os.listdir("/proc/self/fd"):
-        try:
-            if not os.readlink(f"/proc/self/fd/{entry}").startswith("socket:"):
-                continue
-            with socket.socket(fileno=os.dup(int(entry))) as sock:
-                if sock.family in (socket.AF_INET, socket.AF_INET6):
-                    info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)
-                    total += struct.unpack_from("Q", info, _BYTES_ACKED_AT)[0]
-        except OSError:  # The descriptor was closed in the meantime.
-            continue
-    return total
+async def run_child(name: str, profile: str) -> None:
+    """Run a node, and report each member that dies.
 
-
-def cpu_s() -> float:
-    """Return the CPU time used so far by all threads of this process."""
-    used = resource.getrusage(resource.RUSAGE_SELF)
-    return used.ru_utime + used.ru_stime
-
-
-async def run_child(names: Sequence[str], folder: str, profile: str) -> None:
-    """Run the named nodes. Report each member that dies, and reply to each line on stdin with a status."""
+    The node starts at the first line on stdin. Each line is a number of members, and the reply follows when the node
+    lists that many members as alive.
+    """
     logging.getLogger("zhero").setLevel(logging.CRITICAL)  # Dead members are expected here.
     loop, commands = asyncio.get_running_loop(), asyncio.Queue[str]()
     loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline()))
+    node = zhero.Node([nothing], name=name, cluster=CLUSTER, runtime_dir=Path.cwd(), profile=profile)
+    send_reply({"cpu_s": time.process_time()})
+    command = await commands.get()
+    async with node:
+        seen = {item.name for item in node.members()}
 
-    async def watch(node: zhero.Node, events: zhero.Events) -> None:
-        async for event in events:
-            if isinstance(event, zhero.MemberEvent) and event.kind == "died":
-                send_reply({"at": time.monotonic(), "by": node.name, "dead": event.name})
+        async def watch(events: zhero.Events) -> None:
+            async for event in events:
+                if isinstance(event, zhero.MemberEvent):
+                    seen.add(event.name)
+                    if event.kind == "died":
+                        send_reply({"at": time.monotonic(), "dead": event.name})
 
-    async with contextlib.AsyncExitStack() as stack:
-        nodes = [zhero.Node([], name=name, cluster=CLUSTER, runtime_dir=folder, profile=profile) for name in names]
-        await asyncio.gather(*(stack.enter_async_context(node) for node in nodes))
-        watching = [asyncio.ensure_future(watch(node, node.events())) for node in nodes]
-        while await commands.get():
-            alive = [sum(item.standing == "alive" for item in node.members()) for node in nodes]
-            me = {item.name: item.endpoint for node in nodes for item in node.members() if item.is_me}
-            sent = sent_bytes() if sys.platform == "linux" else 0
-            send_reply({"alive": alive, "endpoints": me, "sent_bytes": sent, "cpu_s": cpu_s(), "at": time.monotonic()})
-        for watcher in watching:
-            watcher.cancel()
+        watcher = asyncio.ensure_future(watch(node.events()))
+        while command:
+            # Listing the members of a large cluster again and again would add to the cost that is measured.
+            while len(seen) < int(command) or sum(item.standing == "alive" for item in node.members()) != int(command):
+                await asyncio.sleep(0.1)
+            at, cpu_s = time.monotonic(), time.process_time()
+            send_reply(
+                {"at": at, "cpu_s": cpu_s, "endpoint": next(item.endpoint for item in node.members() if item.is_me)}
+            )
+            command = await commands.get()
+        watcher.cancel()
+
+
+@zhero.task
+def nothing() -> None:
+    """Do nothing. The members have to exchange the definition of this task."""
 
 
 def send_reply(message: dict[str, Any]) -> None:
@@ -132,15 +120,17 @@ def send_reply(message: dict[str, Any]) -> None:
 
 @dataclass(eq=False, slots=True)
 class Child:
-    """A child process that runs nodes.
+    """A child process that runs one node.
 
     Attributes:
-        died_at: The time at which a node declared another dead, by (observer name, dead node name).
+        died_at: The time at which the node declared another dead, by the name of the dead node.
+        status: The child's latest reply.
     """
 
-    names: list[str]
+    name: str
     process: asyncio.subprocess.Process
-    died_at: dict[tuple[str, str], float] = field(default_factory=dict[tuple[str, str], float])
+    died_at: dict[str, float] = field(default_factory=dict[str, float])
+    status: dict[str, Any] = field(default_factory=dict[str, Any])
     answers: asyncio.Queue[dict[str, Any]] = field(default_factory=asyncio.Queue[dict[str, Any]])
 
     async def listen(self) -> None:
@@ -148,15 +138,15 @@ class Child:
         async for line in self.process.stdout:
             reply = json.loads(line)
             if "dead" in reply:
-                self.died_at.setdefault((reply["by"], reply["dead"]), reply["at"])
+                self.died_at.setdefault(reply["dead"], reply["at"])
             else:
                 self.answers.put_nowait(reply)
 
-    async def ask(self) -> dict[str, Any]:
-        """Request and return the status of the child's nodes."""
+    async def wait_for_members(self, count: int) -> None:
+        """Start the node if necessary, and wait until it lists `count` members as alive."""
         assert self.process.stdin is not None
-        self.process.stdin.write(b"?\n")
-        return await self.answers.get()
+        self.process.stdin.write(b"%d\n" % count)
+        self.status = await self.answers.get()
 
 
 class ProcessGroup:
@@ -168,65 +158,71 @@ class ProcessGroup:
         self._folder = folder
         self._listening: dict[Child, asyncio.Task[None]] = {}
 
-    async def start(self, names: list[str]) -> Child:
-        """Start a process that runs nodes with the given names."""
+    async def add(self, name: str) -> Child:
+        """Start a process, and wait until it has imported zhero. Its node starts in `wait_for_agreement`."""
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "bench.members", "--folder", self._folder, "--profile", self.profile),
-            *(option for name in names for option in ("--child", name)),
+            *(sys.executable, "-m", "bench.members", "--child", name, "--profile", self.profile),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
+            cwd=self._folder,
+            env={**os.environ, "PYTHONPATH": str(ROOT)},
         )
-        child = Child(names, process)
+        child = Child(name, process)
         self.children.append(child)
         self._listening[child] = asyncio.create_task(child.listen())
+        await wait_until(lambda: not child.answers.empty(), f"{name} did not start")
+        child.status = child.answers.get_nowait()
         return child
 
-    async def wait_for_members(self, count: int, settle: bool = True) -> None:
-        """Wait until every node sees `count` live members. If `settle` is true, also wait a few heartbeats."""
-        await wait_until(lambda: self._count(count), f"{count} nodes did not form a cluster")
-        if settle:
-            await asyncio.sleep(SETTLE_HEARTBEATS * PROFILES[self.profile].heartbeat_ms / 1000)
+    async def wait_for_agreement(self) -> float:
+        """Wait until every node lists all nodes as alive. Return the time at which the last one did."""
+        count = len(self.children)
+        try:
+            async with asyncio.timeout(CHILD_MAX_S):
+                await asyncio.gather(*(child.wait_for_members(count) for child in self.children))
+        except TimeoutError:
+            raise BenchmarkError(f"{count} nodes did not form a cluster") from None
+        return max(float(child.status["at"]) for child in self.children)
 
-    async def _count(self, count: int) -> bool:
-        reply = await asyncio.gather(*(child.ask() for child in self.children))
-        return all(alive == count for item in reply for alive in item["alive"])
+    async def cpu_s(self) -> float:
+        """Return the CPU time that all nodes have used so far. They must agree on the members."""
+        await self.wait_for_agreement()
+        return sum(float(child.status["cpu_s"]) for child in self.children)
 
     async def remove(self, child: Child) -> None:
         """Kill the child if it is still running, and remove it from the group."""
         self.children.remove(child)
-        if child.process.returncode is None:
+        with contextlib.suppress(ProcessLookupError):
             child.process.kill()
         await child.process.wait()
         await self._listening.pop(child)
 
     async def close(self) -> None:
-        for child in list(self.children):
-            await self.remove(child)
+        # All at once, or the remaining nodes would recover the journals of the killed ones.
+        await asyncio.gather(*map(self.remove, list(self.children)))
 
 
 @contextlib.asynccontextmanager
 async def process_group(profile: str) -> AsyncGenerator[ProcessGroup]:
     """Yield an empty process group, and kill its processes on exit."""
     with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
-        arg_parser = ProcessGroup(folder, profile)
+        Path(folder, "zhero.toml").touch()  # The journals are stored beside this file.
+        group = ProcessGroup(folder, profile)
         try:
-            yield arg_parser
+            yield group
         finally:
-            await arg_parser.close()
+            await group.close()
 
 
-async def wait_until(condition: Callable[[], Any], error_message: str) -> None:
-    """Wait until `condition`, a function or coroutine function, returns a true value.
+async def wait_until(condition: Callable[[], bool], error_message: str) -> None:
+    """Wait until `condition` returns True.
 
     Raises:
         BenchmarkError: The condition is still false after `CHILD_MAX_S`.
     """
     try:
         async with asyncio.timeout(CHILD_MAX_S):
-            while True:
-                result = condition()
-                if await result if asyncio.iscoroutine(result) else result:
-                    return
+            while not condition():
                 await asyncio.sleep(0.01)
     except TimeoutError:
         raise BenchmarkError(error_message) from None
@@ -258,20 +254,20 @@ async def kill_one(group: ProcessGroup, number: int, signum: signal.Signals, rep
         The milliseconds until both other nodes declare it dead, and the milliseconds until its port refuses connections
         (0 unless the signal is SIGKILL).
     """
-    victim = await group.start([f"victim-{number}"])
+    victim = await group.add(f"victim-{number}")
     others = [child for child in group.children if child is not victim]
-    await group.wait_for_members(3)
-    endpoint = (await victim.ask())["endpoints"][victim.names[0]]
+    await group.wait_for_agreement()
+    await asyncio.sleep(SETTLE_HEARTBEATS * PROFILES[group.profile].heartbeat_ms / 1000)
+    endpoint = victim.status["endpoint"]
     since = time.monotonic()
     os.kill(victim.process.pid, signum)
     refused_s = await refused_after_s(endpoint, since) if signum is signal.SIGKILL else 0.0
-    keys = [(child, (name, victim.names[0])) for child in others for name in child.names]
     await wait_until(
-        lambda: all(key in child.died_at for child, key in keys), f"{victim.names[0]} was not declared dead"
+        lambda: all(victim.name in child.died_at for child in others), f"{victim.name} was not declared dead"
     )
     await group.remove(victim)
-    report.count(f"declared dead after {signum.name}", len(keys), len(keys))
-    return 1e3 * (max(child.died_at[key] for child, key in keys) - since), 1e3 * refused_s
+    report.count(f"declared dead after {signum.name}", len(others), len(others))
+    return 1e3 * (max(child.died_at[victim.name] for child in others) - since), 1e3 * refused_s
 
 
 async def measure_deaths(profile: str, signum: signal.Signals, rounds: int, report: Report) -> None:
@@ -281,7 +277,7 @@ async def measure_deaths(profile: str, signum: signal.Signals, rounds: int, repo
     report.measures.append(measure)
     async with process_group(profile) as group:
         for name in ("one", "two"):
-            await group.start([name])
+            await group.add(name)
         for number in range(rounds):
             elapsed_ms, refused_ms = await kill_one(group, number, signum, report)
             measure.subject.append(elapsed_ms)
@@ -293,52 +289,39 @@ def expected_detection_ms(profile: Profile, members: int) -> float:
     return profile.silence_ms + profile.ping_ms + profile.suspicion_ms * max(1.0, math.log10(members))
 
 
-# --- idle cost --------------------------------------------------------------------------------------------------------
+# --- cluster size -----------------------------------------------------------------------------------------------------
 
 
-def heartbeat_bytes_per_s(nodes: int, profile: Profile) -> float:
-    """Return the bytes per second that one node sends as heartbeats."""
-    incarnation = Incarnation(NodeId(bytes(16)), time.time_ns() // 1_000_000, 0)
-    heartbeat = Heartbeat(1_000, nodes, (1 << 64) - 1, (1 << 64) - 1, 8, 0, 0)
-    size = len(wire.encode(Frame(incarnation, None, [heartbeat]), wire.cluster_tag(CLUSTER))) + _FRAME_HEADER_BYTES
-    return size * (nodes - 1) * 1000 / profile.heartbeat_ms
-
-
-async def sample_idle_cost(children: Sequence[Child], seconds: float) -> tuple[float, float]:
-    """Sample the children for `seconds`. Return the bytes sent and CPU milliseconds, per node and second."""
-    before = [await child.ask() for child in children]
+async def idle_percent(group: ProcessGroup, seconds: float) -> float:
+    """Return the CPU time of an idle node during the next `seconds`, in percent of a core."""
+    before_s, began = await group.cpu_s(), time.monotonic()
     await asyncio.sleep(seconds)
-    after = [await child.ask() for child in children]
-    sent = cpu = 0.0
-    for was, now in zip(before, after, strict=True):
-        sent += (now["sent_bytes"] - was["sent_bytes"]) / (now["at"] - was["at"])
-        cpu += 1e3 * (now["cpu_s"] - was["cpu_s"]) / (now["at"] - was["at"])
-    nodes = sum(len(child.names) for child in children)
-    return sent / nodes, cpu / nodes
+    return 100 * (await group.cpu_s() - before_s) / (time.monotonic() - began) / len(group.children)
 
 
-async def measure_idle_cost(plan: Plan, profile: str, nodes: int, samples: int, report: Report) -> None:
-    """Measure the traffic and CPU time of an idle cluster, with a single node as the CPU baseline."""
-    traffic = column(f"idle traffic, {nodes} nodes", "heartbeats only", "bytes/s per node")
-    idle = column(f"idle cpu, {nodes} nodes", "single node", "ms/s per node")
-    report.measures += [traffic, idle] if sys.platform == "linux" else [idle]
+async def measure_sizes(plan: Plan, profile: str, sizes: Sequence[int], settle_s: float, report: Report) -> None:
+    """Grow a cluster to each size, and measure how long that takes and what the idle nodes then cost."""
     async with process_group(profile) as alone, process_group(profile) as group:
-        await alone.start(["alone"])
-        count = PROCESS_COUNTS[nodes]
-        for number in range(count):
-            await group.start([f"node-{item}" for item in range(number, nodes, count)])
-        await group.wait_for_members(nodes)
-        await alone.wait_for_members(1)
-        for _ in range(samples):
-            (sent, cpu), (_, cpu_alone) = await asyncio.gather(
-                sample_idle_cost(group.children, plan.seconds), sample_idle_cost(alone.children, plan.seconds)
+        await alone.add("alone")
+        await alone.wait_for_agreement()
+        for size in sorted(set(sizes)):
+            agreement = column(f"agreement, {len(group.children)} to {size} nodes", "cpu time per core", "s")
+            idle = column(f"idle cpu, {size} nodes", "single node", "% of a core")
+            report.measures += [agreement, idle]
+            running = list(group.children)
+            for number in range(len(running), size):
+                await group.add(f"node-{number}")
+            await asyncio.gather(*(child.wait_for_members(len(running)) for child in running))
+            before_s, began = sum(child.status["cpu_s"] for child in group.children), time.monotonic()
+            agreement.subject.append(await group.wait_for_agreement() - began)
+            agreement.baseline.append((await group.cpu_s() - before_s) / (os.cpu_count() or 1))
+            await asyncio.sleep(settle_s)
+            percent, percent_alone = await asyncio.gather(
+                idle_percent(group, plan.seconds), idle_percent(alone, plan.seconds)
             )
-            traffic.subject.append(sent)
-            traffic.baseline.append(heartbeat_bytes_per_s(nodes, PROFILES[profile]))
-            idle.subject.append(cpu)
-            idle.baseline.append(cpu_alone)
-        reply = [await child.ask() for child in group.children]
-        report.count(f"still alive, {nodes} nodes", nodes * nodes, sum(sum(item["alive"]) for item in reply))
+            idle.subject.append(percent)
+            idle.baseline.append(percent_alone)
+            report.count("nodes that saw no death", size, sum(not child.died_at for child in group.children))
 
 
 # --- simulated ----------------------------------------------------------------------------------------------------
@@ -378,15 +361,16 @@ async def measure_convergence(profile: str, nodes: int, rounds: int, report: Rep
 # --- measurements -----------------------------------------------------------------------------------------------------
 
 
-async def measure_all(plan: Plan, quick: bool, profile: str, parts: Sequence[str], report: Report) -> None:
+async def measure_all(
+    plan: Plan, quick: bool, profile: str, parts: Sequence[str], sizes: Sequence[int], report: Report
+) -> None:
     """Run the selected parts in order."""
     if "kill" in parts:
         await measure_deaths(profile, signal.SIGKILL, plan.repeats, report)
     if "stop" in parts:
         await measure_deaths(profile, signal.SIGSTOP, 1 if quick else STOPS, report)
-    if "idle" in parts:
-        for nodes in (3, 10) if quick else PROCESS_COUNTS:
-            await measure_idle_cost(plan, profile, nodes, 1 if quick else SAMPLES, report)
+    if "size" in parts:
+        await measure_sizes(plan, profile, sizes, 1.0 if quick else IDLE_AFTER_S, report)
     if "sim" in parts:
         for nodes, rounds in {50: 1}.items() if quick else SIMULATED.items():
             await measure_convergence(profile, nodes, rounds, report)
@@ -400,17 +384,22 @@ def main(argv: Sequence[str] | None = None) -> int:
     arg_parser.add_argument(
         "--only", action="append", choices=PARTS, help="run only this part (repeatable); default: all"
     )
-    arg_parser.add_argument("--child", action="append", metavar="NAME", help="internal: run a node with this name")
-    arg_parser.add_argument("--folder", type=Path, help="internal: the runtime directory of that process")
+    arg_parser.add_argument(
+        "--nodes", action="append", type=int, help="a cluster size (repeatable); default: 4, 10, 20, 40"
+    )
+    arg_parser.add_argument("--child", metavar="NAME", help="internal: run a node with this name")
     args = arg_parser.parse_args(argv)
     plan, profile = plan_from_args(args), args.profile or ("fast" if args.quick else "lan")
     if args.child is not None:
-        asyncio.run(run_child(args.child, str(args.folder), profile))
+        asyncio.run(run_child(args.child, profile))
         return 0
     parts: list[str] = args.only or list(PARTS)
-    options = {"repeats": plan.repeats, "seconds": plan.seconds, "profile": profile, "only": parts}
-    report = Report("members: failure detection time and idle cost", options)
-    return run(measure_all(plan, args.quick, profile, parts, report), report, args.json)
+    sizes: list[int] = args.nodes or list(QUICK_SIZES if args.quick else SIZES)
+    if min(sizes) < 1:
+        arg_parser.error("--nodes must be at least 1")
+    options = {"nodes": sizes, "repeats": plan.repeats, "seconds": plan.seconds, "profile": profile, "only": parts}
+    report = Report("members: failure detection time and the cost of a large cluster", options)
+    return run(measure_all(plan, args.quick, profile, parts, sizes, report), report, args.json)
 
 
 if __name__ == "__main__":

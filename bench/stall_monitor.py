@@ -1,6 +1,9 @@
 """A monitor that measures how long the event loop is blocked, and by which calls.
 
 A timer is scheduled every millisecond and records how late it fires. Any other callback would be equally late.
+
+A pass of Python's garbage collector also blocks the loop, for a time that depends on all objects of the process. The
+monitor therefore also records the longest stall without those passes.
 """
 
 from __future__ import annotations
@@ -44,8 +47,8 @@ class StallMonitor:
         self.begin()
 
     def begin(self) -> None:
-        """Reset the longest stall and the longest garbage collection."""
-        self._worst_s = self._longest_gc_s = 0.0
+        """Reset the longest stalls."""
+        self._worst_s = self._worst_without_gc_s = self._gc_s = 0.0
         self._worst_stacks: Counter[str] = Counter()
         self._before = self._clock()
 
@@ -54,9 +57,9 @@ class StallMonitor:
         return self._clock()
 
     def snapshot(self) -> dict[str, Any]:
-        """Return the longest stall and garbage collection since `begin`, in milliseconds, and the stall's stacks."""
+        """Return the longest stall since `begin`, with and without garbage collection, and the stacks of the latter."""
         stacks = [f"{count}x {stack}" for stack, count in self._worst_stacks.most_common(3)]
-        return {"ms": self._worst_s * 1e3, "collector_ms": self._longest_gc_s * 1e3, "where": stacks}
+        return {"ms": self._worst_s * 1e3, "without_gc_ms": self._worst_without_gc_s * 1e3, "where": stacks}
 
     @contextlib.contextmanager
     def watching(self) -> Generator[None]:
@@ -80,15 +83,19 @@ class StallMonitor:
     def _tick(self) -> None:
         stall_s = self._clock() - self._before - (TICK_S if self._clock is time.perf_counter else 0.0)
         stacks, self._stacks = self._stacks, Counter()
-        if stall_s > self._worst_s:
-            self._worst_s, self._worst_stacks = stall_s, stacks
+        self._worst_s = max(self._worst_s, stall_s)
+        if stall_s - self._gc_s > self._worst_without_gc_s:
+            self._worst_without_gc_s, self._worst_stacks = stall_s - self._gc_s, stacks
+        self._gc_s = 0.0
         self._arm()
 
     def _record_gc_pass(self, phase: str, info: dict[str, int]) -> None:
+        if self._clock is time.thread_time and threading.get_ident() != self._thread:
+            return  # That pass does not count towards the CPU time of the loop's thread.
         if phase == "start":
-            self._gc_started_at = time.perf_counter()
+            self._gc_started_at = self._clock()
         else:
-            self._longest_gc_s = max(self._longest_gc_s, time.perf_counter() - self._gc_started_at)
+            self._gc_s += self._clock() - self._gc_started_at
 
     def _sample_stacks(self) -> None:
         while not self._ended.wait(SAMPLE_EVERY_S):

@@ -7,84 +7,52 @@ container. `Deployment.close` kills every session, so no process outlives the de
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
-import shutil
 import signal
-import socket
 import subprocess
-import sys
 import time
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from ..measure import BenchmarkError
-from .adapters.common import MARK
 from .environments import environment, last_line
+from .marks import Mark, Marks
+from .redis_server import Redis
 from .systems import System
+from .usage import process_tree
 
 ADAPTERS = Path(__file__).parent / "adapters"
-ROOT = Path(__file__).parents[2]
 START_MAX_S = 30.0
 ANSWER_MAX_S = 120.0
 """Time limit for a command to the producer."""
-NO_REDIS = (
-    "redis-server is not on this machine, and the peers need it. Install it (apt-get install redis-server or "
-    "brew install redis). The benchmark starts and stops its own server on loopback, so no service has to run."
-)
+RUN_MAX_S = 60.0
+"""Time to wait for enqueued jobs before they count as lost."""
+POLL_S = 0.01
 
 _REDIS_PLACEHOLDER = "redis://127.0.0.1:1/0"
-_commands: dict[tuple[str, str, str, str], list[str]] = {}
-"""Cached command lines by (module, command name, slots, long jobs), with a placeholder for the Redis URL."""
+_commands: dict[tuple[str, str, Setup], list[str]] = {}
+"""Cached command lines by module, command name and setup, with a placeholder for the Redis URL."""
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
-    """The record that a job writes when it starts. Long jobs write another when they finish."""
+class Setup:
+    """A configuration of the producer and the workers. Workloads with the same setup share a deployment.
 
-    number: int
-    process: int
-    at: float
-    end: bool
-
-
-def parse_marks(read: bytes) -> list[Mark]:
-    """Parse the contents of a marks file, ignoring an incomplete last mark."""
-    complete_bytes = len(read) - len(read) % MARK.size
-    return [
-        Mark(-number - 1 if number < 0 else number, process, at, number < 0)
-        for number, process, at in MARK.iter_unpack(read[:complete_bytes])
-    ]
-
-
-def redis_program() -> str:
-    """Return the path of the Redis or Valkey server.
-
-    Raises:
-        BenchmarkError: Neither is installed.
+    Attributes:
+        name: The name by which adapters choose their tasks and options.
+        slots: Number of jobs that a worker runs at once. None means zhero's default, and 8 for a peer.
+        producer_slots: The same for zhero's producer, which is a node too.
+        cold: Whether the workload starts the processes itself.
     """
-    found = shutil.which("redis-server") or shutil.which("valkey-server")
-    if found is None:
-        raise BenchmarkError(NO_REDIS)
-    return found
 
-
-def used_memory(info: str) -> int:
-    """Return the `used_memory` value from a Redis INFO reply."""
-    for line in info.splitlines():
-        name, _, value = line.partition(":")
-        if name == "used_memory":
-            return int(value)
-    raise BenchmarkError("the Redis INFO reply has no used_memory field")
-
-
-def resident_bytes(process: int) -> int:
-    """Return the resident memory of the process with the given id."""
-    if sys.platform == "linux":
-        return int(Path(f"/proc/{process}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    completed = subprocess.run(["ps", "-o", "rss=", "-p", str(process)], capture_output=True, text=True, check=True)
-    return int(completed.stdout) * 1024
+    name: str
+    slots: int | None = None
+    producer_slots: int | None = None
+    cold: bool = False
 
 
 class Deployment:
@@ -92,39 +60,42 @@ class Deployment:
 
     Args:
         python: The interpreter of the system's environment.
-        folder: An empty directory for this deployment.
-        slots: Number of jobs that a worker runs at once.
-        long: Whether the jobs take time, so that workers should prefetch few of them.
+        folder: An empty directory. It is the project directory of zhero's nodes, so it receives their journals.
+
+    Attributes:
+        enqueued: Number of jobs enqueued so far, which is also the number of the next job.
     """
 
-    def __init__(self, system: System, python: str, folder: Path, slots: int = 8, long: bool = False) -> None:
+    def __init__(self, system: System, python: str, folder: Path, setup: Setup) -> None:
         self.system = system
         self.workers: list[asyncio.subprocess.Process] = []
         self.producer: asyncio.subprocess.Process | None = None
-        self.marks_file = folder / "marks"
-        self.marks_file.touch()
+        self.redis = Redis(folder, system.replicated)
+        self.enqueued = 0
+        self.marks = Marks(folder / "marks")
+        (folder / "pyproject.toml").touch()
         self._python = python
         self._folder = folder
-        self._redis: asyncio.subprocess.Process | None = None
-        self._port = 0
+        self._setup = setup
         self._log = (folder / "log").open("ab")
         # The producer has its own log, because its last line is used as the error message.
         self._producer_log = (folder / "producer.log").open("ab")
         self._sessions: list[asyncio.subprocess.Process] = []
+        slots = {"BENCH_SLOTS": setup.slots, "BENCH_PRODUCER_SLOTS": setup.producer_slots}
         self._environment = environment(
-            BENCH_MARKS=str(self.marks_file),
-            BENCH_FOLDER=str(folder),
-            BENCH_SLOTS=str(slots),
-            BENCH_LONG="1" if long else "0",
-            BENCH_ALONE="1" if system.alone else "0",
-            BENCH_JOURNAL="1" if system.journal else "0",
-            PYTHONPATH=os.pathsep.join([str(ADAPTERS), *([] if system.packages else [str(ROOT)])]),
+            BENCH_MARKS=str(self.marks.folder),
+            BENCH_KIND=setup.name,
+            BENCH_REPLICATED="1" if system.replicated else "0",
+            ZHERO_RUNTIME_DIR=str(folder / "run"),
+            PYTHONPATH=os.pathsep.join(filter(None, [str(ADAPTERS), system.source])),
+            **{name: str(count) for name, count in slots.items() if count is not None},
+            **dict(system.settings),
         )
 
     async def __aenter__(self) -> Deployment:
         try:
             if self.system.broker:
-                await self._start_redis()
+                self._environment["BENCH_REDIS"] = await self.redis.start()
         except BaseException:
             await self.close()
             raise
@@ -135,9 +106,13 @@ class Deployment:
 
     # --- processes ------------------------------------------------------------------------------------------------
 
+    def process_ids(self) -> list[int]:
+        """Return the ids of all processes of the system, including Redis and the children of workers."""
+        return process_tree([process.pid for process in (*self._sessions, *self.redis.servers)])
+
     async def start_producer(self) -> None:
         """Start the process that enqueues jobs."""
-        self.producer = await self._spawn(["producer.py", self.system.module], piped=True)
+        self.producer = await self._spawn(["-m", "producer", self.system.module], piped=True)
 
     async def start_worker(self) -> asyncio.subprocess.Process:
         """Start another worker."""
@@ -159,13 +134,13 @@ class Deployment:
         return self._command("WORKER")
 
     def _command(self, name: str) -> list[str]:
-        key = (self.system.module, name, self._environment["BENCH_SLOTS"], self._environment["BENCH_LONG"])
+        key = (self.system.module, name, self._setup)
         if key not in _commands:
             code = f"import json, {self.system.module} as m; print(json.dumps(getattr(m, {name!r}, [])))"
             completed = subprocess.run(
                 [self._python, "-c", code],
                 env={**self._environment, "BENCH_REDIS": _REDIS_PLACEHOLDER},
-                cwd=ADAPTERS,
+                cwd=self._folder,
                 capture_output=True,
                 text=True,
                 timeout=START_MAX_S,
@@ -183,7 +158,7 @@ class Deployment:
             stdin=asyncio.subprocess.PIPE if piped else asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE if piped else self._log,
             stderr=self._producer_log if piped else self._log,
-            cwd=ADAPTERS,
+            cwd=self._folder,
             env=self._environment,
             start_new_session=True,
             limit=1 << 24,
@@ -201,13 +176,16 @@ class Deployment:
 
     async def close(self) -> None:
         """Kill all remaining processes and close the logs."""
+        sessions = {child.pid for child in self._sessions}
+        # A worker may have started children in sessions of their own.
+        detached = [process for process in process_tree(list(sessions)) if session_of(process) not in sessions]
         for child in reversed(self._sessions):
             await self.kill(child)
+        for process in detached:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process, signal.SIGKILL)
         self._sessions.clear()
-        if self._redis is not None:
-            self._redis.kill()
-            await self._redis.wait()
-            self._redis = None
+        await self.redis.stop()
         self._log.close()
         self._producer_log.close()
 
@@ -234,77 +212,62 @@ class Deployment:
         answer: dict[str, Any] = json.loads(line)
         return answer
 
+    async def enqueue(self, do: str, **arguments: Any) -> dict[str, Any]:
+        """Send a command that enqueues jobs with new numbers, and return its reply."""
+        answer = await self.send_command(do, first=self.enqueued, **arguments)
+        self.enqueued += answer["count"]
+        return answer
+
+    async def wait_for_jobs(self) -> None:
+        """Wait until there is a mark for every enqueued job.
+
+        Raises:
+            BenchmarkError: Marks are still missing after `RUN_MAX_S`.
+        """
+        if not await self.wait_for_marks(self.enqueued, RUN_MAX_S):
+            missing = self.enqueued - self.marks.count()
+            raise BenchmarkError(f"{missing} jobs have not run after {RUN_MAX_S:g} s: {self.last_log_line()}")
+
+    def check_runs(self) -> list[Mark]:
+        """Check that every enqueued job has run once and that no other job has run, and return all marks.
+
+        Raises:
+            BenchmarkError: A job was lost, ran twice or was never enqueued.
+        """
+        marks = self.marks.read()
+        runs = Counter(mark.number for mark in marks)
+        lost = sum(number not in runs for number in range(self.enqueued))
+        extra = runs.total() - (self.enqueued - lost)
+        if lost or extra:
+            raise BenchmarkError(f"{lost} of {self.enqueued} jobs were lost, and {extra} runs were extra")
+        return marks
+
+    async def wait_for_log(self, text: str) -> None:
+        """Wait until a worker has logged `text`.
+
+        Raises:
+            BenchmarkError: The worker exited or did not start in time.
+        """
+        until = time.monotonic() + START_MAX_S
+        while text.encode() not in (self._folder / "log").read_bytes():
+            if self.workers[-1].returncode is not None or time.monotonic() > until:
+                raise BenchmarkError(f"the worker did not start: {self.last_log_line()}")
+            await asyncio.sleep(POLL_S)
+
     def last_log_line(self) -> str:
-        """Return the last line that the workers or Redis logged."""
+        """Return the last line that the workers logged."""
         return last_line((self._folder / "log").read_text(errors="replace"))
 
     # --- marks ----------------------------------------------------------------------------------------------------
 
-    def count(self) -> int:
-        """Return the number of marks so far."""
-        return os.stat(self.marks_file).st_size // MARK.size
-
-    def marks(self) -> list[Mark]:
-        """Return all marks so far."""
-        return parse_marks(self.marks_file.read_bytes())
-
-    def clear_marks(self) -> None:
-        """Delete all marks. Call this only while no job is running."""
-        os.truncate(self.marks_file, 0)
-
     async def wait_for_marks(self, count: int, within_s: float) -> bool:
         """Wait for `count` marks and return whether they appeared within `within_s` seconds."""
         until = time.monotonic() + within_s
-        while self.count() < count:
+        while self.marks.count() < count:
             if time.monotonic() > until:
                 return False
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(POLL_S)
         return True
-
-    # --- Redis ----------------------------------------------------------------------------------------------------
-
-    async def _start_redis(self) -> None:
-        self._port = free_port()
-        options = ["--port", str(self._port), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"]
-        self._redis = await asyncio.create_subprocess_exec(
-            redis_program(),
-            *options,
-            *("--dir", str(self._folder), "--daemonize", "no"),
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=self._log,
-            stderr=self._log,
-        )
-        self._environment["BENCH_REDIS"] = f"redis://127.0.0.1:{self._port}/0"
-        until = time.monotonic() + START_MAX_S
-        while True:
-            try:
-                await self._redis_command("PING")
-                return
-            except OSError:
-                if self._redis.returncode is not None or time.monotonic() > until:
-                    raise BenchmarkError(f"redis-server did not start: {self.last_log_line()}") from None
-                await asyncio.sleep(0.01)
-
-    async def redis_bytes(self) -> int:
-        """Return the memory that Redis uses."""
-        return used_memory(await self._redis_command("INFO memory"))
-
-    async def _redis_command(self, command: str) -> str:
-        reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
-        try:
-            writer.write(command.encode() + b"\r\n")
-            head = (await reader.readline()).decode()
-            return (await reader.readexactly(int(head[1:]))).decode() if head.startswith("$") else head
-        finally:
-            writer.close()
-
-
-def free_port() -> int:
-    """Return a loopback port that is currently free."""
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        port: int = sock.getsockname()[1]
-        return port
 
 
 def session_of(process: int) -> int:

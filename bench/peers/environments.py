@@ -10,8 +10,6 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-import zhero
-
 from .systems import System
 
 ROOT = Path(__file__).parents[1] / ".peers"
@@ -64,7 +62,7 @@ def prepare_environment(system: System, root: Path) -> str:
         PeerUnavailable: The environment cannot be created.
     """
     if not system.packages:
-        return sys.executable
+        return system.interpreter
     folder = root / system.module
     python, ready = folder / "bin" / "python", folder / _READY
     wanted = json.dumps(system.packages)
@@ -97,9 +95,13 @@ def last_line(output: str) -> str:
 def versions(system: System, python: str) -> str:
     """Return the names and versions of a system's packages as one line."""
     if not system.packages:
-        # zhero runs from this source tree. The metadata of an editable install keeps the version that it had when it
-        # was installed.
-        return f"zhero {zhero.__version__}"
+        # The metadata of an editable install keeps the version that it had when it was installed.
+        command = [python, "-P", "-c", "import zhero; print('zhero', zhero.__version__)"]
+        variables = environment(PYTHONPATH=system.source)
+        process = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60, check=False)
+        if process.returncode:
+            raise PeerUnavailable(last_line(process.stderr))
+        return process.stdout.strip()
     process = subprocess.run([python, "-c", _VERSIONS], capture_output=True, text=True, timeout=60, check=False)
     found: dict[str, str] = json.loads(process.stdout or "{}")
     names = [package.split("[")[0].lower() for package in system.packages]
@@ -107,9 +109,10 @@ def versions(system: System, python: str) -> str:
 
 
 def environment(**more: str) -> dict[str, str]:
-    """Return the environment variables for a peer's process, without this process's Python settings.
+    """Return the environment variables for a peer's process, without this process's Python and zhero settings.
 
     Bytecode caching is enabled, so that zhero is compiled only once. The peers were compiled at installation.
     """
     excluded = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "__PYVENV_LAUNCHER__", "PYTHONDONTWRITEBYTECODE")
-    return {**{name: value for name, value in os.environ.items() if name not in excluded}, **more}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("ZHERO_", *excluded))}
+    return {**inherited, **more}

@@ -18,11 +18,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ..measure import BenchmarkError
-from .deployment import Deployment, Mark, session_of
-from .rows import TIMEOUT_S, WARM_UP
+from .deployment import RUN_MAX_S, Deployment, Setup, session_of
+from .marks import Mark
 from .systems import System
 
-SLOTS = 4
+SETUP = Setup("long", slots=4, producer_slots=0, cold=True)
+WARM_UP = 50
 QUIET_S = 1.0
 """A job that finishes after this much time without any other job finishing counts as stranded."""
 
@@ -95,13 +96,13 @@ async def run_kill_trial(
         BenchmarkError: The workers did not run jobs before the kill.
     """
     folder.mkdir(mode=0o700)
-    async with Deployment(system, python, folder, slots=SLOTS, long=True) as deployment:
+    async with Deployment(system, python, folder, SETUP) as deployment:
         async with work_lock:
             killed_at, victim = await _until_killed(deployment, jobs)
             await _until_quiet(deployment, jobs, killed_at, limit_s)
         while not _all_ended(deployment, jobs) and time.monotonic() < killed_at + limit_s:
             await asyncio.sleep(0.1)
-        return analyze_kill(deployment.marks(), jobs, killed_at, victim)
+        return analyze_kill(deployment.marks.read(), jobs, killed_at, victim)
 
 
 async def _until_killed(deployment: Deployment, jobs: int) -> tuple[float, frozenset[int]]:
@@ -110,17 +111,19 @@ async def _until_killed(deployment: Deployment, jobs: int) -> tuple[float, froze
         await deployment.start_worker()
     await deployment.send_command("meet", count=3)
     await _wait_for_both_workers(deployment)
-    deployment.clear_marks()
+    deployment.marks.skip()
     ordered = asyncio.create_task(deployment.send_command("work", first=0, count=jobs))
     try:
         victim = deployment.workers[0]
         # Each job leaves two marks, so this waits for a third of the jobs.
-        if not await deployment.wait_for_marks(2 * jobs // 3, TIMEOUT_S):
+        if not await deployment.wait_for_marks(2 * jobs // 3, RUN_MAX_S):
             raise BenchmarkError(
-                f"{deployment.system.name}: {deployment.count()} marks of {jobs} jobs after {TIMEOUT_S:g} s"
+                f"{deployment.system.name}: {deployment.marks.count()} marks of {jobs} jobs after {RUN_MAX_S:g} s"
             )
         processes = frozenset(
-            process for process in {mark.process for mark in deployment.marks()} if session_of(process) == victim.pid
+            process
+            for process in {mark.process for mark in deployment.marks.read()}
+            if session_of(process) == victim.pid
         )
         killed_at = time.monotonic()
         await deployment.kill(victim)
@@ -132,24 +135,24 @@ async def _until_killed(deployment: Deployment, jobs: int) -> tuple[float, froze
 
 async def _wait_for_both_workers(deployment: Deployment) -> None:
     """Enqueue warm-up jobs until both workers have run some."""
-    until, first = time.monotonic() + TIMEOUT_S, 0
+    until, first = time.monotonic() + RUN_MAX_S, 0
     while time.monotonic() < until:
         await deployment.send_command("work", first=first, count=WARM_UP)
         first += WARM_UP
-        await deployment.wait_for_marks(2 * first, TIMEOUT_S)
-        if len({session_of(mark.process) for mark in deployment.marks()}) > 1:
+        await deployment.wait_for_marks(2 * first, RUN_MAX_S)
+        if len({session_of(mark.process) for mark in deployment.marks.read()}) > 1:
             return
     raise BenchmarkError(f"{deployment.system.name}: only one of two workers runs jobs")
 
 
 async def _until_quiet(deployment: Deployment, jobs: int, killed_at: float, limit_s: float) -> None:
     """Wait until all jobs have finished, no mark has appeared for `QUIET_S`, or the time limit has passed."""
-    count, since = deployment.count(), time.monotonic()
+    count, since = deployment.marks.count(), time.monotonic()
     while not _all_ended(deployment, jobs) and time.monotonic() < min(since + QUIET_S, killed_at + limit_s):
         await asyncio.sleep(0.05)
-        if deployment.count() != count:
-            count, since = deployment.count(), time.monotonic()
+        if deployment.marks.count() != count:
+            count, since = deployment.marks.count(), time.monotonic()
 
 
 def _all_ended(deployment: Deployment, jobs: int) -> bool:
-    return len({mark.number for mark in deployment.marks() if mark.end}) >= jobs
+    return len({mark.number for mark in deployment.marks.read() if mark.end}) >= jobs

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import sys
+from dataclasses import dataclass, replace
+from pathlib import Path
 
 REDIS_ONLY = "Redis, in memory, one copy"
-BASELINE = "zhero"
-"""The system that all ratios refer to."""
+JOURNALS = "two processes and their journals"
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,15 +16,16 @@ class System:
 
     Attributes:
         module: The name of its adapter module.
-        packages: The packages that pip installs. If empty, the system runs in the benchmark's own environment.
-        rate: Its approximate jobs per second, used to size the measurements.
+        packages: The packages that pip installs. zhero has none, because it runs with `interpreter`.
+        rate: Its approximate jobs per second in bulk, used to size the measurements.
         held: Where an accepted job is stored.
         acknowledged: When a job is removed from the queue, which determines what a kill can lose.
-        acks: Whether a job is acknowledged only after it has run.
         python: The minimum Python version.
-        broker: Whether it needs Redis.
-        alone: Whether the producer runs the jobs itself, without a separate worker.
-        journal: Whether each process has a journal.
+        replicated: Whether Redis has an append-only file and a replica, whose ack every enqueue awaits.
+        blocking: Whether its adapter has a blocking enqueue call.
+        processes: Whether its adapter can run CPU-bound jobs in processes.
+        settings: zhero's settings that differ from the defaults, as environment variables.
+        source: The checkout from which zhero is imported. If empty, the installed package is used.
     """
 
     name: str
@@ -32,69 +34,94 @@ class System:
     rate: int
     held: str
     acknowledged: str
-    acks: bool = True
     python: tuple[int, int] = (3, 11)
-    broker: bool = True
-    alone: bool = False
-    journal: bool = False
+    replicated: bool = False
+    blocking: bool = False
+    processes: bool = False
+    settings: tuple[tuple[str, str], ...] = ()
+    source: str = ""
+    interpreter: str = sys.executable
+
+    @property
+    def broker(self) -> bool:
+        """Whether the system needs Redis. Every system except zhero does."""
+        return bool(self.packages)
+
+
+ZHERO = System(
+    "zhero",
+    "zhero_peer",
+    (),
+    40_000,
+    JOURNALS,
+    "after the run",
+    blocking=True,
+    processes=True,
+    source=str(Path(__file__).parents[2]),
+)
+"""zhero with its default settings. All ratios and goals refer to this system."""
+HUEY = System(
+    "huey",
+    "huey_peer",
+    ("huey", "redis", "hiredis"),
+    2_000,
+    REDIS_ONLY,
+    "before the run",
+    blocking=True,
+    processes=True,
+)
+REPLICATED = replace(
+    HUEY, name="huey-replicated", rate=1_000, held="two Redis servers and their append-only files", replicated=True
+)
+"""The peer that stores an accepted job as safely as zhero does by default."""
+
+
+def other_zhero(path: Path) -> System:
+    """Return zhero from another checkout, or from the environment of another interpreter."""
+    if path.is_dir():
+        return replace(ZHERO, name="zhero-other", source=str(path.resolve()))
+    return replace(ZHERO, name="zhero-other", source="", interpreter=str(path.absolute()))
 
 
 SYSTEMS = (
+    ZHERO,
+    replace(ZHERO, name="zhero-memory", held="two processes, in memory", settings=(("ZHERO_DATA_DIR", "none"),)),
+    replace(ZHERO, name="zhero-power", held=f"{JOURNALS}, synced", settings=(("ZHERO_DURABILITY", "power"),)),
+    replace(ZHERO, name="zhero-no-history", settings=(("ZHERO_HISTORY", "false"),)),
+    replace(ZHERO, name="zhero-insecure", settings=(("ZHERO_INSECURE", "true"),)),
+    HUEY,
+    REPLICATED,
     System(
-        BASELINE,
-        "zhero_peer",
-        (),
-        25_000,
-        "two processes, in memory, two copies",
+        "dramatiq",
+        "dramatiq_peer",
+        ("dramatiq[redis]", "hiredis"),
+        2_000,
+        REDIS_ONLY,
         "after the run",
-        broker=False,
+        blocking=True,
+        processes=True,
     ),
     System(
-        "zhero alone",
-        "zhero_peer",
-        (),
-        25_000,
-        "its own process, in memory, one copy",
-        "after the run",
-        broker=False,
-        alone=True,
+        "celery",
+        "celery_peer",
+        ("celery[redis]", "hiredis"),
+        1_000,
+        REDIS_ONLY,
+        "after the run (acks_late)",
+        blocking=True,
+        processes=True,
     ),
-    System(
-        "zhero journal",
-        "zhero_peer",
-        (),
-        25_000,
-        "two processes and their journals",
-        "after the run",
-        broker=False,
-        journal=True,
-    ),
-    System(
-        "zhero alone journal",
-        "zhero_peer",
-        (),
-        25_000,
-        "its own process and its journal",
-        "after the run",
-        broker=False,
-        alone=True,
-        journal=True,
-    ),
-    System("Celery", "celery_peer", ("celery[redis]", "hiredis"), 1_000, REDIS_ONLY, "after the run (acks_late)"),
-    System("Dramatiq", "dramatiq_peer", ("dramatiq[redis]", "hiredis"), 2_000, REDIS_ONLY, "after the run"),
     System("arq", "arq_peer", ("arq", "hiredis"), 1_200, REDIS_ONLY, "after the run"),
     System(
-        "Taskiq",
+        "taskiq",
         "taskiq_peer",
         ("taskiq", "taskiq-redis", "hiredis"),
         2_000,
         REDIS_ONLY,
         "after the run (when_executed)",
     ),
-    System("SAQ", "saq_peer", ("saq[redis,hiredis]", "typing_extensions"), 2_000, REDIS_ONLY, "after the run"),
-    System("Huey", "huey_peer", ("huey", "redis", "hiredis"), 2_000, REDIS_ONLY, "before the run", acks=False),
-    System("RQ", "rq_peer", ("rq", "hiredis"), 400, REDIS_ONLY, "after the run"),
-    System("streaQ", "streaq_peer", ("streaq",), 1_300, REDIS_ONLY, "after the run", python=(3, 12)),
+    System("saq", "saq_peer", ("saq[redis,hiredis]", "typing_extensions"), 2_000, REDIS_ONLY, "after the run"),
+    System("rq", "rq_peer", ("rq", "hiredis"), 400, REDIS_ONLY, "after the run", blocking=True),
+    System("streaq", "streaq_peer", ("streaq",), 1_300, REDIS_ONLY, "after the run", python=(3, 12)),
     System("ardiq", "ardiq_peer", ("ardiq",), 7_000, REDIS_ONLY, "after the run", python=(3, 12)),
 )
-NAMES = tuple(system.name for system in SYSTEMS)

@@ -1,4 +1,4 @@
-"""Tests of `bench.peers` that need neither Redis nor another task queue."""
+"""Tests of `bench.peers` that need no other task queue."""
 
 from __future__ import annotations
 
@@ -13,16 +13,20 @@ from pathlib import Path
 import pytest
 
 import zhero
-from bench.measure import BenchmarkError, Report
+from bench.measure import BenchmarkError, machine
 from bench.peers import __main__ as peers
 from bench.peers import deployment as stage
 from bench.peers import environments
 from bench.peers.adapters.common import MARK
-from bench.peers.deployment import Mark, parse_marks, used_memory
 from bench.peers.kill import Outcome, analyze_kill
-from bench.peers.rows import FIRST, LATE_P50, MEMORY, START_P50, SUSTAINED, Amounts, RoundResult, measure_round
-from bench.peers.systems import SYSTEMS
-from bench.peers.tables import Results, as_json, format_results, measures
+from bench.peers.marks import READ_COUNT, Mark, Marks
+from bench.peers.redis_server import used_memory
+from bench.peers.results import GOALS, Results
+from bench.peers.systems import HUEY, REPLICATED, SYSTEMS, ZHERO, other_zhero
+from bench.peers.tables import as_json, format_results
+from bench.peers.workloads import REMOTE, WORKLOADS, Figure, warm_up
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 100.0
@@ -33,11 +37,14 @@ KILLED_PIDS = frozenset({DEAD})
 # --- parsing ----------------------------------------------------------------------------------------------------------
 
 
-def test_parser_ignores_an_incomplete_record_at_the_end() -> None:
-    written = MARK.pack(7, DEAD, 1.5) + MARK.pack(-8, DEAD, 2.5)
-    complete = [Mark(7, DEAD, 1.5, end=False), Mark(7, DEAD, 2.5, end=True)]
-    assert parse_marks(written) == complete
-    assert parse_marks(written + MARK.pack(9, DEAD, 3.5)[:-1]) == complete
+def test_marks_of_all_processes_are_read_up_to_the_unused_part(tmp_path: Path) -> None:
+    found, unused = Marks(tmp_path / "marks"), bytes(3 * MARK.size)
+    (found.folder / "one").write_bytes(MARK.pack(0, DEAD, 1.5) + MARK.pack(-1, DEAD, 2.5) + unused)
+    (found.folder / "two").write_bytes(MARK.pack(0, ALIVE, 2.0) + unused)
+    assert found.read() == [Mark(0, DEAD, 1.5, False), Mark(0, ALIVE, 2.0, False), Mark(0, DEAD, 2.5, True)]
+    found.skip()
+    (found.folder / "two").write_bytes(MARK.pack(0, ALIVE, 2.0) * (READ_COUNT + 2) + unused)
+    assert found.count() == len(found.read()) == READ_COUNT + 1
 
 
 def test_used_memory_is_parsed_from_redis_info() -> None:
@@ -51,9 +58,11 @@ def test_last_line_of_output_is_found_despite_trailing_blank_lines() -> None:
     assert environments.last_line("") == "no output"
 
 
-def test_zhero_version_comes_from_the_source_tree(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zhero, "__version__", "9.9.9")
-    assert environments.versions(SYSTEMS[0], sys.executable) == "zhero 9.9.9"
+def test_zhero_version_comes_from_the_selected_checkout(tmp_path: Path) -> None:
+    (tmp_path / "zhero").mkdir()
+    (tmp_path / "zhero" / "__init__.py").write_text("__version__ = '9.9.9'")
+    assert environments.versions(other_zhero(tmp_path), sys.executable) == "zhero 9.9.9"
+    assert environments.versions(ZHERO, sys.executable) == f"zhero {zhero.__version__}"
 
 
 # --- kill trial -------------------------------------------------------------------------------------------------------
@@ -124,76 +133,138 @@ def test_benchmark_report_lists_a_library_that_could_not_be_installed(
         return subprocess.CompletedProcess(command, 1, "", "ERROR: no network\n")
 
     results = Results(0)
-    celery = next(system for system in SYSTEMS if system.name == "Celery")
+    celery = next(system for system in SYSTEMS if system.name == "celery")
     monkeypatch.setattr(environments, "python_of", lambda min_version: sys.executable)
     monkeypatch.setattr(environments.subprocess, "run", fails)
-    found, _ = peers.prepare_systems([celery], tmp_path, results)
-    assert found == []
-    assert results.failed == {"Celery": ["installation failed: ERROR: no network"]}
-    assert "Celery: installation failed: ERROR: no network" in format_results(results, Report("question", {}))
+    found = peers.prepare_systems([celery], tmp_path, results)
+    assert found == {}
+    assert (results.unavailable, results.failures) == (["celery: installation failed: ERROR: no network"], [])
+    assert "celery: installation failed: ERROR: no network" in format_results(results, machine())
 
 
 # --- reports ----------------------------------------------------------------------------------------------------------
 
 
-def results_of_two() -> Results:
-    def round_costing(cost: float) -> RoundResult:
-        return RoundResult({SUSTAINED: cost, START_P50: cost, LATE_P50: 0.5, FIRST: 100.0, MEMORY: 200.0})
-
-    results = Results(5)
-    results.versions = {"zhero": "zhero 1", "zhero alone": "zhero 1", "ardiq": "ardiq 1", "Huey": "huey 1"}
-    results.rounds = {
-        "zhero": [round_costing(10.0), round_costing(20.0)],
-        "zhero alone": [round_costing(5.0), round_costing(10.0)],
-        "ardiq": [round_costing(200.0), round_costing(400.0)],
-        "Huey": [round_costing(50.0), None],
-    }
-    results.kills = {"zhero": Outcome(100, 4, 0, 4, 4, 0.05), "ardiq": Outcome(100, 4, 4, 0, 4, 0.0)}
+def results_of(workload: str, values: dict[str, list[float | None]]) -> Results:
+    results = Results(5, {system: "1.0" for system in SYSTEMS if system.name in values})
+    for name, rounds in values.items():
+        for number, value in enumerate(rounds):
+            if value is not None:
+                results.add(WORKLOADS[workload].rows[0], name, number, Figure(value, 40.0, 2.0))
     return results
 
 
-def test_report_compares_zhero_with_the_best_library_that_has_similar_guarantees() -> None:
-    """Throughput goals consider only peers that acknowledge a job after it has run."""
-    results = results_of_two()
-    found = {(measure.name, measure.against): measure for measure in measures(results)}
-    assert found[SUSTAINED, "ardiq"].as_json()["ratio"]["median"] == 0.05
-    assert found[SUSTAINED, "Huey"].subject == [10.0]
-    report = as_json(results, Report("question", {}))
-    goals = {goal["question"]: goal for goal in report["goals"]}
-    sustained = goals["sustained, two processes"]
-    assert (sustained["best_peer"], sustained["got"]["median"], sustained["verdict"]) == ("ardiq", 20.0, "reached")
-    start = goals["enqueue to start, alone, p50"]
-    assert (start["best_peer"], start["got"]["median"], start["verdict"]) == ("Huey", 10.0, "reached")
-    assert json.loads(json.dumps(report)) == report
+def goals_of(results: Results) -> list[tuple[str, float, float, float, bool]]:
+    return [
+        (goal["measure"], *(goal["measured"][name] for name in ("min", "median", "max")), goal["reached"])
+        for goal in json.loads(json.dumps(as_json(results, machine())))["goals"]
+    ]
 
 
-def test_text_report_shows_the_measurements_and_notes_that_redis_has_no_persistence() -> None:
-    output = format_results(results_of_two(), Report("question", {}))
-    assert "Redis runs without persistence" in output
-    assert "50,000..100,000" in output
-    assert "over 5" in output
-    assert "MISSED" not in output
+def test_ratio_uses_the_best_peer_of_each_round() -> None:
+    results = results_of(
+        "blocking-1",
+        {
+            "zhero": [100, 200, 300],
+            "zhero-memory": [900, 900, 900],
+            "huey": [400, 100, None],
+            "dramatiq": [200, 400, 100],
+            "huey-replicated": [50, 100, 100],
+        },
+    )
+    assert goals_of(results) == [("times best peer", 0.25, 0.5, 3, False), ("times huey-replicated", 2, 2, 3, True)]
+
+
+def test_shorter_time_counts_as_better() -> None:
+    results = results_of("start", {"zhero": [1], "huey": [2], "ardiq": [4]})
+    assert goals_of(results) == [("times best peer", 2, 2, 2, True)]
+    assert goals_of(results_of("web", {"zhero": [30]})) == [("% of a core", 30, 30, 30, False)]
+
+
+def test_feature_is_compared_with_a_plain_job() -> None:
+    results = results_of("unique", {"zhero": [700]})
+    results.add(WORKLOADS["plain"].rows[0], "zhero", 0, Figure(1_000))
+    assert goals_of(results) == [("times plain job", 0.7, 0.7, 0.7, True)]
+
+
+def test_text_report_shows_guarantees_figures_kills_and_goals() -> None:
+    results = results_of("bulk", {"zhero": [50_000, 100_000], "ardiq": [10_000, 10_000]})
+    results.kills = {"ardiq": Outcome(100, 4, 4, 0, 4, 0.0)}
+    output = format_results(results, machine())
+    for expected in ("Redis, in memory, one copy", "50,000..100,000", "over 5", "5.00..10.0  MISSED"):
+        assert expected in output
+
+
+# --- selection --------------------------------------------------------------------------------------------------------
+
+
+def test_default_run_covers_every_goal() -> None:
+    schedule = peers.make_schedule([], None)
+    assert {workload.name for workload in schedule} == {"plain", *(goal.workload for goal in GOALS)}
+    assert REPLICATED in schedule[WORKLOADS["blocking-1"]]
+
+
+def test_system_runs_only_the_workloads_that_it_supports() -> None:
+    ardiq = next(system for system in SYSTEMS if system.name == "ardiq")
+    schedule = peers.make_schedule(["blocking-8", "bulk", "unique"], [HUEY, ardiq])
+    assert {workload.name: systems for workload, systems in schedule.items()} == {
+        "blocking-8": [ZHERO, HUEY],
+        "bulk": [ZHERO, HUEY, ardiq],
+        "unique": [ZHERO],
+        "plain": [ZHERO],
+    }
 
 
 # --- running zhero ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", ["zhero", "zhero alone", "zhero journal"])
-def test_benchmark_of_zhero_runs_the_expected_number_of_jobs(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("group", sorted({workload.setup.name for workload in WORKLOADS.values()}))
+def test_workloads_report_a_figure_for_each_row(group: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert peers.main(["--workload", group, "--system", "zhero", "--quick", "--seconds", "0.1", "--json"]) == 0
+    figures = json.loads(capsys.readouterr().out)["figures"]
+    rows = [row.label for workload in WORKLOADS.values() if workload.setup.name == group for row in workload.rows]
+    assert [figure["row"] for figure in figures] == rows
+    for figure in figures:
+        assert all(figure[name] is None or figure[name] > 0 for name in ("cpu_us", "switches"))
+
+
+@pytest.mark.parametrize(("name", "journals"), [("zhero", 2), ("zhero-memory", 0)])
+def test_main_row_has_a_journal_on_each_node(name: str, journals: int, tmp_path: Path) -> None:
     system = next(system for system in SYSTEMS if system.name == name)
-    amounts = Amounts(seconds=0.02, starts=3, gap_s=0.01, later=20, ahead_s=0.3)
-    tmp_path.chmod(0o700)
-    round_result = asyncio.run(measure_round(system, sys.executable, tmp_path, amounts))
-    assert all(expected == counted for expected, counted in round_result.counted.values())
-    assert round_result.early == 0
-    assert all(cost > 0 for cost in round_result.figures.values())
+
+    async def main() -> None:
+        async with stage.Deployment(system, sys.executable, tmp_path, REMOTE) as deployment:
+            await warm_up(deployment)
+
+    asyncio.run(main())
+    assert len(list(tmp_path.glob(".zhero/*/*/journal*.sqlite"))) == journals
+
+
+@pytest.mark.parametrize(
+    ("numbers", "message"),
+    [
+        ([0, 2], "1 of 3 jobs were lost, and 0 runs"),
+        ([0, 1, 1, 2], "0 of 3 jobs were lost, and 1 runs"),
+        ([0, 1, 1], "1 of 3 jobs were lost, and 1 runs"),
+        ([0, 1, 2, 7], "0 of 3 jobs were lost, and 1 runs"),
+    ],
+)
+def test_lost_or_doubled_job_fails_the_run(numbers: list[int], message: str, tmp_path: Path) -> None:
+    async def main() -> None:
+        async with stage.Deployment(ZHERO, sys.executable, tmp_path, REMOTE) as deployment:
+            deployment.enqueued = 3
+            (deployment.marks.folder / "one").write_bytes(b"".join(MARK.pack(number, ALIVE, 1.0) for number in numbers))
+            deployment.check_runs()
+
+    with pytest.raises(BenchmarkError, match=message):
+        asyncio.run(main())
 
 
 def test_benchmark_cleanup_stops_the_producer_and_worker_processes(tmp_path: Path) -> None:
     tmp_path.chmod(0o700)
 
     async def main() -> list[int]:
-        async with stage.Deployment(SYSTEMS[0], sys.executable, tmp_path) as deployment:
+        async with stage.Deployment(ZHERO, sys.executable, tmp_path, REMOTE) as deployment:
             await deployment.start_producer()
             await deployment.start_worker()
             assert deployment.producer is not None

@@ -30,8 +30,8 @@ class Producer:
     async def open(self) -> None:
         pass  # ardiq connects automatically.
 
-    async def one(self, number: int) -> None:
-        await no_op.enqueue(to=TO, number=number)
+    async def one(self, number: int, to: str = TO) -> None:
+        await no_op.enqueue(to=to, number=number)
 
     async def many(self, numbers: Iterable[int]) -> None:
         await self._all(no_op, numbers)

@@ -37,8 +37,8 @@ class Producer:
     async def open(self) -> None:
         self._pool = await create_pool(RedisSettings.from_dsn(REDIS))
 
-    async def one(self, number: int) -> None:
-        await self._pool.enqueue_job("no_op", to=TO, number=number)
+    async def one(self, number: int, to: str = TO) -> None:
+        await self._pool.enqueue_job("no_op", to=to, number=number)
 
     async def many(self, numbers: Iterable[int]) -> None:
         await self._all("no_op", numbers)

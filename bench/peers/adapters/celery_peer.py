@@ -6,19 +6,20 @@ import time
 from collections.abc import Iterable
 
 from celery import Celery
-from common import LONG, REDIS, SLOTS, TO, WORK_S, mark, mark_end
+from common import LONG, PROCESSES, REDIS, SLOTS, TO, WORK_S, mark, mark_end, use_cpu
 
 app = Celery("bench", broker=REDIS)
 app.conf.update(
     task_acks_late=True,
     task_ignore_result=True,
-    worker_prefetch_multiplier=1 if LONG else 64,
+    worker_prefetch_multiplier=1 if LONG else 4 if PROCESSES else 64,
     worker_send_task_events=False,
     worker_enable_remote_control=False,
     broker_connection_retry_on_startup=True,
 )
 WORKER = [
-    *("-m", "celery", "-A", "celery_peer", "worker", "--pool=prefork", f"--concurrency={SLOTS if LONG else 1}"),
+    *("-m", "celery", "-A", "celery_peer", "worker", "--pool=prefork"),
+    f"--concurrency={PROCESSES or (SLOTS if LONG else 1)}",
     *("--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel=ERROR"),
 ]
 
@@ -35,6 +36,12 @@ def work(to: str, number: int) -> None:
     mark_end(number)
 
 
+@app.task
+def compute(to: str, number: int) -> None:
+    use_cpu()
+    mark(number)
+
+
 class Producer:
     """A producer that makes one round trip per job, because Celery has no bulk call for Redis.
 
@@ -44,8 +51,8 @@ class Producer:
     def open(self) -> None:
         self._producer = app.amqp.producer_pool.acquire(block=True)
 
-    def one(self, number: int) -> None:
-        no_op.apply_async(kwargs={"to": TO, "number": number})
+    def one(self, number: int, to: str = TO) -> None:
+        no_op.apply_async(kwargs={"to": to, "number": number})
 
     def many(self, numbers: Iterable[int]) -> None:
         for number in numbers:
@@ -57,6 +64,10 @@ class Producer:
     def work(self, numbers: Iterable[int]) -> None:
         for number in numbers:
             work.apply_async(kwargs={"to": TO, "number": number}, producer=self._producer)
+
+    def compute(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            compute.apply_async(kwargs={"to": TO, "number": number}, producer=self._producer)
 
     def close(self) -> None:
         self._producer.release()

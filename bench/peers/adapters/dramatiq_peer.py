@@ -6,12 +6,15 @@ import time
 from collections.abc import Iterable
 
 import dramatiq
-from common import REDIS, SLOTS, TO, WORK_S, mark, mark_end
+from common import PROCESSES, REDIS, SLOTS, TO, WORK_S, mark, mark_end, use_cpu
 from dramatiq.brokers.redis import RedisBroker
 
 broker = RedisBroker(url=REDIS)
 dramatiq.set_broker(broker)
-WORKER = ["-m", "dramatiq", "dramatiq_peer", "--processes", "1", "--threads", str(SLOTS), "--skip-logging"]
+WORKER = [
+    *("-m", "dramatiq", "dramatiq_peer", "--skip-logging"),
+    *("--processes", str(PROCESSES or 1), "--threads", str(SLOTS)),
+]
 
 
 @dramatiq.actor
@@ -26,14 +29,20 @@ def work(to: str, number: int) -> None:
     mark_end(number)
 
 
+@dramatiq.actor
+def compute(to: str, number: int) -> None:
+    use_cpu()
+    mark(number)
+
+
 class Producer:
     """A producer that makes one round trip per job. A Dramatiq group also sends its messages one by one."""
 
     def open(self) -> None:
         broker.client.ping()
 
-    def one(self, number: int) -> None:
-        no_op.send(to=TO, number=number)
+    def one(self, number: int, to: str = TO) -> None:
+        no_op.send(to=to, number=number)
 
     def many(self, numbers: Iterable[int]) -> None:
         for number in numbers:
@@ -45,6 +54,10 @@ class Producer:
     def work(self, numbers: Iterable[int]) -> None:
         for number in numbers:
             work.send(to=TO, number=number)
+
+    def compute(self, numbers: Iterable[int]) -> None:
+        for number in numbers:
+            compute.send(to=TO, number=number)
 
     def close(self) -> None:
         broker.close()

@@ -1,13 +1,12 @@
 """The producer process. It reads one JSON command per line from stdin and writes one JSON reply for each.
 
-    python producer.py MODULE
+    python -m producer MODULE
 
-The commands and their arguments are `many` (count), `clients` (count, clients), `paced` (count, gap_s), `later` (count,
-span_s), `work` (count) and `meet` (count). `meet` waits until `count` processes have formed a cluster, if the system
-needs one. Job numbers start at `first`.
+The `do` field of a command names a method of `Commands`, and the other fields are its arguments. Jobs are numbered from
+`first`. A command stops after `count` jobs or after `seconds`, whichever comes first.
 
-A reply has `began` and `ended`, in seconds on the monotonic clock. Its list `at` holds the time of each call for
-`paced`, and each due time for `later`.
+A reply has the `count` of enqueued jobs and the time `began`, in seconds on the monotonic clock. Its list `at` holds
+the time of each call for `paced`, and each due time for `later`.
 """
 
 from __future__ import annotations
@@ -15,14 +14,20 @@ from __future__ import annotations
 import asyncio
 import importlib
 import inspect
+import itertools
 import json
+import math
 import random
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 THREADS = 40
-"""Size of the thread pool for peers whose enqueue call blocks. Web frameworks use such a pool too."""
+"""Size of the thread pool for blocking enqueue calls. Web frameworks use such a pool too."""
+
+# The threads outlive each command, because the context switches of a thread cannot be read after it has exited.
+pool = ThreadPoolExecutor(THREADS)
 
 
 async def await_if_needed(result: object) -> None:
@@ -31,67 +36,118 @@ async def await_if_needed(result: object) -> None:
         await result
 
 
-async def clients(producer: object, first: int, count: int, clients: int) -> None:
-    """Enqueue `count` jobs from concurrent clients that each await one call at a time."""
-    numbers = iter(range(first, first + count))  # shared by all
-    if inspect.iscoroutinefunction(producer.one):
+class Commands:
+    """The ways to enqueue the jobs of one command."""
 
-        async def client() -> None:
-            for number in numbers:
-                await producer.one(number)
+    def __init__(self, producer: object, first: int, count: int, seconds: float) -> None:
+        self.at: list[float] = []
+        self.began = time.monotonic()
+        self._producer = producer
+        self._range = range(first, first + count)
+        self._until = self.began + seconds
+        self._counter = itertools.count(first)
+        self.count = count
 
-        await asyncio.gather(*(client() for _ in range(clients)))
-        return
-    loop = asyncio.get_running_loop()
-    with ThreadPoolExecutor(THREADS) as pool:
+    def _next(self) -> int | None:
+        """Return the number of the next job, or None at the end. Threads may call this concurrently."""
+        if time.monotonic() < self._until and (number := next(self._counter)) < self._range.stop:
+            return number
+        return None
 
-        async def waiting() -> None:
-            for number in numbers:
-                await loop.run_in_executor(pool, producer.one, number)
+    def _count_taken(self) -> None:
+        self.count = min(self.count, next(self._counter) - self._range.start)
 
-        await asyncio.gather(*(waiting() for _ in range(clients)))
+    async def _in_pool(self, function: Callable, *arguments: object) -> None:
+        await asyncio.get_running_loop().run_in_executor(pool, function, *arguments)
+
+    async def meet(self) -> None:
+        """Wait until `count` processes have formed a cluster, if the system needs one."""
+        if meet := getattr(self._producer, "meet", None):
+            await meet(self.count)
+
+    async def many(self) -> None:
+        await await_if_needed(self._producer.many(self._range))
+
+    async def work(self) -> None:
+        await await_if_needed(self._producer.work(self._range))
+
+    async def compute(self) -> None:
+        await await_if_needed(self._producer.compute(self._range))
+
+    async def wait(self) -> None:
+        await self._producer.wait(self._range)
+
+    async def threads(self, threads: int, arguments: tuple = ()) -> None:
+        """Enqueue from threads that each make one blocking call at a time, like the views of a WSGI server."""
+
+        def view() -> None:
+            while (number := self._next()) is not None:
+                self._producer.one(number, *arguments)
+
+        await asyncio.gather(*(self._in_pool(view) for _ in range(threads)))
+        self._count_taken()
+
+    async def callers(self, callers: int, size_bytes: int = 0, feature: str = "") -> None:
+        """Enqueue from coroutines that each await one call at a time."""
+        one = self._producer.with_feature(feature) if feature else self._producer.one
+        arguments = (random.randbytes(size_bytes // 2).hex(),) if size_bytes else ()
+        is_async = bool(feature) or inspect.iscoroutinefunction(one)
+        if callers == 1 and not is_async:
+            await self.threads(1, arguments)  # This spares the peer a thread switch for each job.
+            return
+
+        async def caller() -> None:
+            while (number := self._next()) is not None:
+                if is_async:
+                    await one(number, *arguments)
+                else:
+                    await self._in_pool(one, number, *arguments)
+
+        await asyncio.gather(*(caller() for _ in range(callers)))
+        self._count_taken()
+
+    async def paced(self, gap_s: float) -> None:
+        """Enqueue single jobs with random pauses, so that each finds the system idle."""
+        for number in self._range:
+            self.at.append(time.monotonic())
+            await await_if_needed(self._producer.one(number))
+            await asyncio.sleep(gap_s * random.uniform(0.5, 1.5))
+
+    async def requests(self, gap_s: float) -> None:
+        """Start a task for each job on a fixed schedule, as an ASGI server does for each request."""
+        async with asyncio.TaskGroup() as group:
+            for index, number in enumerate(self._range):
+                if (remaining_s := self.began + index * gap_s - time.monotonic()) > 0:
+                    await asyncio.sleep(remaining_s)
+                group.create_task(self._producer.one(number))
+
+    async def later(self, span_s: float) -> None:
+        for number in self._range:
+            self.at.append(time.monotonic() + span_s)
+            await await_if_needed(self._producer.later(number, span_s))
+            await asyncio.sleep(0)
 
 
-async def handle_command(producer: object, command: dict) -> dict:
+async def handle_command(
+    producer: object, do: str, first: int = 0, count: int = 10**9, seconds: float = math.inf, **arguments: object
+) -> dict:
     """Run one command and return its reply."""
-    first, count = command.get("first", 0), command.get("count", 0)
-    at: list[float] = []
-    started_at = time.monotonic()
-    match command["do"]:
-        case "many":
-            await await_if_needed(producer.many(range(first, first + count)))
-        case "work":
-            await await_if_needed(producer.work(range(first, first + count)))
-        case "clients":
-            await clients(producer, first, count, command["clients"])
-        case "paced":
-            for number in range(first, first + count):
-                at.append(time.monotonic())
-                await await_if_needed(producer.one(number))
-                await asyncio.sleep(command["gap_s"] * random.uniform(0.5, 1.5))
-        case "later":
-            for number in range(first, first + count):
-                at.append(time.monotonic() + command["span_s"])
-                await await_if_needed(producer.later(number, command["span_s"]))
-                await asyncio.sleep(0)
-        case "meet":
-            if meet := getattr(producer, "meet", None):
-                await meet(count)
-        case what:
-            raise ValueError(f"unknown command: {what}")
-    return {"began": started_at, "ended": time.monotonic(), "at": at}
+    commands = Commands(producer, first, count, seconds)
+    if not hasattr(commands, do):
+        raise ValueError(f"unknown command: {do}")
+    await getattr(commands, do)(**arguments)
+    return {"began": commands.began, "count": commands.count, "at": commands.at}
 
 
-async def main(module: str) -> None:
-    loop, commands = asyncio.get_running_loop(), asyncio.Queue()
-    loop.add_reader(sys.stdin, lambda: commands.put_nowait(sys.stdin.readline()))
-    producer = importlib.import_module(module).Producer()
+async def main(producer: object) -> None:
+    loop, lines = asyncio.get_running_loop(), asyncio.Queue()
+    loop.add_reader(sys.stdin, lambda: lines.put_nowait(sys.stdin.readline()))
     await await_if_needed(producer.open())
-    while line := await commands.get():
-        print(json.dumps(await handle_command(producer, json.loads(line))), flush=True)
+    while line := await lines.get():
+        print(json.dumps(await handle_command(producer, **json.loads(line))), flush=True)
     loop.remove_reader(sys.stdin)
     await await_if_needed(producer.close())
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1]))
+    asyncio.run(main(importlib.import_module(sys.argv[1]).Producer()))

@@ -36,8 +36,8 @@ class Producer:
         self._tasks = rq_peer
         self._queue = Queue("bench", connection=Redis.from_url(REDIS))
 
-    def one(self, number: int) -> None:
-        self._queue.enqueue(self._tasks.no_op, to=TO, number=number, result_ttl=0)
+    def one(self, number: int, to: str = TO) -> None:
+        self._queue.enqueue(self._tasks.no_op, to=to, number=number, result_ttl=0)
 
     def many(self, numbers: Iterable[int]) -> None:
         self._all(self._tasks.no_op, numbers)

@@ -34,8 +34,8 @@ class Producer:
     async def open(self) -> None:
         await queue.connect()
 
-    async def one(self, number: int) -> None:
-        await queue.enqueue("no_op", to=TO, number=number, **ALWAYS)
+    async def one(self, number: int, to: str = TO) -> None:
+        await queue.enqueue("no_op", to=to, number=number, **ALWAYS)
 
     async def many(self, numbers: Iterable[int]) -> None:
         await self._all("no_op", numbers)

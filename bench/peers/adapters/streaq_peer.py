@@ -32,8 +32,8 @@ class Producer:
         self._entered = worker.__aenter__()
         await self._entered
 
-    async def one(self, number: int) -> None:
-        await no_op.enqueue(to=TO, number=number)
+    async def one(self, number: int, to: str = TO) -> None:
+        await no_op.enqueue(to=to, number=number)
 
     async def many(self, numbers: Iterable[int]) -> None:
         await self._all(no_op, numbers)

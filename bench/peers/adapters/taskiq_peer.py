@@ -41,8 +41,8 @@ class Producer:
         await broker.startup()
         await source.startup()
 
-    async def one(self, number: int) -> None:
-        await no_op.kiq(to=TO, number=number)
+    async def one(self, number: int, to: str = TO) -> None:
+        await no_op.kiq(to=to, number=number)
 
     async def many(self, numbers: Iterable[int]) -> None:
         await self._all(no_op, numbers)

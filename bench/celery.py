@@ -1,0 +1,167 @@
+"""Compare the throughput of an empty Celery task on zhero with its throughput on Celery's worker and Redis.
+
+Both systems run the same application with the same processes: one that stores the jobs, and a worker with two
+children. For Celery the first is Redis. For zhero it is a node with `workers=0`, so that each job has two copies.
+Redis keeps the messages only in memory, and zhero also writes its journals.
+
+- `send and run`: this process calls `delay` for each job while the workers run them.
+- `backlog`: the jobs are sent while a blocked task occupies each slot. The time begins when those tasks end.
+
+Each row is the time for one job, so a ratio of 0.5 means twice the throughput. The rows with `threads` use Celery's
+thread pool and `worker_pool = "threads"`. This script needs the packages `celery` and `redis`, and `redis-server`.
+
+    python -m bench.celery [--quick] [--json] [--repeats n] [--seconds s] [--jobs n]
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from .measure import BenchmarkError, Plan, Report, column, make_parser, plan_from_args, run, run_rounds
+
+PLAN = Plan(jobs=3_000, repeats=3, seconds=120)
+QUICK = Plan(jobs=100, repeats=1, seconds=30)
+SLOTS = 2
+TIMEOUT_S = 120
+
+APPLICATION = """
+import os, time
+from celery import Celery
+
+app = Celery("jobs", broker=os.environ["BENCH_BROKER"])
+app.conf.update(worker_pool=os.environ["BENCH_POOL"], worker_concurrency={slots})
+marks = os.open("marks", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+
+
+@app.task(zhero={{"announce": False}})
+def empty():
+    os.write(marks, b".")
+
+
+@app.task
+def block(until):
+    empty()
+    while not os.path.exists(until):
+        time.sleep(0.002)
+"""
+
+
+class System:
+    """The running processes of one system, and an application in this process that sends to them."""
+
+    def __init__(self, folder: Path, broker: str) -> None:
+        self._folder = folder
+        self._app: Any = import_module("celery").Celery("jobs", broker=broker, set_as_current=False)
+        self._sent = 0
+
+    async def measure(self, count: int) -> Sequence[float]:
+        """Return the microseconds per job while sending, and for a backlog."""
+        return await asyncio.to_thread(self._measure, count)
+
+    def _measure(self, count: int) -> Sequence[float]:
+        started_at = time.perf_counter()
+        self._send("jobs.empty", count)
+        self._wait()
+        live_s = time.perf_counter() - started_at
+        release = self._folder / f"release-{self._sent}"
+        for _ in range(SLOTS):
+            self._send("jobs.block", 1, str(release))
+            self._wait()
+        self._send("jobs.empty", count)
+        release.touch()
+        started_at = time.perf_counter()
+        self._wait()
+        return [1e6 * live_s / count, 1e6 * (time.perf_counter() - started_at) / count]
+
+    def _send(self, task: str, count: int, *args: str) -> None:
+        for _ in range(count):
+            self._app.send_task(task, args)
+        self._sent += count
+
+    def _wait(self) -> None:
+        wait_until(lambda: (self._folder / "marks").stat().st_size >= self._sent, "the jobs")
+
+    def wait_for_workers(self, count: int) -> None:
+        def have_replied() -> bool:
+            with suppress(import_module("kombu.exceptions").OperationalError):
+                return len(self._app.control.ping(timeout=0.5)) >= count
+            return False
+
+        wait_until(have_replied, "the workers")
+
+
+def wait_until(condition: Callable[[], bool], what: str) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise BenchmarkError(f"{what} took more than {TIMEOUT_S} s")
+        time.sleep(0.005)
+
+
+@contextmanager
+def running(folder: Path, broker: str, pool: str, *commands: list[str]) -> Generator[System]:
+    """Run the commands in a new folder that has the application."""
+    folder.mkdir()
+    (folder / "jobs.py").write_text(APPLICATION.format(slots=SLOTS))
+    variables = {**os.environ, "BENCH_BROKER": broker, "BENCH_POOL": pool, "C_FORCE_ROOT": "1"}
+    with (folder / "log").open("w") as log, ExitStack() as stack:
+        for command in commands:
+            process = subprocess.Popen(command, cwd=folder, env=variables, stdout=log, stderr=log, process_group=0)
+            stack.callback(process.wait)
+            stack.callback(os.killpg, process.pid, signal.SIGKILL)
+        yield System(folder, broker)
+
+
+async def measure_pool(plan: Plan, folder: Path, pool: str, report: Report) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    redis = ["redis-server", "--bind", "127.0.0.1", "--port", port, "--save", ""]
+    worker = [sys.executable, "-m", "celery", "-A", "jobs", "worker", "--pool", pool, "--without-mingle"]
+    node = [sys.executable, "-m", "zhero", "run", "--celery", "jobs:app"]
+    os.environ.update(ZHERO_CLUSTER=f"bench-{pool}", ZHERO_RUNTIME_DIR=str(folder))
+    with (
+        running(folder / f"celery-{pool}", f"redis://127.0.0.1:{port}", pool, redis, worker) as on_redis,
+        running(folder / f"zhero-{pool}", "zhero://", pool, [*node, "--workers", "0"], node) as on_zhero,
+    ):
+        await asyncio.to_thread(on_redis.wait_for_workers, 1)
+        await asyncio.to_thread(on_zhero.wait_for_workers, 2)
+        suffix = "" if pool == "prefork" else f", {pool}"
+        rows = [column(name + suffix, "Celery on Redis", "µs") for name in ("send and run", "backlog")]
+        await run_rounds(plan, rows, partial(on_zhero.measure, plan.jobs), partial(on_redis.measure, plan.jobs))
+        report.measures += rows
+
+
+async def measure_all(plan: Plan, folder: Path, report: Report) -> None:
+    if shutil.which("redis-server") is None:
+        raise BenchmarkError("the baseline needs redis-server")
+    for pool in ("prefork", "threads"):
+        await measure_pool(plan, folder, pool, report)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the benchmark, print its report and return the exit code."""
+    assert __doc__ is not None
+    args = make_parser(__doc__, PLAN, QUICK).parse_args(argv)
+    plan = plan_from_args(args)
+    report = Report("celery: an empty Celery task on zhero and on Redis", asdict(plan))
+    with tempfile.TemporaryDirectory(prefix="zhero-bench-") as folder:
+        return run(measure_all(plan, Path(folder), report), report, args.json)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
