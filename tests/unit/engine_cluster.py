@@ -137,7 +137,7 @@ class Peer:
         self.run_duration_ms: int | None = None  # The duration of a run; None means that the peer has no executor.
         self.executing: dict[JobId, Run] = {}
         self.interrupted: list[JobId] = []
-        self._ref = 0
+        self.last_ref = 0
 
     def do(self, action: Callable[[int], list[Effect]]) -> None:
         """Pass one input to the engine, perform its effects and check the invariants."""
@@ -156,8 +156,8 @@ class Peer:
 
     def ask(self, call: Call) -> int:
         """Make a call and return its ref, without waiting for the answer."""
-        self._ref += 1
-        ref = self._ref
+        self.last_ref += 1
+        ref = self.last_ref
         self.do(partial(self.engine.call, ref, call))
         return ref
 
@@ -170,7 +170,7 @@ class Peer:
     @property
     def answer(self) -> Answer | None:
         """The answer to the last call, or None if it has not arrived."""
-        return self.replies.get(self._ref)
+        return self.replies.get(self.last_ref)
 
     def ask_and_wait(self, call: Call, within_ms: int = 10_000) -> Answer:
         """Make a call and advance time until its answer arrives."""

@@ -138,8 +138,8 @@ class Components:
         self.dispositions = Dispositions(member_list, waiters, limit_pauses, outbox)
         placement = self.placement = Placement(
             FailoverContext(
-                *(member_list, majority, shards, self.replicas, self.replication, self.assignments),
-                *(self.assignments.moves, self.dispatcher, self.dispositions, limits, outbox),
+                *(member_list, majority, self.membership.departures, shards, self.replicas, self.replication),
+                *(self.assignments, self.assignments.moves, self.dispatcher, self.dispositions, limits, outbox),
             ),
             self._handle_owner_changed,
             self._handle_shard_moved,

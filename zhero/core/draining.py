@@ -302,7 +302,7 @@ class Draining:
             # being served may already have a new primary.
             if self._member_list.others or log.role is not Role.SERVING:
                 log.become(Role.RETIRED)
-        self._membership.leave()
+        self._membership.leave(self._assignments.rejected_jobs)
         for caller in self._callers:
             self._outbox.reply(caller, LeaveResult(lost))
         self._callers = []

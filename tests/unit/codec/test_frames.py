@@ -386,7 +386,7 @@ MESSAGES: list[Message] = [
     IndirectPong(6, PEER, True),
     IndirectProbe(7, PEER),
     IndirectProbeResult(7, PEER, False),
-    MemberUpdates([MEMBER_UPDATE]),
+    MemberUpdates([MEMBER_UPDATE], [PEER], [JOB]),
     SyncMembers([MEMBER_UPDATE, MemberUpdate(MEMBER, MemberState.LEFT, 0, 1)], True),
     GetTaskTable(),
     TaskTable(

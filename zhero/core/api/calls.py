@@ -305,8 +305,9 @@ class Calls:
         return True
 
     def _has_job(self, job: JobId) -> bool:
-        """Return whether the job is in a local shard, or in a shard that is moving to or from this node."""
-        return self._shards.find_job(job) is not None or self._is_moving(job)
+        """Return whether the job or its result is in a local shard, or in one that is moving to or from this node."""
+        has_result = any(log.shard.results.outcome(job) is not None for log in self._shards)
+        return has_result or self._shards.find_job(job) is not None or self._is_moving(job)
 
     def abandon(self, caller: Caller) -> None:
         """Cancel the pending calls of a caller that no longer waits for answers.

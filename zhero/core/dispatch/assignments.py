@@ -348,6 +348,11 @@ class Assignments:
         while len(self._rejected) > REJECTED_MAX_COUNT:
             del self._rejected[next(iter(self._rejected))]
 
+    @property
+    def rejected_jobs(self) -> list[JobId]:
+        """The jobs that this worker has sent back unstarted, oldest first."""
+        return list(self._rejected)
+
     def take_rejected(self, jobs: Sequence[JobId]) -> list[JobId]:
         """Return the ids in `jobs` that this worker has sent back unstarted, and remove them from its rejected list."""
         rejected = [job for job in jobs if job in self._rejected]

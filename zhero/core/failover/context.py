@@ -8,6 +8,7 @@ from ..dispatch.dispositions import Dispositions
 from ..dispatch.shard_moves import ShardMoves
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
+from ..membership.departures import Departures
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
 from ..replication.backup import Replicas
@@ -26,6 +27,7 @@ class FailoverContext:
 
     members: MemberList
     majority: Majority
+    departures: Departures
     shards: LocalShards
     replicas: Replicas
     replication: Replicator

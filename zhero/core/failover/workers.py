@@ -112,11 +112,19 @@ def release_worker(
         return
     final_state, dispatcher = context.members.final_state(worker), context.dispatcher
     dispatcher.return_unsent(log, now_ms, worker)
+    if unstarted := context.departures.unstarted_jobs(worker):
+        context.dispositions.handle_returned(log, worker, _first_attempts(log.shard, unstarted), now_ms)
     if final_state is MemberState.DEAD and any(record.worker == worker for record in log.shard.assigned_suspects()):
         dispatcher.reruns.handle_suspect_crashed(now_ms)
     events = requeue_jobs_of(log, worker, now_ms, final_state=final_state, is_progress_unknown=is_progress_unknown)
     for event in events:
         context.outbox.emit(event)
+
+
+def _first_attempts(shard: Shard, jobs: Sequence[JobId]) -> list[JobId]:
+    """Return the jobs that are assigned for the first time, each once. Broadcast children cannot move elsewhere."""
+    records = [shard.record(job) for job in dict.fromkeys(jobs)]
+    return [record.job for record in records if record is not None and record.attempt == 1 and record.target is None]
 
 
 def adopt_reported(

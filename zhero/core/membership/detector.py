@@ -33,6 +33,7 @@ from ..schema.gossip import (
     IndirectPong,
     IndirectProbe,
     IndirectProbeResult,
+    MemberUpdates,
     Ping,
     Pong,
     SyncMembers,
@@ -379,7 +380,10 @@ class FailureDetector:
     def handle_indirect_probe(self, sender: Incarnation, message: IndirectProbe, now_ms: int) -> None:
         target = self._member_list.get(message.target)
         if target is None or not target.heartbeat_count:
-            if message.target in self._member_list.departed:  # already declared dead here
+            departed = self._member_list.departed.get(message.target)
+            if departed is not None and departed.state is MemberState.LEFT:  # The sender has missed the leave message.
+                self._outbox.send(sender, MemberUpdates([departed.as_update]))
+            elif departed is not None:
                 self._outbox.send(sender, IndirectProbeResult(message.ref, message.target, True))
             # Otherwise this node has never reached the target, perhaps because it has just joined, so it does not
             # reply.

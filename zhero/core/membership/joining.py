@@ -14,7 +14,8 @@ Three mechanisms make the member lists converge:
 - If a node was declared dead but still sends messages, the receiver notifies the node. The node then rejoins.
 - Each node contacts the seeds and the dead members about every `retry_ms`. This reunites the two sides of a network
   partition after they have declared each other dead. With `join`, a seed on a host without members is contacted more
-  often, because a node that starts there may not know this cluster.
+  often, because a node that starts there may not know this cluster. A node that has just joined also contacts the
+  remaining seeds more often, because they may have formed another cluster at the same time.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ from .swim import Swim
 
 FIRST_RETRY_MS = 200
 """Delay before an unanswered join request is repeated. It doubles each time, up to four heartbeat intervals."""
+FIRST_MERGE_RETRY_MS = 1_000
+"""Delay before a new member contacts the seeds that are not members. It doubles each time, up to `Profile.retry_ms`."""
 # Keep this small: every seed that admits the node sends an update to all members.
 INITIAL_SEED_COUNT = 2
 """The number of seed addresses that a node contacts in its first attempt to join. It doubles with each retry."""
@@ -134,6 +137,13 @@ class Joining:
         self.founding.set_seeds(others)
         self._seeds = dict.fromkeys(seed for seed in others if not seed.startswith(UNRESOLVED))
 
+    def handle_seed_left(self, now_ms: int) -> None:
+        """Found a cluster without further waiting if every local seed has answered that it has left."""
+        left = {item.info.endpoint for item in self._member_list.departed.values() if item.state is MemberState.LEFT}
+        is_alone = not (self.founding.needs_every_seed or self._member_list.others)
+        if self._is_searching and is_alone and left.issuperset(self._seeds):
+            self._become_member(1, now_ms)
+
     def _become_member(self, join_number: int, now_ms: int) -> None:
         local = self._member_list.local
         # Several members may each have given this node a join number. Raising the count makes this one override the
@@ -141,7 +151,8 @@ class Joining:
         self._member_list.set_counters(local, min(local.refute_count + 1, NUMBER_MAX), join_number)
         self._is_searching, self._notice_at_ms = False, None
         self._contacted_seeds.clear()
-        self._retry_at_ms = self._next_retry_ms(now_ms)
+        self._retry_delay_ms = FIRST_MERGE_RETRY_MS
+        self._retry_at_ms = self._next_retry_ms(now_ms, has_targets=bool(self._seeds))
         self._absent_retry_at_ms = now_ms + ABSENT_SEED_RETRY_MS if self.founding.needs_every_seed else None
         if not self._member_list.is_large:
             self._swim.broadcast(local.as_update)
@@ -153,9 +164,13 @@ class Joining:
         self._starting_nodes.clear()
         self._on_joined(now_ms)
 
-    def _next_retry_ms(self, now_ms: int) -> int:
+    def _next_retry_ms(self, now_ms: int, *, has_targets: bool) -> int:
+        """Return when this member next contacts the seeds. `has_targets` means that some may not be members."""
         interval_ms = self._profile.retry_ms
-        return now_ms + interval_ms // 2 + self._rng.randrange(interval_ms)
+        delay_ms = interval_ms // 2 + self._rng.randrange(interval_ms)
+        if has_targets and self._retry_delay_ms < interval_ms // 2:
+            delay_ms, self._retry_delay_ms = self._retry_delay_ms, 2 * self._retry_delay_ms
+        return now_ms + delay_ms
 
     def _retry(self, now_ms: int) -> None:
         """Send a join request to each seed address that is not a member.
@@ -168,6 +183,7 @@ class Joining:
         live_endpoints = {member.info.endpoint for member in self._member_list}.difference(lost_endpoints)
         targets = [seed for seed in self._seeds if seed not in live_endpoints]
         if self.is_member:
+            has_targets = bool(targets)
             lost_endpoints += [
                 departed.info.endpoint
                 for departed in self._member_list.departed.values()
@@ -180,7 +196,7 @@ class Joining:
                 if candidate not in live_endpoints and candidate not in self._seeds
             ]
             targets += self._rng.sample(candidates, min(DEAD_RETRY_MAX_COUNT, len(candidates)))
-            self._retry_at_ms = self._next_retry_ms(now_ms)
+            self._retry_at_ms = self._next_retry_ms(now_ms, has_targets=has_targets)
         else:
             targets = targets[: self._seeds_per_attempt]
             self._contacted_seeds.update(dict.fromkeys(targets))

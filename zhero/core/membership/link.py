@@ -193,6 +193,12 @@ class Link:
         session = self._sessions.get(peer)
         return session.acked + 1 if session is not None and session.in_flight else None
 
+    def unacked_messages(self, peer: Incarnation) -> list[Message]:
+        """Return the reliable messages that `peer` has not acknowledged, whether or not they have been sent."""
+        session = self._sessions.get(peer, _Session())
+        unsent = self._outbox.reliable.get(peer, ())
+        return [message for message, _ in (*session.in_flight, *session.queued, *session.piggybacked, *unsent)]
+
     def has_capacity(self, peer: Incarnation) -> bool:
         """Return whether bulk data can be sent to the peer without delaying urgent messages."""
         session = self._sessions.get(peer)

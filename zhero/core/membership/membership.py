@@ -3,10 +3,10 @@
 A frame that is addressed to another incarnation is dropped. The handling of other frames depends on their sender:
 
 - A frame from a member shows that the member is alive. Its ack and its reliable messages are passed to `Link`.
-- If the sender has left or was declared dead, only its reports about this node's state are applied. A sender that was
-  declared dead is notified, so that it can rejoin.
-- Any other sender may send only client requests, join requests, reports of a duplicate node id, and reports about this
-  node's state.
+- If the sender has left or was declared dead, only its reports about this node's state are applied, and the leave
+  messages that a sender which has left relays. A sender that was declared dead is notified, so that it can rejoin.
+- Any other sender may send only client requests, join requests, its own leave message, reports of a duplicate node id,
+  and reports about this node's state.
 
 Messages that are not about membership are returned to the engine.
 
@@ -41,7 +41,8 @@ from ..schema.gossip import (
     SyncMembers,
     TaskTable,
 )
-from ..schema.members import Incarnation, MemberState, MemberUpdate, ProbeResult
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ProbeResult
 from ..schema.messages import Frame, Message
 from ..schema.requests import AbandonRequest, ClientRequest, Hello, MemberStatus
 from ..schema.timestamps import earliest
@@ -50,10 +51,12 @@ from ..schema.validation import (
     is_valid_heartbeat,
     is_valid_loss,
     is_valid_member,
+    is_valid_member_update,
     is_valid_pause,
     is_valid_spec,
     misbehavior_event,
 )
+from .departures import Departures, leaver_of
 from .detector import FailureDetector
 from .joining import Joining
 from .link import Link
@@ -112,6 +115,7 @@ class Membership:
         self._responsiveness = Responsiveness(member_list, self.link, profile, outbox)
         self.reachability = Reachability(member_list.local.incarnation.node, profile, outbox)
         self._joining = Joining(member_list, self._swim, self.detector, profile, outbox, rng, on_joined, limits)
+        self.departures = Departures(member_list, self._swim, self.link, outbox)
         self.founding = self._joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
         self._leave_messages: list[tuple[Incarnation, MemberUpdates]] = []
@@ -122,8 +126,8 @@ class Membership:
             IndirectPong: self.detector.handle_indirect_pong,
             IndirectProbe: self.detector.handle_indirect_probe,
             IndirectProbeResult: self.detector.handle_indirect_probe_result,
-            MemberUpdates: self._swim.handle_updates,
-            SyncMembers: self._joining.handle_sync,
+            MemberUpdates: self._handle_updates,
+            SyncMembers: self._handle_sync,
             Heartbeat: self._handle_heartbeat,
             GetTaskTable: self._handle_tasks_request,
             TaskTable: self._handle_task_table,
@@ -175,17 +179,23 @@ class Membership:
             self._handle_updates_about_self(frame, now_ms)  # both nodes may have declared each other dead
             self._joining.notify_dead_sender(departed, now_ms)
             if departed.state is MemberState.DEAD:
-                self.reachability.handle_frame(departed.info, frame, now_ms)
+                self._check_reachability(departed.info, frame, now_ms)
+            else:
+                self._handle_relayed_leave_messages(frame, now_ms)
             return []
         return self._receive_from_non_member(frame, now_ms)
 
     def _receive_from_member(self, member: Member, frame: Frame, now_ms: int) -> list[Message]:
         messages = frame.messages + self.link.receive(frame, now_ms)
         if self._swim.disputed_deaths or not self._gossip_types.isdisjoint(map(type, messages)):
-            self.reachability.handle_frame(member.info, frame, now_ms)
+            self._check_reachability(member.info, frame, now_ms)
             return self._handle_gossip(member, messages, now_ms)
         self.detector.record_contact(member, now_ms)
         return messages
+
+    def _check_reachability(self, sender: MemberInfo, frame: Frame, now_ms: int) -> None:
+        if not self._swim.has_left:  # After a leave, it is correct that join requests do not list this node.
+            self.reachability.handle_frame(sender, frame, now_ms)
 
     def _handle_gossip(self, member: Member, messages: list[Message], now_ms: int) -> list[Message]:
         """Handle the membership messages among `messages`, and return the remaining messages."""
@@ -218,18 +228,49 @@ class Membership:
             if isinstance(message, CLIENT_MESSAGES):
                 other_messages.append(message)
             elif isinstance(message, SyncMembers):
-                self._joining.handle_sync(frame.sender, message, now_ms)
+                self._handle_sync(frame.sender, message, now_ms)
                 member = self._member_list.get(frame.sender)
                 if member is not None:  # the sender has just been admitted
                     return other_messages + self._receive_from_member(
                         member, replace(frame, messages=frame.messages[position:]), now_ms
                     )
+            elif isinstance(message, MemberUpdates):
+                self._handle_leave_of_non_member(frame.sender, message, now_ms)
             elif isinstance(message, IdentityInUse):
                 self._handle_identity_in_use(frame.sender, message, now_ms)
             elif type(message) not in self._handlers:
                 self._outbox.emit(PeerMisbehaved(frame.sender, f"sent a {type(message).__name__}"))
         self._handle_updates_about_self(frame, now_ms)
         return other_messages
+
+    def _handle_sync(self, sender: Incarnation, message: SyncMembers, now_ms: int) -> None:
+        if self._swim.has_left:
+            self.departures.notify_new_members(message.updates)
+        else:
+            self._joining.handle_sync(sender, message, now_ms)
+
+    def _handle_updates(self, sender: Incarnation, message: MemberUpdates, now_ms: int) -> None:
+        if leaver_of(message) is not None:
+            self.departures.handle_message(sender, message, now_ms)
+        elif self._swim.has_left:
+            self.departures.notify_new_members(message.updates)
+        else:
+            self._swim.apply_updates(sender, message.updates, now_ms)
+
+    def _handle_relayed_leave_messages(self, frame: Frame, now_ms: int) -> None:
+        """Apply the leave messages of other nodes in a frame whose sender has left."""
+        for message in frame.messages:
+            if isinstance(message, MemberUpdates) and message.notified and leaver_of(message) is not None:
+                self.departures.handle_message(frame.sender, message, now_ms)
+
+    def _handle_leave_of_non_member(self, sender: Incarnation, message: MemberUpdates, now_ms: int) -> None:
+        update = leaver_of(message)
+        if update is None or update.member.incarnation != sender or not is_valid_member_update(update):
+            return
+        # A second process with the node id of a member also leaves, after it was rejected.
+        if update.join_number and self._member_list.get_by_node(sender.node) is None:
+            self._swim.add_tombstone(update, now_ms)
+            self._joining.handle_seed_left(now_ms)
 
     def _handle_updates_about_self(self, frame: Frame, now_ms: int) -> None:
         """Apply the updates about this node's own state in a frame from a non-member. Ignore all other updates."""
@@ -273,7 +314,7 @@ class Membership:
         """
         leave_messages, self._leave_messages = self._leave_messages, []
         for sender, message in leave_messages:
-            self._swim.handle_updates(sender, message, now_ms)
+            self.departures.handle_message(sender, message, now_ms)
 
     # --- heartbeats and task tables -----------------------------------------------------------------------------------
 
@@ -417,9 +458,13 @@ class Membership:
         self._request_tasks_at_ms.clear()
         self._on_rejoined(previous, now_ms)
 
-    def leave(self) -> None:
-        """Send a leave message to all members, and to the nodes that have not answered this node's join request."""
-        self._swim.leave()
+    def leave(self, unstarted: list[JobId]) -> None:
+        """Send a leave message to all members, and to the nodes that have not answered this node's join request.
+
+        Args:
+            unstarted: The assigned jobs that this node has returned without starting them.
+        """
+        self.departures.leave(unstarted)
         self._joining.withdraw()
 
     def statuses(self, owner: Incarnation | None, degraded: int, now_ms: int) -> list[MemberStatus]:
@@ -460,6 +505,7 @@ class Membership:
         self._swim.tick(now_ms)
         self._joining.tick(now_ms)
         self.majority.tick(now_ms)
+        self.departures.tick(now_ms)
 
     def process_pending(self, now_ms: int) -> None:
         """Update the membership components after the member list has changed.
@@ -485,6 +531,7 @@ class Membership:
             self._swim.deadline_ms(),
             self._joining.deadline_ms(),
             self.majority.deadline_ms(),
+            self.departures.deadline_ms(),
             self.link.deadline_ms(),
         )
 

@@ -13,8 +13,8 @@ hashicorp/memberlist implements them:
 
 This module differs from SWIM in two ways:
 
-- An update is sent directly to all members and is not relayed. A member that misses an update receives it later, when
-  member lists are exchanged (see `joining.py`).
+- An update is sent directly to all members. Only leave messages are relayed (see `departures.py`). A member that misses
+  another update receives it later, when member lists are exchanged (see `joining.py`).
 - Direct contact overrides gossip. Any message from a suspected member clears the suspicion. A node does not accept a
   report that a member is dead if it has recently received a message from that member. The node forwards the report to
   that member instead.
@@ -159,9 +159,6 @@ class Swim:
         for member in self._member_list.others:
             self._outbox.send(member.incarnation, MemberUpdates([*updates]))
 
-    def handle_updates(self, sender: Incarnation, message: MemberUpdates, now_ms: int) -> None:
-        self.apply_updates(sender, message.updates, now_ms)
-
     def apply_updates(self, sender: Incarnation, updates: list[MemberUpdate], now_ms: int) -> None:
         """Apply the member states that `sender` reports.
 
@@ -197,7 +194,7 @@ class Swim:
             self._apply_placement(sender, member, update.member)
         if member is None:
             if is_final:
-                self._add_tombstone(update, now_ms)
+                self.add_tombstone(update, now_ms)
             elif update.join_number and not self._member_list.is_superseded(incarnation):
                 self.admit(update, now_ms)
         elif update.state is MemberState.LEFT:
@@ -396,7 +393,8 @@ class Swim:
         if self._sweep_at_ms is None:
             self._sweep_at_ms = now_ms + TOMBSTONE_SWEEP_INTERVAL_MS
 
-    def _add_tombstone(self, update: MemberUpdate, now_ms: int) -> None:
+    def add_tombstone(self, update: MemberUpdate, now_ms: int) -> None:
+        """Record the death or departure of a node that is not a member, so that later gossip cannot add it."""
         self._member_list.add_tombstone(
             DepartedMember(
                 update.member,
@@ -409,13 +407,6 @@ class Swim:
         )
         if self._sweep_at_ms is None:
             self._sweep_at_ms = now_ms + TOMBSTONE_SWEEP_INTERVAL_MS
-
-    def leave(self) -> None:
-        """Notify all members that this node is leaving. Afterwards, ignore what they report about this node's state."""
-        if not self.has_left:
-            self.has_left = True
-            self._member_list.local.state = MemberState.LEFT
-            self.broadcast(self._member_list.local.as_update)
 
     # --- time -----------------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
+from .ids import JobId
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate, ShardSummary
 from .queues import PoolSlots
@@ -132,9 +133,16 @@ class IndirectProbeResult:
 
 @dataclass(slots=True)
 class MemberUpdates:
-    """Gossip about members whose state has changed."""
+    """Gossip about members whose state has changed. A single update with the state LEFT is a *leave message*.
+
+    Attributes:
+        notified: In a leave message, the members to which it has been sent.
+        unstarted: In a leave message, the assigned jobs that the node which has left never started.
+    """
 
     updates: list[MemberUpdate]
+    notified: list[Incarnation] = field(default_factory=list[Incarnation])
+    unstarted: list[JobId] = field(default_factory=list[JobId])
 
 
 @dataclass(slots=True)

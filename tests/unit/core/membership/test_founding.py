@@ -167,3 +167,12 @@ def test_member_soon_finds_a_seed_that_starts_without_knowing_it() -> None:
     store = cluster.start("store")
     cluster.run(ABSENT_SEED_RETRY_MS + 100)
     assert sorted(store.member_names) == sorted(web.member_names) == ["store", "web"]
+
+
+def test_new_member_soon_contacts_the_seeds_that_it_did_not_need_for_joining() -> None:
+    cluster = Cluster()
+    for name in "ab":
+        cluster.start(name)
+    cluster.start("c", "a", "stopped", "b")
+    cluster.run(4_000)
+    assert [sorted(peer.member_names) for peer in cluster.peers.values()] == [["a", "b", "c"]] * 3

@@ -1,0 +1,104 @@
+"""Leave messages: how a node that stops gracefully informs the members.
+
+A member that misses the leave message would declare the node dead. That happens easily during a deploy, when one node
+joins while another leaves. The message therefore names its receivers, and they relay it to all other members.
+
+A process can run for some time after its node has left. It admits no node then, because its member list and its shards
+are outdated. It answers every membership request with its leave message.
+
+The primaries also learn which of their assignments the node never started. Those jobs are queued again without using an
+attempt, and an at-most-once job is not reported as lost.
+"""
+
+from __future__ import annotations
+
+from ..limits import MEMBERS_MAX_COUNT
+from ..schema.effects import Outbox, SendToEndpoint
+from ..schema.gossip import MemberUpdates
+from ..schema.ids import JobId
+from ..schema.members import Incarnation, MemberState, MemberUpdate
+from ..schema.messages import AssignJobs, Frame
+from ..schema.validation import is_valid_member_update
+from .link import Link
+from .member_list import MemberList
+from .swim import Swim
+
+UNSTARTED_MAX_COUNT = 1_000
+"""The maximum number of unstarted jobs that a leave message lists."""
+UNSTARTED_KEEP_MS = 10_000
+"""How long a node keeps the unstarted jobs of a member that has left. Their shard may be moving to this node."""
+
+
+def leaver_of(message: MemberUpdates) -> MemberUpdate | None:
+    """Return the update about the node that has left if `message` is a leave message, and otherwise None."""
+    update = message.updates[0] if len(message.updates) == 1 else None
+    return update if update is not None and update.state is MemberState.LEFT else None
+
+
+class Departures:
+    """Sends this node's leave message, and handles the leave messages of other nodes."""
+
+    def __init__(self, member_list: MemberList, swim: Swim, link: Link, outbox: Outbox) -> None:
+        self._member_list = member_list
+        self._swim = swim
+        self._link = link
+        self._outbox = outbox
+        self._message: MemberUpdates | None = None
+        self._unstarted: dict[Incarnation, tuple[int, list[JobId]]] = {}  # with the expiry time, oldest first
+
+    def leave(self, unstarted: list[JobId]) -> None:
+        """Notify all members that this node has left, and that it has returned the jobs `unstarted`."""
+        if self._swim.has_left:
+            return
+        local, others = self._member_list.local, [member.incarnation for member in self._member_list.others]
+        self._swim.has_left, local.state = True, MemberState.LEFT
+        self._message = MemberUpdates([local.as_update], others, unstarted[-UNSTARTED_MAX_COUNT:])
+        for incarnation in others:
+            self._outbox.send(incarnation, self._message)
+
+    def notify_new_members(self, updates: list[MemberUpdate]) -> None:
+        """Send this node's leave message to the live nodes in `updates` that have not received it."""
+        members = self._member_list
+        for update in filter(is_valid_member_update, updates):
+            info, is_final = update.member, update.state in (MemberState.DEAD, MemberState.LEFT)
+            if self._message is not None and not is_final and info.incarnation not in members:
+                frame = Frame(members.local.incarnation, info.incarnation, [self._message])
+                self._outbox.add_effect(SendToEndpoint(info.endpoint, frame))
+
+    def handle_message(self, sender: Incarnation, message: MemberUpdates, now_ms: int) -> None:
+        """Handle a leave message from a member, which has left itself or relays the message."""
+        update = leaver_of(message)
+        incarnation = None if update is None else update.member.incarnation
+        if incarnation is not None and incarnation in self._member_list:
+            unstarted = message.unstarted[:UNSTARTED_MAX_COUNT]
+            if sender == incarnation and self._member_list.local.incarnation in message.notified:
+                unstarted += self._undelivered_jobs(sender)
+            if unstarted:
+                self._unstarted[incarnation] = now_ms + UNSTARTED_KEEP_MS, unstarted
+            if message.notified:  # A leave message of zhero 0.2.0 does not name its receivers.
+                self._relay(message, incarnation, unstarted[:UNSTARTED_MAX_COUNT])
+        self._swim.apply_updates(sender, message.updates, now_ms)
+
+    def _undelivered_jobs(self, worker: Incarnation) -> list[JobId]:
+        """Return the jobs whose assignment had not reached a worker when it left."""
+        # The frame with the leave message has acknowledged all that the worker had received. Only first attempts are
+        # safe: another primary may have an older record, of an attempt that did start.
+        messages = [message for message in self._link.unacked_messages(worker) if isinstance(message, AssignJobs)]
+        return [run.job for message in messages for run in message.runs if run.attempt == 1]
+
+    def _relay(self, message: MemberUpdates, leaver: Incarnation, unstarted: list[JobId]) -> None:
+        notified = {*message.notified[:MEMBERS_MAX_COUNT], leaver}
+        missed = [member.incarnation for member in self._member_list.others if member.incarnation not in notified]
+        for incarnation in missed:
+            self._outbox.send(incarnation, MemberUpdates(message.updates, [*message.notified, *missed], unstarted))
+
+    def unstarted_jobs(self, incarnation: Incarnation) -> list[JobId]:
+        """Return the jobs that were assigned to a member that has recently left, and that it has not started."""
+        return self._unstarted.get(incarnation, (0, []))[1]
+
+    def tick(self, now_ms: int) -> None:
+        if self._unstarted:
+            self._unstarted = {key: item for key, item in self._unstarted.items() if item[0] > now_ms}
+
+    def deadline_ms(self) -> int | None:
+        return min(at_ms for at_ms, _ in self._unstarted.values()) if self._unstarted else None
