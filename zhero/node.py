@@ -462,17 +462,17 @@ class Node(Hub):
             if other is parent_node() or (isinstance(other, Node) and other._lifecycle.is_forked):
                 running_nodes.remove(other)
         await driver.open(stack)
+        recovers_journals = (
+            data_directory is not None
+            and config.uses_journal_slot
+            and can_run_recovery_nodes(setup.network_config, driver.endpoint, majority=config.limits.majority)
+        )
         with self._tasks_lock:
             self._driver = driver
-            driver.start(self._specs())
+            driver.start(self._specs(), awaits_local_journals=recovers_journals)
         running_nodes.append(self)
-        can_recover_journals = can_run_recovery_nodes(
-            setup.network_config, driver.endpoint, majority=config.limits.majority
-        )
-        if data_directory is not None and config.uses_journal_slot and can_recover_journals:
-            self._adoption = adoption = JournalAdopter(
-                setup, config.slots, config.durability, driver.members, lambda: not driver.is_settled
-            )
+        if recovers_journals:
+            self._adoption = adoption = JournalAdopter(setup, config.slots, config.durability, driver)
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.stop
             driver.lookups.is_recovering = adoption.is_recovering

@@ -328,6 +328,7 @@ class Cluster:
         node: NodeId | None = None,
         has_older_local_node: bool = False,
         is_recovery_node: bool = False,
+        awaits_local_journals: bool = False,
         host: str | None = None,
         zone: str = "",
         durable_disk: bool = True,
@@ -341,6 +342,7 @@ class Cluster:
             has_disk: Give the peer a new, empty disk.
             node: The node id to reuse, for a peer without a disk.
             is_recovery_node: See `Engine.become_recovery_node`.
+            awaits_local_journals: See `Engine.await_local_journals`.
             host: The host, if the peer shares it with other peers.
             durable_disk: Whether the peer's disk, if it has one, outlives the peer.
             queues: The slots of each pool, in place of `slots`.
@@ -367,6 +369,8 @@ class Cluster:
             pools=[*pools],
         )
         self.peers[name] = peer
+        if awaits_local_journals:
+            peer.engine.await_local_journals()
         if is_recovery_node:
             peer.engine.become_recovery_node()
         if disk is not None:

@@ -46,11 +46,12 @@ class LocalServer:
 
     def start_worker(self):
         slot = next(slot for slot in count() if slot not in self._holders)
-        peer = self._start(f"worker-{next(self._numbers)}", slot)
+        peer = self._start(f"worker-{next(self._numbers)}", slot, awaits_local_journals=True)
         peer.run_duration_ms = self._rng.randrange(1, 300)
         peer.define(*self._specs)
         self.workers.append(peer)
         self.spawn(self._recover_orphans(peer), 1_000)
+        self.spawn(self._watch_journals(peer))
         yield from self._block(peer, 300)
 
     def stop_worker(self, peer):
@@ -102,6 +103,17 @@ class LocalServer:
             if seeds != last_seeds and peer.is_responsive:
                 last_seeds = seeds
                 peer.do(partial(peer.engine.set_seeds, seeds))
+
+    def _watch_journals(self, worker):
+        while worker.running:
+            holders = [self._holders.get(slot) for slot in self._journals]
+            is_open = all(
+                peer and peer.name.startswith("worker") and peer.name in worker.member_names for peer in holders
+            )
+            if is_open and worker.is_responsive:
+                worker.do(worker.engine.handle_local_journals_open)
+                return
+            yield 200
 
     def _recover_orphans(self, worker):
         while worker in self.workers:

@@ -33,6 +33,7 @@ from .dispatch.step_inputs import ValueCodec
 from .dispatch.unique import KeyFunctions, UniqueUpkeep
 from .dispatch.waiters import Waiters
 from .draining import Draining
+from .failover.awaited_journals import AwaitedJournals
 from .failover.context import FailoverContext
 from .failover.placement import Placement
 from .jobs.permits import ReadParam
@@ -174,7 +175,10 @@ class Components:
             decode_part,
             lambda: placement.imports.is_idle,
         )
-        self.transfers: Transfers = Transfers(member_list, shards, self.ownership, waiters, outbox, self.calls.reroute)
+        self.awaited_journals = AwaitedJournals(member_list)
+        self.transfers: Transfers = Transfers(
+            member_list, shards, self.ownership, self.awaited_journals, waiters, outbox, self.calls.reroute
+        )
         self.flows = WorkflowRunner(
             *(member_list, shards, waiters, limits, values),
             self._has_complete_workflows,

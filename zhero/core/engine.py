@@ -156,6 +156,7 @@ class Engine:
         self.foresee_refusal = self._calls.foresee_refusal
         """Returns the refusal that an enqueue call is certain to get, or None. Any thread may call it."""
         self._transfers = components.transfers
+        self._awaited_journals = components.awaited_journals
         self._flows = components.flows
         self._eviction = components.eviction
         self._expiry = components.expiry
@@ -399,6 +400,19 @@ class Engine:
         """
         self._draining.become_recovery_node()
 
+    def await_local_journals(self) -> None:
+        """Hold back the jobs with `in_order` limits while other journals on this host may have older jobs.
+
+        Call this before the node joins, and call `handle_local_journals_open` later.
+        """
+        self._awaited_journals.is_waiting = True
+
+    def handle_local_journals_open(self, now_ms: int) -> list[Effect]:
+        """Record that every journal on this host has been recovered or belongs to a member."""
+        self._detect_pause(now_ms)
+        self._awaited_journals.are_open = True
+        return self._process_all(now_ms)
+
     def restore(self, contents: JournalContents, now_ms: int) -> list[Effect]:
         """Restore the shards from the journal.
 
@@ -588,6 +602,7 @@ class Engine:
             *[log.shard.results.deadline_ms() for log in self._shards],
             self._calls.deadline_ms(),
             self._transfers.deadline_ms(),
+            self._awaited_journals.deadline_ms(),
             self._task_tables.deadline_ms(),
             self._dispatcher.deadline_ms(),
             None if self._dispatcher.is_unconfirmed else self._expiry.deadline_ms(),
@@ -664,6 +679,7 @@ class Engine:
             self._calls.resume_deferred(now_ms)
         self._replicas.process_pending()  # Send pending acks first, because a takeover may drop their replica.
         self._recovery.process_pending(now_ms)
+        self._awaited_journals.process_pending(now_ms)
         self._placement.process_pending(now_ms)
         for log, refused in self._dispatcher.take_rejected():
             self._dispositions.handle_returned(log, self.me.incarnation, refused, now_ms)

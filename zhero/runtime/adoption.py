@@ -122,9 +122,7 @@ class JournalAdopter:
         setup: The configuration of this process's regular node.
         roots: A function that returns the parent directories of the nodes' data directories.
         durability: The `durability` setting of the regular node.
-        members: A function that returns the regular node's member list.
-        is_waiting_for_peers: A function that returns whether the regular node has restarted and is still waiting for
-            its former peers.
+        driver: The driver of the regular node.
     """
 
     def __init__(
@@ -132,14 +130,12 @@ class JournalAdopter:
         setup: DriverSetup,
         roots: Callable[[], Iterable[Path]],
         durability: str,
-        members: Callable[[], list[MemberStatus]],
-        is_waiting_for_peers: Callable[[], bool],
+        driver: Driver,
     ) -> None:
         self._setup = setup
         self._roots = roots
         self._durability = durability
-        self._members = members
-        self._is_waiting_for_peers = is_waiting_for_peers
+        self._driver = driver
         self._rng = Random()
         self._retry_at: dict[Path, float] = {}
         self._recovery_nodes: list[_RecoveryNode] = []
@@ -192,7 +188,7 @@ class JournalAdopter:
         await self._wait(FIRST_SCAN_DELAY_S)
         with contextlib.suppress(NotRunning):  # the node has stopped by itself
             while not self._stopping.is_set():
-                is_waiting_for_peers = self._is_waiting_for_peers()
+                is_waiting_for_peers = not self._driver.is_settled
                 members = self._alive_members()
                 alive = {status.member.incarnation.node for status in members}
                 orphans = await in_thread(
@@ -211,7 +207,7 @@ class JournalAdopter:
         return {status.member.incarnation.node for status in self._alive_members()}
 
     def _alive_members(self) -> list[MemberStatus]:
-        return [status for status in self._members() if status.state in (MemberState.ALIVE, MemberState.SUSPECT)]
+        return [status for status in self._driver.members() if status.state in (MemberState.ALIVE, MemberState.SUSPECT)]
 
     async def _wait(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -234,6 +230,7 @@ class JournalAdopter:
                 holders = await in_thread("zhero-journals", partial(last_holders, self._roots()))
                 if self._is_recovered(holders):
                     self._recovering_until = -math.inf
+                    self._driver.handle_local_journals_open()
                     return
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(scan_interval_s(REPEAT_S, len(holders), self._rng)):

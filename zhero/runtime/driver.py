@@ -232,8 +232,13 @@ class Driver:
         self._engine.become_recovery_node()
         self._start([])
 
-    def start(self, specs: list[TaskSpec]) -> None:
-        """Start the node with these task definitions. Call this in the same loop iteration in which `open` returned."""
+    def start(self, specs: list[TaskSpec], *, awaits_local_journals: bool = False) -> None:
+        """Start the node with these task definitions. Call this in the same loop iteration in which `open` returned.
+
+        With `awaits_local_journals`, the caller must later call `handle_local_journals_open`.
+        """
+        if awaits_local_journals:
+            self._engine.await_local_journals()
         self._history.start()
         self._executor.record_attempt = self._history.recorder.record_attempt
         self._start(specs)
@@ -639,6 +644,11 @@ class Driver:
         """Give the engine the current seed endpoints, which are the addresses at which it looks for other nodes."""
         if self._running:
             self._apply_and_wake(self._engine.set_seeds(endpoints, self.clock.now_ms()))
+
+    def handle_local_journals_open(self) -> None:
+        """Inform the engine that every journal on this host has been recovered or belongs to a member."""
+        if self._running:
+            self._apply_and_wake(self._engine.handle_local_journals_open(self.clock.now_ms()))
 
     def rejected(self, endpoint: str, reason: str) -> None:
         """Log that the node at `endpoint` has rejected this node."""

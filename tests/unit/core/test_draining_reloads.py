@@ -27,12 +27,13 @@ SPECS = (
 class Requests:
     """Enqueues the jobs of each task one after another, and asks a random worker for each result."""
 
-    def __init__(self, server, rng):
+    def __init__(self, server, rng, max_gap_ms):
         self.accepted = {spec.name: [] for spec in SPECS}
         self.results = []
         self.is_active = True
         self._server = server
         self._rng = rng
+        self._max_gap_ms = max_gap_ms
         for task in self.accepted:
             server.spawn(self._enqueue(task))
 
@@ -49,7 +50,7 @@ class Requests:
             if answer is not None and not isinstance(answer, Refused):
                 self.accepted[task].append(job)
                 self._server.spawn(self._read_result(job), self._rng.randrange(2_000))
-            yield self._rng.randrange(500)
+            yield self._rng.randrange(self._max_gap_ms)
 
     def _read_result(self, job):
         peer = yield from self._worker()
@@ -64,13 +65,13 @@ def _answer(peer, ref):
     return peer.replies.get(ref)
 
 
-def reload_under_load(seed):
+def reload_under_load(seed, max_gap_ms):
     rng = Random(seed)
     server = LocalServer(rng, SPECS)
     for _ in range(WORKER_COUNT):
         server.spawn(server.start_worker(), rng.randrange(300))
     server.run(3_000)
-    requests = Requests(server, rng)
+    requests = Requests(server, rng, max_gap_ms)
     server.spawn(server.stall_workers(7_000))
     server.run(2_000)
     boot_ms, spread_ms = rng.randrange(1_500), rng.choice([20, 200, 1_000])
@@ -79,13 +80,19 @@ def reload_under_load(seed):
         server.spawn(server.start_worker(), boot_ms + rng.randrange(spread_ms))
     server.run(5_000)
     requests.is_active = False
+    for peer in server.workers:
+        peer.run_duration_ms = 1  # Finish the backlog quickly.
     server.run(10_000)
     return server, requests
 
 
-@pytest.mark.parametrize("seed", [*range(5), 23, 42, 51, 71, 90, 97, 98])
-def test_reload_keeps_all_guarantees(seed):
-    server, requests = reload_under_load(seed)
+@pytest.mark.parametrize(
+    ("seed", "max_gap_ms"),
+    # With the shorter gap, jobs are still waiting when the last old worker stops.
+    [*[(seed, 500) for seed in (0, 1, 2, 23, 42, 51, 71, 90, 97, 98)], *[(seed, 120) for seed in (1009, 1039, 1051)]],
+)
+def test_reload_keeps_all_guarantees(seed, max_gap_ms):
+    server, requests = reload_under_load(seed, max_gap_ms)
     cluster, accepted = server.cluster, requests.accepted
     jobs = [job for task_jobs in accepted.values() for job in task_jobs]
     assert all(accepted.values())

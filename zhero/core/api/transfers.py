@@ -21,6 +21,7 @@ from dataclasses import replace
 from functools import partial
 
 from ..dispatch.waiters import Waiters
+from ..failover.awaited_journals import AwaitedJournals
 from ..failover.owner import Ownership
 from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
@@ -76,6 +77,7 @@ class Transfers:
         member_list: MemberList,
         shards: LocalShards,
         ownership: Ownership,
+        journals: AwaitedJournals,
         waiters: Waiters,
         outbox: Outbox,
         reroute: Callable[[Caller, JobId, bool, int], None],
@@ -83,6 +85,7 @@ class Transfers:
         self._member_list = member_list
         self._shards = shards
         self._ownership = ownership
+        self._journals = journals
         self._waiters = waiters
         self._outbox = outbox
         self._reroute = reroute
@@ -121,7 +124,8 @@ class Transfers:
         if batch is not None and is_due:
             self._send(batch, now_ms)
         if self._shards.delayed is not None:
-            self._shards.delayed.shard.expects_older_jobs = self._batch is not None and self._batch.is_ordered
+            is_sending = self._batch is not None and self._batch.is_ordered
+            self._shards.delayed.shard.expects_older_jobs = is_sending or self._journals.is_waiting
         return is_due or log.last_index != last_index
 
     def _start_batch(self, log: ShardLog, send_at_ms: int) -> _Batch | None:

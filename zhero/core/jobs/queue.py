@@ -92,6 +92,7 @@ class JobQueue(JobStore):
         self._granted: list[JobId] = []  # permit requests that have acquired their permits
         self._can_dispatch = can_dispatch
         self._last_import_index = -1  # index of the last entry that imported jobs from another shard
+        self._first_admission_index = -1  # index of the last entry when the limiter first ran on this primary
         self._due = DueQueue(self._is_delayed_until)
         self.deadlines = DueQueue(self._expires_at)  # the ready jobs that expire, by deadline
         self.has_deadlines = False  # whether any job was ever added to `deadlines`
@@ -208,17 +209,27 @@ class JobQueue(JobStore):
         limiter = self._limiter
         if limiter is None or limiter.is_idle(now_ms):
             return False
+        if self._first_admission_index < 0:
+            self._first_admission_index = self.last_index
         self.limiter_states.prune(now_ms)
         size_before = len(self._ready_queues)
         limiter.process_pending(
             read_param,
             self.recorded_jobs,
             taken_over_at_ms=(self.served_since_ms or now_ms) if self.epoch > 1 else 0,
-            expects_older_jobs=self.expects_older_jobs,
+            expects_older_jobs=self.expects_older_jobs or self._has_uncommitted_older_jobs(),
         )
         has_admitted = len(self._ready_queues) > size_before
         self._prune_if_needed()
         return has_admitted
+
+    def _has_uncommitted_older_jobs(self) -> bool:
+        """Return whether jobs with `in_order` limits wait for a commit, although later jobs may be in the limiter.
+
+        This applies to imported jobs, and to jobs that returned from a worker before the limiter had counted them.
+        """
+        groups = self.uncommitted.groups_up_to(max(self._last_import_index, self._first_admission_index))
+        return any(limit.in_order for group in groups for limit in limits_of(group.header, self.policies))
 
     def limiter_states_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
         """Return the current states of the rate limits that apply to `jobs`, so that the primary can replicate them.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from itertools import takewhile
 
 from ..lazy_dataclass import dataclass
 from ..schema.ids import JobId
@@ -62,6 +63,11 @@ class UncommittedJobs:
             self.queues[replica_count] = deque([group])
         else:
             queue.append(group)
+
+    def groups_up_to(self, index: int) -> Iterator[UncommittedGroup]:
+        """Iterate over the groups whose log entries have at most this index."""
+        for queue in self.queues.values():
+            yield from takewhile(lambda group: group.index <= index, queue)
 
     def have_one_priority(self) -> bool:
         """Return whether all waiting jobs have the same priority."""
