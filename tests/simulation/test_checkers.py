@@ -20,7 +20,7 @@ MEMBERSHIP_SEEDS_MAX = 24
 """The number of seeds within which each membership mutation must be detected."""
 
 RARE_SEEDS = {
-    PAUSE_MUTATION: [*range(91, 100), *range(91)],
+    PAUSE_MUTATION: [*range(71, 100), *range(71)],
     "silent members are never declared dead": [*range(4, 100), *range(4)],
 }
 """The seeds for the mutations that only a few seeds detect. Each list begins with such a seed, to save time."""
