@@ -7,8 +7,9 @@ Built-in functions count, as in `cProfile`. A stage includes the calls made by z
 asyncio and pyzmq count as `others`. The result is the lower quartile of many jobs, because heartbeats and timers add
 calls to some jobs and save a few others some work.
 
-Both nodes run in this process. The journal's thread is not counted. Nor is the alarm, which is set and fires every few
-milliseconds regardless of the number of jobs.
+Both nodes run in this process. The journal's thread is not counted. Nor are the alarm and the check for a pause, which
+run every few milliseconds regardless of the number of jobs. Counting makes a job so slow that the alarm would fire
+during most jobs and do a part of their work, so timers are paused while jobs run back to back.
 
     python -m bench.calls [--json] [--functions]
 """
@@ -20,6 +21,7 @@ import asyncio
 import json
 import sys
 import tempfile
+import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
@@ -55,7 +57,6 @@ STAGES = {
     "Engine.receive": "receive",
     "Executor._work": "run",
     "Engine.handle_finished": "finish",
-    "Membership.detect_pause": OTHERS,  # Runs once per millisecond, so it can fall into any stage.
 }
 """The stage of each entry function. Nested calls belong to that stage until another listed function is entered."""
 
@@ -80,9 +81,19 @@ CALL_PATHS = {
     "start, journal": CallPath(1, journal=True, to_start=True),
     "start, two nodes": CallPath(2, journal=False, to_start=True),
 }
-_ALARM_FUNCTIONS = ("Alarm._reschedule", "Alarm._on_timer")
+_PERIODIC_FUNCTIONS = ("Alarm._reschedule", "Alarm._on_timer", "FailureDetector.detect_pause")
 Calls = dict[str, Counter[str]]
 """Call counts by stage and function name."""
+
+
+class PausableLoop(asyncio.SelectorEventLoop):
+    """An event loop whose timers can be paused."""
+
+    paused_at = 0.0
+
+    def time(self) -> float:
+        now = time.monotonic()  # The same number of calls as in the standard loop.
+        return self.paused_at or now
 
 
 @zhero.task
@@ -99,7 +110,7 @@ def _stage_of(frame: FrameType | None, in_zhero: bool) -> str:
     """Return the stage of a call made in `frame`, or an empty string if the call is not counted."""
     stage = ""
     while frame is not None:
-        if frame.f_code.co_qualname in _ALARM_FUNCTIONS:
+        if frame.f_code.co_qualname in _PERIODIC_FUNCTIONS:
             return ""
         stage, frame = stage or STAGES.get(frame.f_code.co_qualname, ""), frame.f_back
     return stage if stage and in_zhero else OTHERS
@@ -129,7 +140,7 @@ async def count_job_calls(node: zhero.Node, path: CallPath) -> Calls:
     return calls
 
 
-async def typical_calls(path: CallPath) -> Calls:
+async def typical_calls(path: CallPath, loop: PausableLoop) -> Calls:
     """Return, for each stage, the calls of a job that no timer or heartbeat disturbed in that stage."""
     async with asyncio.timeout(TIMEOUT_S), AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="zhero-bench-"))
@@ -138,14 +149,25 @@ async def typical_calls(path: CallPath) -> Calls:
             data_dir = f"{folder}/{workers}" if path.journal else "none"
             node = zhero.Node([nothing], workers=workers, cluster="bench", runtime_dir=folder, data_dir=data_dir)
             nodes.append(await stack.enter_async_context(node))
-        jobs = [await count_job_calls(nodes[0], path) for _ in range(JOBS_COUNT)]
+        loop.paused_at = 0.0 if path.to_start else loop.time()
+        try:
+            jobs = [await count_job_calls(nodes[0], path) for _ in range(JOBS_COUNT)]
+        finally:
+            loop.paused_at = 0.0
     # Prefer jobs during which the alarm did not fire, because its loop iteration may have done part of the work.
     quiet = [counts for counts in jobs if not counts[""]["Alarm._on_timer"]]
     jobs = quiet if len(quiet) >= JOBS_COUNT // 2 else jobs
     return {
         stage: sorted([counts[stage] for counts in jobs], key=lambda counts: counts.total())[len(jobs) // 4]
-        for stage in STAGES.values()
+        for stage in (*STAGES.values(), OTHERS)
     }
+
+
+def count_calls(path: CallPath) -> Calls:
+    """Return the calls of a typical job, counted on a new event loop."""
+    loop = PausableLoop()
+    with asyncio.Runner(loop_factory=lambda: loop) as runner:
+        return runner.run(typical_calls(path, loop))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -156,11 +178,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     arg_parser.add_argument("--functions", action="store_true", help="also print the functions of each stage")
     args = arg_parser.parse_args(argv)
-    found = {name: asyncio.run(typical_calls(path)) for name, path in CALL_PATHS.items()}
+    found = {name: count_calls(path) for name, path in CALL_PATHS.items()}
     if args.json:
         print(json.dumps(found, indent=2))
         return 0
-    stages = dict.fromkeys(STAGES.values())
+    stages = dict.fromkeys((*STAGES.values(), OTHERS))
     rows = [[stage, *[str(counts[stage].total() or "") for counts in found.values()]] for stage in stages]
     totals = ["all", *[str(sum(calls.total() for calls in counts.values())) for counts in found.values()]]
     print(machine_line(machine()), format_table([["calls", *found], *rows, totals], 1), sep="\n")
