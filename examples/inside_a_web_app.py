@@ -90,6 +90,13 @@ def request(method: str, url: str) -> Response:
             return error.code, json.load(error)
 
 
+def poll(url: str) -> Response:
+    """Request the URL until its status is not 202, and return that response."""
+    while (response := request("GET", url))[0] == 202:
+        pass  # The server has already waited for the result.
+    return response
+
+
 async def main() -> None:
     async with zhero.Node(tasks=[make_report]) as node:
         server = await asyncio.start_server(App(node), "127.0.0.1", 0)
@@ -101,10 +108,9 @@ async def main() -> None:
             status, body = await asyncio.to_thread(request, "GET", report)
             print("GET immediately:", status)
             data_is_ready.set()
-            while status == 202:
-                status, body = await asyncio.to_thread(request, "GET", report)
+            status, body = await asyncio.to_thread(poll, report)
             print("GET later:", status, body)
-            status, body = await asyncio.to_thread(request, "GET", f"{base_url}/reports/{'0' * 32}")
+            status, body = await asyncio.to_thread(poll, f"{base_url}/reports/{'0' * 32}")
             print("GET unknown job:", status)
 
 

@@ -139,6 +139,14 @@ def poll(url: str, is_complete: Callable[[Any], bool]) -> Any:
         time.sleep(0.05)
 
 
+def final_status(url: str) -> int:
+    """Request the URL until its status is not 202. A node may need a moment to find out that no member has a job."""
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while (status := request("GET", url)[0]) == 202 and time.monotonic() < deadline_s:
+        time.sleep(0.05)
+    return status
+
+
 def send_requests(base_url: str) -> None:
     poll(f"{base_url}/members", lambda names: len(names) == WORKERS)
     print("members:", WORKERS)
@@ -153,7 +161,7 @@ def send_requests(base_url: str) -> None:
     runs = poll(f"{base_url}/sweeps", lambda body: len(body) == WORKERS and sum(map(len, body.values())) >= 5)
     numbers = [number for worker in runs.values() for number in worker]
     print("sweeps: 5 or more, each in one worker only:", len(numbers) == len(set(numbers)))
-    print("GET unknown job:", request("GET", f"{base_url}/thumbnails/{'0' * 32}")[0])
+    print("GET unknown job:", final_status(f"{base_url}/thumbnails/{'0' * 32}"))
 
 
 def main() -> None:
