@@ -37,6 +37,13 @@ async def note(n: int, wait: float = 0) -> int:
     with open(os.path.join(os.environ["RAN"], str(os.getpid())), "a") as file:
         file.write(f"{n} ended\\n")
     return n
+
+@zhero.task(in_order=True, announce=False)
+async def note_in_order(n: int) -> None:
+    while not os.path.exists("release"):
+        await asyncio.sleep(0.01)
+    with open("order", "a") as file:
+        file.write(f"{n}\\n")
 """
 
 
@@ -253,6 +260,31 @@ def test_queued_jobs_survive_a_full_graceful_restart(workspace: Workspace) -> No
         await wait_until_drained()
         begun, _ = workspace.counts()
         assert begun == Counter({**dict.fromkeys(range(60), 1), 100: 1})
+
+    asyncio.run(scenario())
+
+
+def test_new_job_waits_for_older_ordered_jobs_in_another_journal(workspace: Workspace) -> None:
+    """The second worker stops last, so its journal has the waiting jobs. The new worker gets the first journal."""
+    order = workspace.folder / "order"
+
+    async def scenario() -> None:
+        for number in range(2):
+            workspace.start(number, data="")
+            await wait_for_cluster(number + 1)
+        first, second = workspace.processes
+        first.terminate()
+        assert first.wait(TIMEOUT_S) == 0
+        async with client() as cluster_client:
+            await cluster_client.enqueue_many("note_in_order", [{"n": n} for n in range(5)])
+        second.kill()
+        second.wait()
+        (workspace.folder / "release").touch()
+        workspace.start(2, data="")
+        async with client() as cluster_client:
+            job = await cluster_client.enqueue("note_in_order", {"n": 5})
+            await job.result(timeout=TIMEOUT_S)
+        assert order.read_text().split() == [str(n) for n in range(6)]
 
     asyncio.run(scenario())
 

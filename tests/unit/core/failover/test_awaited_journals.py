@@ -1,0 +1,50 @@
+"""The founder of a cluster holds back ordered jobs while other local journals may have older jobs."""
+
+from tests.unit.engine_cluster import Cluster, T
+from zhero.core.failover.awaited_journals import WAIT_MAX_MS
+from zhero.core.schema.constraints import LimitSpec
+from zhero.core.schema.requests import Leave
+from zhero.core.schema.values import TaskSpec
+
+ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered", running=1, in_order=True),))
+LIMITED = TaskSpec("limited", limits=(LimitSpec("limited", running=1),))
+
+
+def start(cluster, name, *seeds, **options):
+    peer = cluster.start(name, *seeds, has_disk=True, **options)
+    peer.run_duration_ms = 5
+    peer.define(T, ORDERED, LIMITED)
+    cluster.run(500)
+    return peer
+
+
+def test_founder_starts_ordered_jobs_only_when_the_local_journals_are_open():
+    cluster = Cluster()
+    founder = start(cluster, "a", awaits_local_journals=True)
+    ordered, others = founder.put("ordered", 3), [*founder.put(T.name), *founder.put("limited")]
+    cluster.run(2_000)
+    assert not cluster.runs_of(ordered)
+    assert len(cluster.runs_of(others)) == 2
+
+    founder.do(founder.engine.handle_local_journals_open)
+    cluster.run(500)
+    assert [item.run.job for item in cluster.runs_of(ordered)] == ordered
+
+
+def test_founder_stops_waiting_for_a_journal_that_is_never_recovered():
+    cluster = Cluster()
+    jobs = start(cluster, "a", awaits_local_journals=True).put("ordered")
+    cluster.run(WAIT_MAX_MS - 1_000)
+    assert not cluster.runs_of(jobs)
+    cluster.run(1_500)
+    assert cluster.runs_of(jobs)
+
+
+def test_node_that_joins_a_running_cluster_does_not_wait_when_it_becomes_the_owner():
+    cluster = Cluster()
+    founder = start(cluster, "a")
+    successor = start(cluster, "b", "a", awaits_local_journals=True)
+    founder.ask_and_wait(Leave(1_000))
+    jobs = successor.put("ordered")
+    cluster.run(2_000)
+    assert [item.peer for item in cluster.runs_of(jobs)] == ["b"]
