@@ -103,8 +103,9 @@ class QueryResponder:
         if log is None or log.id == shard_id or shard_id in self._moves.destinations:
             return
         index = log.shard.lineage.known.get(log_id_of(shard_id))
-        # A backup drops its replica if the shard has moved, so it must take over if it has later entries.
-        if index is None or (sender.node != shard_id.primary.node and query.next_index > index + 1):
+        # A backup with later entries imports only the jobs that no member has had (see `salvage.py`). It must take the
+        # whole replica over if the local shard claims no entry of that log.
+        if index is None or (not index and sender.node != shard_id.primary.node and query.next_index > 1):
             return
         is_recovered = log.primary.boot != self._members.local.incarnation.boot
         self._moves.record(shard_id, self._rejoin.next_shard_id(log.id) if is_recovered else log.id, is_partial=False)

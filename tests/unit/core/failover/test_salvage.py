@@ -8,14 +8,15 @@ from random import Random
 
 import pytest
 
+from tests.unit.core.test_recovery import restart
 from tests.unit.engine_cluster import ONCE, TICK, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard
 from zhero.core.schema.entries import Put
-from zhero.core.schema.events import AtMostOnceJobsHeld
+from zhero.core.schema.events import AtMostOnceJobsHeld, JobFinished
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.messages import Frame, ShardMoved
-from zhero.core.schema.requests import ActionResult, RetryDeadLetter, StopTask
+from zhero.core.schema.requests import ActionResult, Leave, RetryDeadLetter, StopTask
 
 
 @pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
@@ -37,6 +38,32 @@ def test_jobs_that_only_a_returning_backup_has_run_once(delay_ms: int) -> None:
     jobs = journaled + only_replicated
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
     assert peer.engine.is_stable
+
+
+def test_returning_backup_does_not_report_a_finished_broadcast_as_lost() -> None:
+    """The cluster has forgotten the shard's move, and includes fewer entries of its log than the backup has."""
+    cluster = form_cluster("a", "b", disks=True, slots=1, run_duration_ms=100_000)
+    primary = cluster.peers["a"]
+    primary.put("all")
+    cluster.run(100)
+    incomplete_disk = deepcopy(primary.disk)
+    only_replicated = primary.put("t", 3)
+    cluster.run(100)
+    primary.running = cluster.peers["b"].running = False
+    primary.disk = incomplete_disk
+    restart(cluster, "a")
+    for old, new in (("a", "c"), ("c", "d")):  # A journal lists only the shards that were imported directly.
+        cluster.start(new, old, has_disk=True)
+        cluster.run(20_000)
+        cluster.peers[old].ask_and_wait(Leave(1_000))
+        cluster.kill(old)
+    cluster.run(1_000)
+    restart(cluster, "d")
+    cluster.run(70_000)
+    backup = restart(cluster, "b", "d")
+    cluster.run(70_000)
+    assert sorted(item.run.job for item in cluster.runs_of(only_replicated)) == only_replicated
+    assert {event.job for event in backup.events_of(JobFinished)} <= set(only_replicated)
 
 
 def test_at_most_once_jobs_that_only_a_returning_backup_has_are_held() -> None:
