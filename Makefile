@@ -44,18 +44,21 @@ PROJECT_TESTS := $(wildcard tests/test_*.py)
 PURE_TESTS := tests/unit tests/conversations tests/property
 SIMULATION_TESTS := tests/simulation
 INTEGRATION_TESTS := tests/integration
-OTHER_TESTS := $(filter-out $(PURE_TESTS) $(SIMULATION_TESTS) $(INTEGRATION_TESTS),$(patsubst %/,%,$(sort $(dir $(wildcard tests/*/test_*.py)))))
+PLATFORM_TESTS := tests/platform
+OTHER_TESTS := $(filter-out $(PURE_TESTS) $(SIMULATION_TESTS) $(INTEGRATION_TESTS) $(PLATFORM_TESTS),$(patsubst %/,%,$(sort $(dir $(wildcard tests/*/test_*.py)))))
 
 .PHONY: test test-long test-all lint mypy pyright docs demo bench clean
 .PHONY: sim failed model properties mutations chaos platform partitions fuzz soak steady
-.PHONY: unit-quick unit-slow unit-all integration-quick integration-slow other-tests
+.PHONY: unit-quick unit-slow unit-all integration-quick integration-slow other-tests platform-tests
 
 # The unit tests use one core and the integration tests mostly wait, so running both at once halves the time.
 test: lint
 	@$(MAKE) --no-print-directory -k -j2 unit-quick integration-quick
 
+# The platform test runs alone, because its load needs more than one core while new pods start.
 test-long: $(INSTALLED)
-	@$(MAKE) --no-print-directory -k -j2 unit-slow integration-slow other-tests
+	@$(MAKE) --no-print-directory -k -j2 unit-slow integration-slow other-tests; \
+	  code=$$?; $(MAKE) --no-print-directory platform-tests && exit $$code
 
 lint: $(INSTALLED)
 	$(BIN)/ruff format --check .
@@ -77,7 +80,8 @@ unit-slow: $(INSTALLED)
 integration-quick: PYTEST_ARGS = -m "not slow" $(INTEGRATION_TESTS)
 integration-slow: PYTEST_ARGS = -m slow $(INTEGRATION_TESTS)
 other-tests: PYTEST_ARGS = $(OTHER_TESTS)
-integration-quick integration-slow other-tests: $(INSTALLED)
+platform-tests: PYTEST_ARGS = $(PLATFORM_TESTS)
+integration-quick integration-slow other-tests platform-tests: $(INSTALLED)
 	@output=$$(mktemp) && { $(BIN)/python -m pytest $(PYTEST_ARGS) >"$$output" 2>&1; \
 	  code=$$?; cat "$$output"; rm -f "$$output"; exit $$code; }
 
