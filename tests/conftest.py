@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+pytest.register_assert_rewrite("tests.support")
+
 TESTS = Path(__file__).parent
 
 SLOW_FILES = {
@@ -156,3 +158,9 @@ def own_runtime_dir(nothing_left_running: None, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setenv("ZHERO_DATA_DIR", "none")
     yield path
     shutil.rmtree(path, ignore_errors=True)
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    """Run the tests that have the `anyio` marker on asyncio only."""
+    return "asyncio"

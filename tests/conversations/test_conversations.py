@@ -1,4 +1,4 @@
-"""Replay each transcript in this folder and compare the engine's output with it. See `harness.py`."""
+"""Replay each transcript in this folder and compare the engine's output with it. See `tests.support.conversations`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from .harness import play
+from tests.support.conversations import play
 
 TRANSCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 REWRITE = os.environ.get("ZHERO_REWRITE") == "1"

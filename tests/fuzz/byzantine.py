@@ -18,7 +18,7 @@ from random import Random
 from typing import Any
 
 from tests.fuzz.frames import TAG, golden
-from tests.unit.engine_cluster import TICK, form_cluster
+from tests.support.engine_cluster import TICK, form_cluster
 from zhero.codec import frames as wire
 from zhero.core.limits import Limits
 from zhero.core.schema.members import Incarnation, ShardId

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from msgpack import packb, unpackb
 
 from tests.fuzz.frames import HEADER, TAG, FrameMutator, golden
-from tests.property.test_wire_properties import FRAMES, JUNK
+from tests.support.wire_values import FRAMES, JUNK
 from zhero.codec import frames as wire
 from zhero.codec import values as codec
 from zhero.errors import ParamsInvalid

@@ -25,6 +25,7 @@ from typing import Any
 
 import zhero
 from tests.fuzz.decoding import resident_mib
+from tests.support.waiting import until
 from zhero.cluster.secrets import generate
 from zhero.core.schema.requests import ClusterStatus, GetStatus
 
@@ -169,15 +170,6 @@ async def run_jobs(one: zhero.Node, two: zhero.Node, stats: PortStats) -> None:
             stats.jobs += len(jobs)
             await asyncio.sleep(0)
     stats.longest_s = max(stats.longest_s, time.monotonic() - began)
-
-
-async def until(condition: Any, failure_message: str) -> None:
-    try:
-        async with asyncio.timeout(TIMEOUT_S):
-            while not condition():
-                await asyncio.sleep(0.05)
-    except TimeoutError:
-        raise AssertionError(failure_message) from None
 
 
 def alive(node: zhero.Node, name: str) -> bool:

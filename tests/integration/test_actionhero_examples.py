@@ -12,12 +12,13 @@ import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+
+from tests.support.waiting import until_sync
 
 TIMEOUT_S = 20.0
 GREETINGS_FILE = Path(__file__).parents[2] / "tasks" / "greetings.py"
@@ -47,13 +48,6 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "tasks"
 
 
-def wait_until(condition: Callable[[], object], message: str) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, message
-        time.sleep(0.02)
-
-
 @contextmanager
 def running_node(folder: Path) -> Generator[Callable[[], str]]:
     """Start `zhero run`, and yield a function that reads its output. On exit, check that SIGTERM stops it cleanly."""
@@ -64,7 +58,7 @@ def running_node(folder: Path) -> Generator[Callable[[], str]]:
             [sys.executable, "-m", "zhero", "run", "--tasks", str(folder)], stdout=file, stderr=file
         )
     try:
-        wait_until(lambda: process.poll() is not None or list(runtime_dir.glob("*/*.json")), "the node did not start")
+        until_sync(lambda: process.poll() is not None or list(runtime_dir.glob("*/*.json")), "the node did not start")
         yield log_file.read_text
         process.send_signal(signal.SIGTERM)
         assert process.wait(TIMEOUT_S) == 0, log_file.read_text()
@@ -85,7 +79,7 @@ def run_command(*argv: str) -> str:
 def test_periodic_task_defined_as_a_dict_runs_repeatedly_without_errors(folder: Path) -> None:
     (folder / "any_name.py").write_text(HELLO)
     with running_node(folder) as read_output:
-        wait_until(lambda: read_output().count("job succeeded task=sayHello") >= 2, "sayHello did not run twice")
+        until_sync(lambda: read_output().count("job succeeded task=sayHello") >= 2, "sayHello did not run twice")
     assert read_output().count("----- Hi There! ----") >= 2
     assert "failed" not in read_output()
 
@@ -95,7 +89,7 @@ def test_two_tasks_defined_in_one_file_both_run_successfully(folder: Path) -> No
     with running_node(folder) as read_output:
         assert run_command("enqueue", "sayGoodbye", "--wait") == "null\n"
         assert read_output().count("----- Goodbye! ----") == 1
-        wait_until(lambda: "job succeeded task=sayHello" in read_output(), "sayHello did not run")
+        until_sync(lambda: "job succeeded task=sayHello" in read_output(), "sayHello did not run")
         assert "----- Hi There! ----" in read_output()
         counters = json.loads(run_command("stats", "--json"))["tasks"]
         assert counters["sayGoodbye"]["succeeded"] == 1

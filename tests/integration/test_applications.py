@@ -17,7 +17,8 @@ from typing import Any
 
 import pytest
 
-from tests.integration.web_server import TIMEOUT_S, environment, served, until
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S, environment, served
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 GUNICORN = ("gunicorn", "--bind", "127.0.0.1:0", "--workers", "3")
@@ -73,10 +74,10 @@ def test_job_finishes_after_its_web_worker_is_killed(name: str, tmp_path: Path) 
             return members_count(folder) == WORKERS
 
         for _ in range(TRIES):
-            until(all_workers_joined)
-            accepted = [until(lambda: post_order(ask)) for _ in range(ORDERS)]
+            until_sync(all_workers_joined)
+            accepted = [until_sync(lambda: post_order(ask)) for _ in range(ORDERS)]
             os.kill(accepted[-1]["worker"], signal.SIGKILL)
-            receipts = [until(lambda job=job: receipt_of(ask, job["id"])) for job in accepted]
+            receipts = [until_sync(lambda job=job: receipt_of(ask, job["id"])) for job in accepted]
             assert {(receipt["order"], receipt["cents"]) for receipt in receipts} == {(17, 6499)}
             # the job started on the killed worker and ran again
             if max(receipt["attempt"] for receipt in receipts) > 1:

@@ -20,11 +20,11 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.backups import CLUSTER, TIMEOUT_S, command, tree
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
 
-TIMEOUT_S = 300
-CLUSTER = "backup"
 SECRET = "hunter2"
 PAYLOAD = bytes(range(256))
 
@@ -127,21 +127,10 @@ WAITING: list[Any] = [plain, limited, ordered, unique, once, broadcast]
 TASKS: list[Any] = [*WAITING, retrying, resumed, started_once, first_step, failing, hourly, paused]
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @pytest.fixture(autouse=True)
 def new_trial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys.modules[__name__], "TRIAL", Trial())
     monkeypatch.chdir(tmp_path)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.05)
 
 
 async def start_nodes(stack: AsyncExitStack, folder: str, **settings: Any) -> list[zhero.Node]:
@@ -153,17 +142,6 @@ async def start_nodes(stack: AsyncExitStack, folder: str, **settings: Any) -> li
         await stack.enter_async_context(node)
     await until(lambda: all(len(node.members()) == 2 and all(item.tasks for item in node.members()) for node in nodes))
     return nodes
-
-
-async def command(*args: str, code: int = 0) -> str:
-    """Run the `zhero` command, and return what it has printed."""
-    pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "zhero", *args, "--cluster", CLUSTER, stdout=pipe, stderr=asyncio.subprocess.STDOUT
-    )
-    output, _ = await process.communicate()
-    assert process.returncode == code, output.decode()
-    return output.decode()
 
 
 async def enqueue_all_kinds(nodes: list[zhero.Node], count: int) -> tuple[Counter[str], dict[str, float]]:
@@ -221,10 +199,6 @@ async def enqueue_all_kinds(nodes: list[zhero.Node], count: int) -> tuple[Counte
         while (await first.all_jobs("first_step", limit=1)).total or not await first.failed_jobs():
             await asyncio.sleep(0.05)
     return +expected, due_s
-
-
-def tree(folder: Path) -> dict[Path, tuple[bytes, int]]:
-    return {file: (file.read_bytes(), file.stat().st_mtime_ns) for file in folder.rglob("*") if file.is_file()}
 
 
 @pytest.mark.parametrize(

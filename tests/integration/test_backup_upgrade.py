@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.backups import CLUSTER, TIMEOUT_S, command, tree
+from tests.support.released import released_zhero
+from tests.support.waiting import until
 from zhero.core.schema.exports import BeginExport, FindRestore
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Refused
-
-from .released import released_zhero
-from .test_backup import CLUSTER, TIMEOUT_S, command, tree, until
 
 pytestmark = pytest.mark.anyio
 
@@ -70,11 +70,6 @@ zhero.Node([], cluster="backup", name="old", data_dir="none").start()
 print("ready", flush=True)
 sys.stdin.read()
 """
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 @pytest.fixture

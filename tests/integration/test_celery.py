@@ -11,8 +11,8 @@ from celery import chain, chord
 from celery.exceptions import Reject, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 
 import zhero
-from tests.integration.celery_rig import get, shop_in
-from tests.integration.web_server import until
+from tests.support.celery_rig import get, shop_in
+from tests.support.waiting import until_sync
 from zhero.producer.session import close_sessions
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
@@ -69,7 +69,7 @@ def test_routes_priority_and_headers_reach_the_task(shop):
 
 def test_higher_priority_starts_first(shop):
     blocker = shop.hold.apply_async(["priorities"], queue="video")
-    until(lambda: ["priorities"] in shop.events("hold"))
+    until_sync(lambda: ["priorities"] in shop.events("hold"))
     results = [shop.add.apply_async([7_000, priority], queue="video", priority=priority) for priority in (1, 9, 5)]
     shop.release("priorities")
     for result in (blocker, *results):
@@ -104,7 +104,7 @@ def test_invalid_time_limit_of_a_later_step_fails_only_that_step(shop):
 def test_retry_and_crash_report_outlast_an_outage_of_the_result_backend(shop):
     assert get(shop.app.send_task("shop.in_outage", ["retry"])) == "retried"
     crashed = shop.app.send_task("shop.in_outage", ["crash"])
-    until(lambda: "waiting for the result backend" in repr(zhero.get_hub().all_jobs_sync("shop.in_outage")))
+    until_sync(lambda: "waiting for the result backend" in repr(zhero.get_hub().all_jobs_sync("shop.in_outage")))
     (shop.FOLDER / "outage").unlink()
     with pytest.raises(WorkerLostError, match="interrupted: JobCrashed"):
         get(crashed)
@@ -143,13 +143,13 @@ def test_failure_is_a_dead_letter_that_can_be_retried(shop):
     assert (job.state, job.error) == ("dead", "ValueError: broken")
     assert "raise ValueError(text)" in job.traceback
     assert zhero.get_hub().retry_sync(job.id)
-    until(lambda: shop.events("task_prerun").count([result.id]) == 2)
+    until_sync(lambda: shop.events("task_prerun").count([result.id]) == 2)
 
 
 def test_retries_are_attempts_of_one_job(shop):
     result = shop.flaky.delay("a", 2)
     assert get(result) == 2
-    attempts = until(lambda: len(found := shop.finished(result).attempts) == 3 and found)
+    attempts = until_sync(lambda: len(found := shop.finished(result).attempts) == 3 and found)
     assert [attempt.error for attempt in attempts] == ["Retry: ConnectionError('down')"] * 2 + [None]
     with pytest.raises(ConnectionError):
         get(shop.flaky.delay("b", 9))
@@ -207,7 +207,7 @@ def test_crashed_task_runs_again_only_if_it_asks_for_that(shop):
 def test_rate_limit_delays_the_second_call(shop):
     assert get(shop.rare.delay()) == "ran"
     shop.rare.delay()
-    until(
+    until_sync(
         lambda: [
             job
             for job in zhero.get_hub().all_jobs_sync("shop.rare").values()
@@ -227,7 +227,7 @@ def test_unique_drops_a_duplicate_and_sensitive_hides_an_argument(shop):
         get(duplicate)
     assert "secret" not in repr(zhero.get_hub().all_jobs_sync("shop.hold_once"))
     other, last_step = shop.hold_once.delay("v"), chain(shop.add.si(1), shop.hold_once.si("u", "secret"))()
-    until(lambda: shop.events("hold").count(["u"]) == 2)
+    until_sync(lambda: shop.events("hold").count(["u"]) == 2)
     assert not zhero.get_hub().search_sync("secret")
     for name in "uv":
         shop.release(name)
@@ -236,7 +236,7 @@ def test_unique_drops_a_duplicate_and_sensitive_hides_an_argument(shop):
 
 def test_limit_by_key_holds_only_that_key(shop):
     results = [shop.per_customer.delay(*call) for call in [(1, "k1"), (1, "k2"), (2, "k3")]]
-    until(lambda: ["k1"] in shop.events("hold") and ["k3"] in shop.events("hold"))
+    until_sync(lambda: ["k1"] in shop.events("hold") and ["k3"] in shop.events("hold"))
     assert ["k2"] not in shop.events("hold")
     for name in ("k1", "k2", "k3"):
         shop.release(name)
@@ -265,7 +265,7 @@ def test_ping_and_inspect_describe_the_cluster(shop):
     assert inspect.registered()["celery@one"] == sorted(name for name in shop.app.tasks if name.startswith("shop."))
     running, waiting = (shop.hold.apply_async(["i"], queue="mail") for _ in range(2))
     later = shop.add.apply_async([1], countdown=600, queue="mail")
-    (active,) = until(lambda: inspect.active()["celery@two"])
+    (active,) = until_sync(lambda: inspect.active()["celery@two"])
     assert (active["id"], active["name"], active["args"]) == (running.id, "shop.hold", ["i"])
     assert [request["id"] for request in inspect.reserved()["celery@two"]] == [waiting.id]
     assert [entry["request"]["id"] for entry in inspect.scheduled()["celery@two"]] == [later.id]
@@ -276,7 +276,7 @@ def test_ping_and_inspect_describe_the_cluster(shop):
 
 def test_revoke_stops_a_running_task_only_with_terminate(shop):
     waiting, spared, killed = shop.add.apply_async([1], countdown=600), shop.hold.delay("r1"), shop.hold.delay("r2")
-    until(lambda: ["r1"] in shop.events("hold") and ["r2"] in shop.events("hold"))
+    until_sync(lambda: ["r1"] in shop.events("hold") and ["r2"] in shop.events("hold"))
     shop.app.control.revoke([waiting.id, spared.id])
     killed.revoke(terminate=True)
     for result in (waiting, killed):
@@ -288,7 +288,7 @@ def test_revoke_stops_a_running_task_only_with_terminate(shop):
 
 def test_task_can_terminate_a_batch_that_includes_itself(shop):
     others = [shop.hold.delay("batch"), *(shop.add.apply_async([1], countdown=600) for _ in range(3))]
-    until(lambda: ["batch"] in shop.events("hold"))
+    until_sync(lambda: ["batch"] in shop.events("hold"))
     aborting = shop.abort.delay([result.id for result in others])
     for result in (aborting, *others):
         with pytest.raises(TaskRevokedError):
@@ -300,7 +300,7 @@ def test_revoked_step_of_a_chain_never_runs(shop):
     last = chain(shop.hold.si("chain"), shop.add.si(900))()
     last.revoke()
     shop.release("chain")
-    until(lambda: [last.id] in shop.events("task_revoked"))
+    until_sync(lambda: [last.id] in shop.events("task_revoked"))
     assert last.state == "REVOKED"
     assert [900, 0] not in shop.events("add")
 
@@ -311,7 +311,7 @@ def test_revoking_by_stamp_stops_running_and_later_tasks(shop):
         return signature.delay()
 
     running = stamped(shop.hold.s("stamped"), 1)
-    until(lambda: ["stamped"] in shop.events("hold"))
+    until_sync(lambda: ["stamped"] in shop.events("hold"))
     shop.app.control.revoke_by_stamped_headers({"batch": 1}, terminate=True)
     for result in (running, stamped(shop.add.s(1), 1)):
         with pytest.raises(TaskRevokedError):

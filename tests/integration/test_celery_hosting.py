@@ -14,9 +14,10 @@ from celery.schedules import crontab, schedule
 
 import zhero
 import zhero.celery
-from tests.integration.celery_rig import get, shop_in
-from tests.integration.test_django import PACKAGE
-from tests.integration.web_server import TIMEOUT_S, environment, served, until
+from tests.support.celery_rig import get, shop_in
+from tests.support.django_project import PACKAGE
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S, environment, served
 from zhero.celery.schedules import define_schedules
 from zhero.testing import TestNode
 
@@ -43,7 +44,7 @@ def test_killed_node_loses_only_started_tasks_without_acks_late(shop):
     shop.start("keeper", "--workers", "0")
     victim = shop.start("victim", "--workers", "2")
     early, late = shop.hold.delay("early"), shop.hold_late.delay("late")
-    until(lambda: len(shop.events("hold")) == 2)
+    until_sync(lambda: len(shop.events("hold")) == 2)
     waiting = shop.add.delay(1, 2)
     victim.send_signal(signal.SIGKILL)
     shop.start("successor")
@@ -59,7 +60,7 @@ def test_failing_cleanup_at_a_stop_does_not_run_a_task_twice(shop):
     shop.start("keeper", "--workers", "0")
     old = shop.start("old", "--drain-timeout", "2")
     result = shop.bad_cleanup.delay("stop", "raise")
-    until(lambda: shop.events("bad_cleanup"))
+    until_sync(lambda: shop.events("bad_cleanup"))
     shop.start("new")
     old.terminate()
     with pytest.raises(WorkerLostError):
@@ -74,10 +75,10 @@ def test_body_of_a_chord_runs_once_if_the_node_that_sends_it_is_killed(shop):
     result = chord([shop.add.s(1), shop.add.s(2)])(shop.total.s())
     assert get(result) == 3
     hub = zhero.get_hub()
-    until(lambda: not hub.all_jobs_sync("shop.total"))
+    until_sync(lambda: not hub.all_jobs_sync("shop.total"))
     victim.send_signal(signal.SIGKILL)
     shop.start("successor")
-    until(lambda: not (hub.all_jobs_sync("celery.chord_unlock") or hub.all_jobs_sync("shop.total")))
+    until_sync(lambda: not (hub.all_jobs_sync("celery.chord_unlock") or hub.all_jobs_sync("shop.total")))
     assert (shop.events("total"), hub.failed_jobs_sync()) == ([[[1, 2]]], {})
 
 
@@ -85,10 +86,10 @@ def test_graceful_stop_lets_a_chain_continue_on_another_node(shop):
     old = shop.start("old", worker_max_tasks_per_child=1)
     assert len({get(shop.leak.delay(0)) for _ in range(2)}) == 2
     result = chain(shop.hold.si("deploy"), shop.add.si(2, 3))()
-    until(lambda: shop.events("hold"))
+    until_sync(lambda: shop.events("hold"))
     shop.start("new")
     old.terminate()
-    until(lambda: "draining" in shop.log("old"))
+    until_sync(lambda: "draining" in shop.log("old"))
     shop.release("deploy")
     assert (get(result), old.wait(TIMEOUT_S)) == (5, 0)
     assert (shop.events("hold"), len(shop.events("worker_shutdown"))) == ([["deploy"]], 1)
@@ -106,9 +107,9 @@ def test_beat_schedule_runs_once_for_two_nodes(app):
     try:
         for node in nodes:
             node.start()
-        until(lambda: len(runs) >= 6)
+        until_sync(lambda: len(runs) >= 6)
         nodes[0].stop_task_sync("beat:often")
-        until(lambda: not nodes[0].all_jobs_sync("beat:often") and not nodes[0].all_jobs_sync("tick"))
+        until_sync(lambda: not nodes[0].all_jobs_sync("beat:often") and not nodes[0].all_jobs_sync("tick"))
         scheduled = nodes[0].history_sync("beat:often", status="succeeded")
     finally:
         for node in nodes:
@@ -154,7 +155,7 @@ def test_task_that_sends_a_task_keeps_its_slot(app):
     node.start()
     try:
         first.delay()
-        (dead,) = until(node.failed_jobs_sync).values()
+        (dead,) = until_sync(node.failed_jobs_sync).values()
     finally:
         node.stop()
     assert (order, dead.attempt) == (["PENDING"], 1)
@@ -272,14 +273,14 @@ def test_django_needs_only_the_broker_url_and_the_wrapper(tmp_path):
     with served(tmp_path, "gunicorn", "--preload", "-b", "127.0.0.1:0", "site_.wsgi") as ask:
         ask("")
         subprocess.run([*django, "from orders.tasks import note; note.delay('shell')"], **options, check=True)
-        until(lambda: (tmp_path / "view").exists() and (tmp_path / "shell").exists())
+        until_sync(lambda: (tmp_path / "view").exists() and (tmp_path / "shell").exists())
         assert "keep `celery beat` running" in (tmp_path / "log").read_text()
         assert not (tmp_path / "beat").exists()
         with subprocess.Popen(
             [sys.executable, "-m", "celery", "-A", "site_", "beat", "-S", "django"], **options
         ) as beat:
             try:
-                until((tmp_path / "beat").exists)
+                until_sync((tmp_path / "beat").exists)
             finally:
                 beat.kill()
 
@@ -324,14 +325,9 @@ def test_one_node_runs_the_tasks_of_djangos_backend_and_of_celery(tmp_path):
     options = {"cwd": tmp_path, "env": {**environment(tmp_path), "DJANGO_SETTINGS_MODULE": "site_.settings"}}
     with subprocess.Popen([sys.executable, "-m", "django", "zhero"], **options) as worker:
         try:
-            until((tmp_path / "beat").exists)
+            until_sync((tmp_path / "beat").exists)
             script = "from orders.tasks import note; note.delay('shell')"
             subprocess.run([sys.executable, "-m", "django", "shell", "-c", script], **options, check=True)
-            until((tmp_path / "shell").exists)
+            until_sync((tmp_path / "shell").exists)
         finally:
             worker.kill()
-
-
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"

@@ -13,11 +13,6 @@ pytestmark = pytest.mark.anyio
 TIMEOUT_S = 30.0
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @zhero.task(retries=2, backoff=0.01)
 async def on_the_loop(pages: int) -> list[Any]:
     job = zhero.current()

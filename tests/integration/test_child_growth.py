@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.integration.test_processes import TIMEOUT_S, until
+from tests.support.waiting import PATIENCE_S, until
 from zhero.runtime.execution.children import growth, pool
 
 pytestmark = [pytest.mark.anyio, pytest.mark.skipif(sys.platform != "linux", reason="children are forked on Linux")]
@@ -47,11 +47,6 @@ def crash_on(number: int, fatal: int) -> int:
 
 
 @pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
-@pytest.fixture
 async def node(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[zhero.Node]:
     """A node with four slots on a machine with one core."""
     monkeypatch.setattr(growth, "core_count", lambda: 1)
@@ -73,20 +68,20 @@ async def test_fork_server_imports_the_tasks_before_the_first_job(node: zhero.No
 @pytest.mark.usefixtures("no_job_is_long")
 async def test_brief_cpu_bound_jobs_share_one_child_per_core(node: zhero.Node) -> None:
     jobs = await compute.enqueue_many([{"number": number} for number in range(50)])
-    pids, numbers = zip(*[await job.result(TIMEOUT_S) for job in jobs], strict=True)
+    pids, numbers = zip(*[await job.result(PATIENCE_S) for job in jobs], strict=True)
     assert (len(set(pids)), list(numbers)) == (1, list(range(50)))
 
 
 @pytest.mark.usefixtures("no_job_is_long")
 async def test_jobs_that_block_get_a_child_each(node: zhero.Node) -> None:
     jobs = await sleep.enqueue_many([{}] * 20)
-    assert len({await job.result(TIMEOUT_S) for job in jobs}) > 1
+    assert len({await job.result(PATIENCE_S) for job in jobs}) > 1
 
 
 async def test_long_jobs_run_in_all_slots_at_once(node: zhero.Node, tmp_path: Path) -> None:
     files = [str(tmp_path / str(number)) for number in range(4)]
     jobs = await spin.enqueue_many([{"own": file, "until_exists": files[-1]} for file in files])
-    await asyncio.gather(*[job.result(TIMEOUT_S) for job in jobs])
+    await asyncio.gather(*[job.result(PATIENCE_S) for job in jobs])
 
 
 @pytest.mark.usefixtures("no_job_is_long")
@@ -98,13 +93,13 @@ async def test_job_that_is_cancelled_while_it_waits_for_a_child_does_not_run(nod
     await until((tmp_path / "first").exists)
     assert await second.cancel()
     go.touch()
-    await asyncio.gather(first.result(TIMEOUT_S), third.result(TIMEOUT_S))
+    await asyncio.gather(first.result(PATIENCE_S), third.result(PATIENCE_S))
     assert not (tmp_path / "second").exists()
 
 
 @pytest.mark.usefixtures("no_job_is_long")
 async def test_crash_fails_only_its_own_job_and_not_those_that_wait_for_the_child(node: zhero.Node) -> None:
     jobs = await crash_on.enqueue_many([{"number": number, "fatal": 2} for number in range(6)])
-    results = await asyncio.gather(*[job.result(TIMEOUT_S) for job in jobs], return_exceptions=True)
+    results = await asyncio.gather(*[job.result(PATIENCE_S) for job in jobs], return_exceptions=True)
     assert isinstance(results.pop(2), zhero.JobCrashed)
     assert results == [0, 1, 3, 4, 5]

@@ -16,7 +16,8 @@ import pytest
 
 import zhero
 from tests.integration import child_tasks as tasks
-from tests.integration.test_processes import TIMEOUT_S, is_gone, until
+from tests.support.processes import is_gone
+from tests.support.waiting import PATIENCE_S, until
 from zhero.runtime.execution.children import launcher, pool
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")
@@ -29,7 +30,7 @@ def on_a_node(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     """Run an async test while a node with one worker slot is running."""
 
     async def scenario(arguments: dict[str, Any]) -> None:
-        async with zhero.Node(TASKS, data_dir="none", workers=1, drain_timeout=0), asyncio.timeout(2 * TIMEOUT_S):
+        async with zhero.Node(TASKS, data_dir="none", workers=1, drain_timeout=0), asyncio.timeout(2 * PATIENCE_S):
             await test(**arguments)
 
     return functools.wraps(test)(lambda **arguments: asyncio.run(scenario(arguments)))
@@ -123,7 +124,7 @@ def test_grace_is_part_of_the_drain_and_the_jobs_remain_queued(tmp_path: Path) -
         async with zhero.Node(TASKS, data_dir=tmp_path / "data", workers=0) as node:
             assert (await node.all_jobs()).keys() == {job.id, resisting.id}
 
-    asyncio.run(asyncio.wait_for(scenario(), 2 * TIMEOUT_S))
+    asyncio.run(asyncio.wait_for(scenario(), 2 * PATIENCE_S))
 
 
 # --- recycling --------------------------------------------------------------------------------------------------------
@@ -156,7 +157,7 @@ async def test_replaced_child_takes_its_subprocesses_along() -> None:
 
 @on_a_node
 async def test_idle_child_exits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "IDLE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(pool, "IDLE_PATIENCE_S", 0.05)
     child, server, _ = await run(tasks.pids)
     await until(lambda: is_gone(child))
     assert (await run(tasks.pids))[1] == server
@@ -196,7 +197,7 @@ def test_reload_replaces_the_fork_server_after_its_last_job(tmp_path: Path) -> N
             assert await job.result() == "caught cancel"
             await until(lambda: is_gone(server))
 
-    asyncio.run(asyncio.wait_for(scenario(), 2 * TIMEOUT_S))
+    asyncio.run(asyncio.wait_for(scenario(), 2 * PATIENCE_S))
 
 
 @pytest.fixture
@@ -248,7 +249,7 @@ def test_jobs_from_children_that_exit_at_once_are_distinct_and_run() -> None:
             ids = {await run(tasks.enqueues_and_exits) for _ in range(3)}
             assert [await node.result(job_id) for job_id in ids] == [8] * 3
 
-    asyncio.run(asyncio.wait_for(scenario(), TIMEOUT_S))
+    asyncio.run(asyncio.wait_for(scenario(), PATIENCE_S))
 
 
 def test_large_argument_and_result_arrive_unchanged() -> None:
@@ -258,7 +259,7 @@ def test_large_argument_and_result_arrive_unchanged() -> None:
         async with zhero.Node(TASKS, data_dir="none", max_payload=len(data) + 100):
             assert await run(tasks.echo, data) == data
 
-    asyncio.run(asyncio.wait_for(scenario(), TIMEOUT_S))
+    asyncio.run(asyncio.wait_for(scenario(), PATIENCE_S))
 
 
 @on_a_node

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_processes import is_gone
-from tests.integration.web_server import TIMEOUT_S, environment, served, until
+from tests.support.processes import is_gone
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S, environment, served
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="children are forked only on Linux")
 
@@ -134,7 +135,7 @@ def test_subprocesses_end_when_the_node_is_killed(tmp_path: Path, kill: object) 
             assert callable(kill)
             kill(node.pid, signal.SIGKILL)
         node.wait(TIMEOUT_S)
-        until(lambda: all(map(is_gone, pids)))
+        until_sync(lambda: all(map(is_gone, pids)))
 
 
 # --- frameworks -------------------------------------------------------------------------------------------------------

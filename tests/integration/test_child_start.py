@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import zhero
-from tests.integration.test_processes import TIMEOUT_S, until
+from tests.support.waiting import PATIENCE_S, until
 from zhero.runtime.execution.children import pool
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")
@@ -51,7 +51,7 @@ def jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
 
 
 def run(scenario: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(asyncio.wait_for(scenario, 2 * TIMEOUT_S))
+    asyncio.run(asyncio.wait_for(scenario, 2 * PATIENCE_S))
 
 
 def test_import_counts_towards_expiry_but_not_towards_the_timeout(jobs: Any, tmp_path: Path) -> None:
@@ -72,7 +72,7 @@ def test_import_counts_towards_expiry_but_not_towards_the_timeout(jobs: Any, tmp
 
 
 def test_import_that_never_ends_fails_the_job(jobs: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "START_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(pool, "START_PATIENCE_S", 0.2)
 
     async def scenario() -> None:
         async with zhero.Node([jobs], data_dir="none"):

@@ -11,13 +11,15 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.processes import is_gone
+from tests.support.waiting import until_sync
 from zhero.cli.main import main
 from zhero.hosting.serving import SIGNAL_MERGE_S
 
@@ -106,14 +108,6 @@ def errors_of(result: subprocess.CompletedProcess[str]) -> list[str]:
     return [line for line in result.stderr.splitlines() if line.startswith("zhero: ")]
 
 
-def until(condition: Callable[[], Any], message: str) -> None:
-    """Wait until the condition is true, or fail with the given message after a timeout."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline, message
-        time.sleep(0.02)
-
-
 class RunningNode:
     """A running `zhero run` process. `log` is its output so far."""
 
@@ -142,7 +136,7 @@ def running(project: Path, *argv: str) -> Generator[RunningNode]:
         )
     node = RunningNode(process, file)
     try:
-        until(
+        until_sync(
             lambda: process.poll() is not None or set(runtime_dir.glob("*/*.json")) - before, "the node did not start"
         )
         assert process.poll() is None, node.log
@@ -225,13 +219,13 @@ def test_top_command_reconnects_after_its_node_dies_and_exits_on_ctrl_c(project:
             top_process = subprocess.Popen(
                 [sys.executable, "-m", "zhero", "top", "--json", "--every", "0.1"], cwd=project, stdout=out, stderr=err
             )
-            until(lambda: len(samples()) >= 2, "top printed no second sample")
+            until_sync(lambda: len(samples()) >= 2, "top printed no second sample")
             assert [member["name"] for member in samples()[-1]["status"]["members"]] == ["one"]
             assert samples()[-1]["stats"]["totals"]["dead"] == 0
             node.stop(signal.SIGKILL)
-        until(lambda: "; retrying" in (project / "stderr").read_text(), "top did not report the outage")
+        until_sync(lambda: "; retrying" in (project / "stderr").read_text(), "top did not report the outage")
         with running(project, "--name", "two"):
-            until(lambda: samples()[-1]["status"]["members"][0]["name"] == "two", "top did not find the new node")
+            until_sync(lambda: samples()[-1]["status"]["members"][0]["name"] == "two", "top did not find the new node")
             top_process.send_signal(signal.SIGINT)
             assert top_process.wait(PATIENCE_S) == 0
 
@@ -267,7 +261,7 @@ def test_dead_letters_are_listed_retried_and_discarded(project: Path, zhero: She
         assert (dead["name"], dead["error"], dead["state"]) == ("fail", "ValueError: no luck", "dead")
         assert "some.py" in dead["traceback"]
         zhero("retry", dead["id"])
-        until(lambda: zhero.read("stats")["tasks"]["fail"]["dead"] == 2, "the job did not run again")
+        until_sync(lambda: zhero.read("stats")["tasks"]["fail"]["dead"] == 2, "the job did not run again")
         zhero("discard", dead["id"])
         assert zhero.read("failed") == []
         zhero("discard", dead["id"], code=1)
@@ -290,9 +284,9 @@ def test_held_jobs_of_a_forgotten_journal_are_retried_or_discarded(
     with running(project, "--data-dir", "new"):
         zhero("enqueue", "fail", "--wait", code=1)
         with running(project, "--data-dir", "old"):
-            until(lambda: states() == ["doubtful"] * 3, "no job was held")
+            until_sync(lambda: states() == ["doubtful"] * 3, "no job was held")
             assert zhero(command, "--held").startswith("3 held jobs")
-            until(lambda: not states(), "the jobs are still held")
+            until_sync(lambda: not states(), "the jobs are still held")
             assert zhero.read("stats")["tasks"]["add"]["succeeded"] == succeeded
 
 
@@ -314,7 +308,7 @@ def test_job_command_shows_scheduled_cancelled_and_failed_jobs(project: Path, zh
         assert "ValueError: no luck" in shown
         assert "some.py" in shown
         assert zhero("retry", "--all", "fail") == "2 jobs of fail will run again\n"
-        until(lambda: zhero.read("stats")["tasks"]["fail"]["dead"] == 4, "the jobs did not run again")
+        until_sync(lambda: zhero.read("stats")["tasks"]["fail"]["dead"] == 4, "the jobs did not run again")
         assert zhero("discard", "--all", "fail") == "2 jobs of fail discarded\n"
         assert "no-such-job" in zhero("job", "no-such-job", code=1)
         assert node.stop() == 0
@@ -386,11 +380,11 @@ def test_killed_node_leaves_no_child_process_and_can_be_restarted(project: Path,
     entries = Path(os.environ["ZHERO_RUNTIME_DIR"])
     with running(project) as node:
         zhero("enqueue", "child", "-p", f"folder={project}")
-        until((project / "child").exists, "the job did not start")
+        until_sync((project / "child").exists, "the job did not start")
         child = int((project / "child").read_text())
         try:
             assert node.stop(signal.SIGKILL) == -signal.SIGKILL
-            until(lambda: is_gone(child), "the child process outlives its node")
+            until_sync(lambda: is_gone(child), "the child process outlives its node")
         finally:
             if not is_gone(child):
                 os.kill(child, signal.SIGKILL)
@@ -400,20 +394,6 @@ def test_killed_node_leaves_no_child_process_and_can_be_restarted(project: Path,
     with running(project) as node:
         assert zhero("enqueue", "add", "-p", "a=1", "--wait") == "2\n"
         assert node.stop() == 0
-
-
-def is_gone(pid: int) -> bool:
-    """Return whether a process has exited. A zombie process counts as exited."""
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return True
-    if not Path("/proc").exists():
-        return False
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except OSError:
-        return True
 
 
 def test_commands_exit_with_code_3_when_no_node_is_running(project: Path, zhero: Shell) -> None:
@@ -438,7 +418,7 @@ def test_cluster_option_selects_the_cluster(project: Path, zhero: Shell) -> None
 def test_stop_signal_lets_running_jobs_finish(number: int, project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=0.5")
-        until((project / "started").exists, "the job did not start")
+        until_sync((project / "started").exists, "the job did not start")
         assert node.stop(number) == 0
         assert (project / "ended").exists()
         assert "drain" in node.log
@@ -448,7 +428,7 @@ def test_stop_signal_lets_running_jobs_finish(number: int, project: Path, zhero:
 def test_two_simultaneous_stop_signals_count_as_one_signal(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=1")
-        until((project / "started").exists, "the job did not start")
+        until_sync((project / "started").exists, "the job did not start")
         node.process.send_signal(signal.SIGTERM)  # A supervisor may signal both the group and the process.
         time.sleep(0.005)
         assert node.stop() == 0
@@ -458,9 +438,9 @@ def test_two_simultaneous_stop_signals_count_as_one_signal(project: Path, zhero:
 def test_second_stop_signal_stops_the_node_without_waiting_for_running_jobs(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=600")
-        until((project / "started").exists, "the job did not start")
+        until_sync((project / "started").exists, "the job did not start")
         node.process.send_signal(signal.SIGTERM)
-        until(lambda: "drain" in node.log, "the node did not log that it is draining")
+        until_sync(lambda: "drain" in node.log, "the node did not log that it is draining")
         time.sleep(SIGNAL_MERGE_S)
         assert node.stop() == 1
         assert node.log.splitlines()[-1] == "zhero: accepted jobs that were lost at shutdown: 1"
@@ -470,9 +450,9 @@ def test_second_stop_signal_stops_the_node_without_waiting_for_running_jobs(proj
 def test_second_signal_stops_the_node_although_a_thread_is_still_busy(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "thread", "-p", f"folder={project}")
-        until((project / "started").exists, "the job did not start")
+        until_sync((project / "started").exists, "the job did not start")
         node.process.send_signal(signal.SIGTERM)
-        until(lambda: "drain" in node.log, "the node did not log that it is draining")
+        until_sync(lambda: "drain" in node.log, "the node did not log that it is draining")
         time.sleep(SIGNAL_MERGE_S)
         assert node.stop() == 1
 
@@ -480,8 +460,8 @@ def test_second_signal_stops_the_node_although_a_thread_is_still_busy(project: P
 def test_repeated_stop_signals_kill_a_node_whose_event_loop_is_blocked(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "block", "-p", f"folder={project}")
-        until((project / "started").exists, "the job did not start")
-        until(lambda: ended_by_signals(node), "the node is still running")
+        until_sync((project / "started").exists, "the job did not start")
+        until_sync(lambda: ended_by_signals(node), "the node is still running")
         assert node.process.returncode == -signal.SIGINT
 
 
@@ -494,14 +474,14 @@ def ended_by_signals(node: RunningNode) -> bool:
 def test_node_exits_when_the_drain_timeout_expires(project: Path, zhero: Shell) -> None:
     with running(project, "--drain-timeout", "0.1") as node:
         zhero("enqueue", "slow", "-p", f"folder={project}", "-p", "seconds=600")
-        until((project / "started").exists, "the job did not start")
+        until_sync((project / "started").exists, "the job did not start")
         assert node.stop() == 1
 
 
 def test_log_file_has_timestamps_and_no_colour(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         job = zhero("enqueue", "fail").strip()
-        until(lambda: f"job failed task=fail id={job}" in node.log, "the failure is not logged")
+        until_sync(lambda: f"job failed task=fail id={job}" in node.log, "the failure is not logged")
         assert node.stop() == 0
     assert "\x1b" not in node.log
     line = next(line for line in node.log.splitlines() if f"job failed task=fail id={job}" in line)
@@ -541,9 +521,9 @@ def test_reload_option_applies_file_edits_and_survives_a_broken_file(project: Pa
     with running(project, "--reload") as node:
         assert zhero("enqueue", "add", "-p", "a=1", "--wait") == "2\n"
         (project / "tasks" / "some.py").write_text(TASKS.replace("return a + b", "return a - b"))
-        until(lambda: zhero("enqueue", "add", "-p", "a=1", "--wait") == "0\n", "the new code is not used")
+        until_sync(lambda: zhero("enqueue", "add", "-p", "a=1", "--wait") == "0\n", "the new code is not used")
         (project / "tasks" / "some.py").write_text("def broken(:\n")
-        until(lambda: "some.py" in node.log and "SyntaxError" in node.log, "the broken file is not named")
+        until_sync(lambda: "some.py" in node.log and "SyntaxError" in node.log, "the broken file is not named")
         assert zhero("enqueue", "add", "-p", "a=1", "--wait") == "0\n"
         assert node.stop() == 0
 

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.waiting import until_sync
 from zhero.cli.main import main
 
 CLUSTER = "questions"
@@ -54,13 +55,6 @@ def cli(capsys: pytest.CaptureFixture[str]) -> Cli:
     return run
 
 
-def until(check: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 10
-    while not check():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
-
-
 def finished(node: zhero.Node, order: int, error: str = "") -> zhero.Job[Any]:
     job = node.enqueue_sync(receipt, {"order": order, "error": error})
     with suppress(zhero.JobFailed):
@@ -76,7 +70,7 @@ def rows(table: str) -> list[dict[str, str]]:
 def test_waiting_job_shows_its_reason_and_the_limit_shows_its_use(node: zhero.Node, cli: Cli) -> None:
     node.enqueue_sync(charge).result_sync(10)
     job = node.enqueue_sync(charge)
-    until(lambda: "the limit stripe is reached: 1/h (until 2" in cli("job", job.id))
+    until_sync(lambda: "the limit stripe is reached: 1/h (until 2" in cli("job", job.id))
     (row,) = rows(cli("jobs", "--stage", "waiting"))
     assert row["WAITS BECAUSE"].startswith("the limit stripe is reached")
     assert not rows(cli("jobs", "--stage", "retrying"))
@@ -98,7 +92,7 @@ def test_failures_are_grouped_and_then_retried_or_discarded(node: zhero.Node, cl
     assert "first 2 of 3 jobs" in cli("failed", "--error", groups[0]["ERROR"], "--limit", "2")
     assert cli("retry", "--all", "charge", "--text", "smtp") == "0 jobs of charge will run again\n"
     assert cli("retry", "--text", "smtp") == "3 jobs will run again\n"
-    until(lambda: sorted(job.attempt for job in node.failed_jobs_sync().values()) == [1, 2, 2, 2])
+    until_sync(lambda: sorted(job.attempt for job in node.failed_jobs_sync().values()) == [1, 2, 2, 2])
     assert cli("discard", "--error", groups[0]["ERROR"]) == "3 jobs discarded\n"
     assert [job["params"]["order"] for job in json.loads(cli("failed", "--json"))] == [4711]
 
@@ -124,7 +118,7 @@ def test_queue_is_paused_listed_and_resumed(node: zhero.Node, cli: Cli) -> None:
     assert "no task, node or waiting job uses the queue video" in cli("pause", "--queue", "video", "--for", "1h")
     job_id = cli("enqueue", "receipt", "-p", "order=1", "--queue", "video", "--expires", "10m").strip()
     assert node.job_sync(job_id).expires_at is not None
-    until(lambda: "1 waiting in video" in cli("status"))
+    until_sync(lambda: "1 waiting in video" in cli("status"))
     assert re.search("video +paused +1 +0", cli("status", "--long"))
     assert [(row["QUEUE"], row["STATE"]) for row in rows(cli("queues"))] == [("default", "active"), ("video", "paused")]
     assert [(row["ID"], row["QUEUE"]) for row in rows(cli("jobs", "--queue", "video"))] == [(job_id, "video")]
@@ -155,7 +149,7 @@ def test_internal_tasks_are_hidden(node: zhero.Node, cli: Cli) -> None:
 
 def test_finished_job_is_found_shown_and_run_again(node: zhero.Node, cli: Cli) -> None:
     job, _ = finished(node, 4711), finished(node, 5, "disk full")
-    until(lambda: len(rows(cli("history"))) == 2)
+    until_sync(lambda: len(rows(cli("history"))) == 2)
     (row,) = rows(cli("history", "receipt", "-p", "order=4711", "--since", "1d"))
     assert (row["ID"], row["STATUS"], row["RESULT OR ERROR"]) == (job.id, "succeeded", "'sent 4711'")
     assert not rows(cli("history", "--until", "2020-01-31T12:00"))
@@ -170,7 +164,7 @@ def test_finished_job_is_found_shown_and_run_again(node: zhero.Node, cli: Cli) -
 
 def test_history_comes_in_pages(node: zhero.Node, cli: Cli) -> None:
     older, newer = finished(node, 1), finished(node, 2)
-    until(lambda: len(rows(cli("history"))) == 2)
+    until_sync(lambda: len(rows(cli("history"))) == 2)
     first = cli("history", "--limit", "1")
     (option,) = re.findall(r"--after=\S+", first)
     assert [row["ID"] for page in (first, cli("history", option)) for row in rows(page)] == [newer.id, older.id]
@@ -179,7 +173,7 @@ def test_history_comes_in_pages(node: zhero.Node, cli: Cli) -> None:
 def test_each_attempt_of_a_failed_job_is_shown(node: zhero.Node, cli: Cli) -> None:
     job = finished(node, 5, "disk full")
     cli("retry", job.id)
-    until(lambda: "attempt 2: failed" in cli("job", job.id))
+    until_sync(lambda: "attempt 2: failed" in cli("job", job.id))
     assert cli("job", job.id).count("Traceback") == 2
 
 
@@ -188,16 +182,16 @@ def test_workflow_is_printed_as_a_tree(node: zhero.Node, cli: Cli) -> None:
     flow.then(flow.add(receipt, 1), flow.add(charge.options(run_in=3600)))
     job = flow.enqueue_soon()
     job.wait_accepted()
-    until(lambda: re.search("1 receipt +succeeded.*\n└─ 2 charge +scheduled", cli("workflow", job.id)))
+    until_sync(lambda: re.search("1 receipt +succeeded.*\n└─ 2 charge +scheduled", cli("workflow", job.id)))
     assert "└─ 2 charge" in cli("job", job.id)
     assert json.loads(cli("workflow", job.id, "--json"))["name"] == "site"
 
 
 def test_schedule_shows_its_last_run_and_durations_count_it(node: zhero.Node, cli: Cli) -> None:
     node.plan_sync("often", "receipt", {"order": 1, "error": "disk full"}, frequency=1_000)
-    until(lambda: rows(cli("schedules"))[0]["LAST"].startswith("failed at 2"))
+    until_sync(lambda: rows(cli("schedules"))[0]["LAST"].startswith("failed at 2"))
     assert json.loads(cli("schedules", "--json"))[0]["last_run"]["error"] == "OSError: disk full"
-    until(lambda: re.search(r"^receipt +0 +[1-9]", cli("durations"), re.MULTILINE))
+    until_sync(lambda: re.search(r"^receipt +0 +[1-9]", cli("durations"), re.MULTILINE))
 
 
 def test_run_command_serves_the_given_queues(cli: Cli, tmp_path: Path) -> None:

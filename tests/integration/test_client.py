@@ -7,7 +7,7 @@ import contextlib
 import os
 import re
 import socket
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.waiting import until
 from zhero import client as client_module
 from zhero.client import Client
 from zhero.cluster.directory import Directory, NodeEntry
@@ -128,13 +129,6 @@ async def manual_node(root: Path, bind: str = "tcp://127.0.0.1:0", **options: An
         yield node
     finally:
         node.close()
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait until the condition is true, with a time limit."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 def run_with_timeout(work: Coroutine[Any, Any, None]) -> None:

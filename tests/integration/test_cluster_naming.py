@@ -7,15 +7,15 @@ import os
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from .released import released_zhero
+from tests.support.released import released_zhero
+from tests.support.waiting import until_sync
 
 TIMEOUT_S = 30.0
 ZHERO = (sys.executable, "-m", "zhero")
@@ -28,16 +28,6 @@ import zhero
 async def remind(who: str) -> None:
     Path(os.environ["REMINDED"]).write_text(who)
 """
-
-
-def until(condition: Callable[[], Any], description: str) -> Any:
-    """Wait until the condition returns a true value and return it, or fail after a timeout."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
-        if value := condition():
-            return value
-        time.sleep(0.1)
-    raise AssertionError(f"timed out after {TIMEOUT_S} s waiting for: {description}")
 
 
 class Deployment:
@@ -87,7 +77,7 @@ class Deployment:
     def enqueue(self, seconds: int, **variables: str) -> None:
         """Enqueue a delayed reminder."""
         arguments = ("enqueue", "remind", "-p", "who=ann", "--in", str(seconds))
-        until(lambda: self.run_command(*arguments, **variables).returncode == 0, "a node accepts the job")
+        until_sync(lambda: self.run_command(*arguments, **variables).returncode == 0, "a node accepts the job")
 
 
 @pytest.fixture
@@ -103,16 +93,16 @@ def test_new_deploy_runs_jobs_left_by_previous_deploy(shop: Deployment) -> None:
         assert old.wait(TIMEOUT_S) == 0
     shop.release("2")
     with shop.node():
-        assert until(lambda: shop.reminded.exists() and shop.reminded.read_text(), "the old deploy's job") == "ann"
+        assert until_sync(lambda: shop.reminded.exists() and shop.reminded.read_text(), "the old deploy's job") == "ann"
 
 
 def test_overlapping_deploys_form_one_cluster(shop: Deployment) -> None:
     shop.release("1")
     with shop.node():
-        until(lambda: shop.members() == 1, "the old node has started")
+        until_sync(lambda: shop.members() == 1, "the old node has started")
         shop.release("2")
         with shop.node():
-            until(lambda: shop.members() == 2, "the new node has joined the same cluster")
+            until_sync(lambda: shop.members() == 2, "the new node has joined the same cluster")
 
 
 def test_new_nodes_find_and_join_nodes_of_an_earlier_zhero_release(shop: Deployment, tmp_path: Path) -> None:
@@ -124,12 +114,12 @@ def test_new_nodes_find_and_join_nodes_of_an_earlier_zhero_release(shop: Deploym
         shop.release("2")
         for count in (2, 3):
             nodes.enter_context(shop.node())
-            until(lambda count=count: shop.members() == count, f"{count} members")
+            until_sync(lambda count=count: shop.members() == count, f"{count} members")
         old.terminate()
         old.wait(TIMEOUT_S)
         nodes.enter_context(shop.node())  # it finds the nodes that joined the old node
-        until(lambda: shop.members() == 3, "the last node has joined")
-        until(shop.reminded.exists, "the job that the old node had accepted")
+        until_sync(lambda: shop.members() == 3, "the last node has joined")
+        until_sync(shop.reminded.exists, "the job that the old node had accepted")
 
 
 def test_new_node_recovers_the_journal_of_an_earlier_zhero_release(shop: Deployment, tmp_path: Path) -> None:
@@ -142,7 +132,7 @@ def test_new_node_recovers_the_journal_of_an_earlier_zhero_release(shop: Deploym
     assert list(old_release.glob(".zhero/*/0/journal.sqlite"))
     shop.release("2")
     with shop.node():
-        until(shop.reminded.exists, "the job in the old journal")
+        until_sync(shop.reminded.exists, "the job in the old journal")
     assert not list(old_release.glob(".zhero/*/0"))  # a deploy tool may remove it now
 
 
@@ -159,7 +149,7 @@ def test_nodes_form_one_cluster_even_if_only_one_has_an_xdg_runtime_directory(
     monkeypatch.setattr(tempfile, "tempdir", None)
     shop.release("1")
     with shop.node(), shop.node(XDG_RUNTIME_DIR=str(session)):
-        until(lambda: shop.members() == 2, "both are members")
+        until_sync(lambda: shop.members() == 2, "both are members")
         assert shop.members(XDG_RUNTIME_DIR=str(session)) == 2
 
 
@@ -185,7 +175,7 @@ def test_node_under_pytest_is_isolated_and_writes_no_journal(shop: Deployment) -
     (release / "zhero.toml").write_text('cluster = "shop"\ndata_dir = "auto"\n')
     (release / "test_it.py").write_text(TEST)
     with shop.node():
-        until(lambda: shop.members() == 1, "the application has started")
+        until_sync(lambda: shop.members() == 1, "the application has started")
         before = {str(path) for path in shop.folder.rglob(".zhero/*/*") if path.is_dir()}
         command = [sys.executable, "-m", "pytest", "-q", "-s", "-p", "no:cacheprovider", "test_it.py"]
         process = subprocess.run(command, capture_output=True, text=True, **shop.options({}))

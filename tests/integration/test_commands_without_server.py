@@ -1,5 +1,4 @@
 """Tests of Django's management commands and of `flask` commands that enqueue jobs while the server is down."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
@@ -8,8 +7,6 @@ import sys
 from pathlib import Path
 
 import pytest
-
-from tests.integration.test_django import project  # noqa: F401
 
 TIMEOUT_S = 60
 

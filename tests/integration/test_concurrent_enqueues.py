@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.integration.released import released_zhero
+from tests.support.released import released_zhero
 
 TIMEOUT_S = 30.0
 COUNT = 40

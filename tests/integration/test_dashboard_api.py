@@ -32,11 +32,6 @@ async def fail(why: str) -> None:
 
 
 @pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
-@pytest.fixture
 async def node() -> AsyncIterator[TestNode]:
     async with TestNode([transcode, double, fail]) as node:
         yield node

@@ -7,13 +7,14 @@ import contextlib
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import zhero
+from tests.support.waiting import until
 
 TIMEOUT_S = 40.0
 CLUSTER = "delivery-test"
@@ -53,13 +54,6 @@ async def hold(place: str) -> None:
 @zhero.task
 async def double(number: int) -> int:
     return 2 * number
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait until `condition` returns true, with a timeout."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 @contextlib.asynccontextmanager

@@ -19,6 +19,8 @@ from pathlib import Path
 import pytest
 
 import zhero
+from tests.support.processes import is_gone
+from tests.support.waiting import until_sync
 from zhero.demo import __main__ as program
 from zhero.demo.analysis import analyse_all, list_sources, standard_library
 from zhero.demo.processes import DemoNodes
@@ -33,14 +35,6 @@ TIMEOUT_S = 120.0
 PROJECT = Path(__file__).parents[2]
 LAST_LINE = r"lost=(\d+) equal=(yes|no) nodes=(\d+) killed=(\d+)"
 COUNTS = r"jobs=(\d+) done=(\d+) repeated=(\d+) running=(\d+) untold=(\d+)"
-
-
-def until(condition: Callable[[], object], message: str) -> None:
-    """Wait until a condition is true, and fail with `message` on timeout."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, message
-        time.sleep(0.01)
 
 
 class Demo:
@@ -117,14 +111,6 @@ def children_of(pid: int) -> set[int]:
         except OSError:  # that thread has just ended
             pass
     return found
-
-
-def is_gone(pid: int) -> bool:
-    """Return whether a process has exited. A zombie counts as exited."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except OSError:
-        return True
 
 
 needs_proc = pytest.mark.skipif(not Path("/proc").exists(), reason="looks for children in /proc")
@@ -216,7 +202,7 @@ def test_signal_stops_all_children_and_removes_temporary_files(
     tmp_path: Path, number: signal.Signals, code: int, output: str
 ) -> None:
     with demo(tmp_path / "tmp") as running:
-        until(
+        until_sync(
             lambda: running.has_printed("· web-1 enqueued") or running.process.poll() is not None,
             "nothing was enqueued",
         )
@@ -227,14 +213,14 @@ def test_signal_stops_all_children_and_removes_temporary_files(
         assert (ended, errors) == (code, output), lines
         assert not any(re.fullmatch(LAST_LINE, line) for line in lines)
         assert not any("Traceback" in line for line in lines)
-        until(lambda: all(map(is_gone, descendants)), "a child process is still running")
+        until_sync(lambda: all(map(is_gone, descendants)), "a child process is still running")
     assert list((tmp_path / "tmp").iterdir()) == []
 
 
 @needs_proc
 def test_nodes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp") as running:
-        until(
+        until_sync(
             lambda: running.has_printed("· web-1 enqueued") or running.process.poll() is not None,
             "nothing was enqueued",
         )
@@ -242,12 +228,12 @@ def test_nodes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
         assert len(descendants) >= 3
         running.process.kill()
         running.process.wait()
-        until(lambda: all(map(is_gone, descendants)), "a child process is still running")
+        until_sync(lambda: all(map(is_gone, descendants)), "a child process is still running")
 
 
 def test_ctrl_c_stops_the_demo_while_it_computes_the_expected_results(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp", "--limit", "200") as running:
-        until(
+        until_sync(
             lambda: running.has_printed("analyzing in a plain loop") or running.process.poll() is not None,
             "the plain loop never started",
         )

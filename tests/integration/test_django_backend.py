@@ -1,5 +1,4 @@
 """Task options, results and signals of the Django backend, and the manual's test recipe."""
-# ruff: noqa: F811
 
 import json
 import os
@@ -9,9 +8,9 @@ import sys
 
 import pytest
 
-from tests.integration.postgres import postgres, postgres_server  # noqa: F401
-from tests.integration.test_django import PACKAGE, project, run  # noqa: F401
-from tests.integration.web_server import TIMEOUT_S, environment, until
+from tests.support.django_project import PACKAGE, run
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S, environment
 
 pytestmark = pytest.mark.slow
 
@@ -203,7 +202,7 @@ def test_process_forked_by_a_task_acts_as_a_client_and_exits_on_sigterm(project,
 
     with subprocess.Popen([sys.executable, *server.split()], **popen_options, start_new_session=True) as process:
         try:
-            until(lambda: zhero("status").returncode == 0)
+            until_sync(lambda: zhero("status").returncode == 0)
             done = zhero("enqueue", "shop.tasks.forks", "--wait")
             assert done.returncode == 0, done.stderr
             assert json.loads(done.stdout) == [-signal.SIGTERM, "Producer", "READY"]

@@ -1,11 +1,10 @@
 """Tests of `queue_name`, `expires` and `on_failure` in the Django backend."""
-# ruff: noqa: F811
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integration.test_django import PACKAGE, project, run  # noqa: F401
+from tests.support.django_project import PACKAGE, run
 
 PRELUDE = f"""
 import logging, queue, sys, zhero, zhero.django

@@ -1,5 +1,4 @@
 """Django and Flask start one node per worker at boot, and finish tasks on a graceful stop, under real servers."""
-# ruff: noqa: F811
 
 import contextlib
 import os
@@ -11,8 +10,9 @@ import sys
 
 import pytest
 
-from tests.integration.test_django import PACKAGE, project  # noqa: F401
-from tests.integration.web_server import TIMEOUT_S, environment, until
+from tests.support.django_project import PACKAGE
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S, environment
 
 pytestmark = pytest.mark.slow
 
@@ -78,13 +78,13 @@ def test_web_workers_run_tasks_before_they_receive_any_request(project, command)
     )
     server = subprocess.Popen([path, *arguments], **popen_options, start_new_session=True)
     try:
-        until(lambda: python("-c", count_nodes).stdout == ("1 1\n" if is_runserver else "2 2\n"))
+        until_sync(lambda: python("-c", count_nodes).stdout == ("1 1\n" if is_runserver else "2 2\n"))
         if command.endswith(" app"):
             done = python("-m", "flask", "--app", "app:application", "go")
         else:
             done = python("manage.py", "shell", "-c", "from shop.tasks import mark; mark.enqueue()")
         assert done.returncode == 0, done.stderr
-        until((project / "started").exists)
+        until_sync((project / "started").exists)
         server.send_signal(signal.SIGINT if is_runserver else signal.SIGTERM)
         (project / "stopping").touch()
         server.wait(TIMEOUT_S)

@@ -1,13 +1,13 @@
 """Django tasks that are still running when their node reaches the drain deadline."""
-# ruff: noqa: F811
 
 import subprocess
 import sys
 
 import pytest
 
-from tests.integration.test_django import ALONE, PACKAGE, project  # noqa: F401
-from tests.integration.web_server import TIMEOUT_S, environment, until
+from tests.support.django_project import ALONE, PACKAGE
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S, environment
 
 pytestmark = pytest.mark.slow
 
@@ -98,7 +98,7 @@ def stop_during(project, name, argument, checks):
         [sys.executable, "-c", FIRST, name, argument], stdout=subprocess.PIPE, **popen_options
     ) as first:
         try:
-            until((project / "events").exists)
+            until_sync((project / "events").exists)
             command = [sys.executable, "-c", SECOND + checks, name, first.stdout.readline().strip()]
             second = subprocess.run(command, capture_output=True, timeout=TIMEOUT_S, **popen_options)
             assert second.returncode == 0, second.stderr

@@ -1,15 +1,14 @@
 """Upgrade a Django project from the real code of release 0.2.0."""
 
-# ruff: noqa: F811
-
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.integration.test_django import ALONE, project  # noqa: F401
-from tests.integration.web_server import TIMEOUT_S, environment, until
+from tests.support.django_project import ALONE
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S, environment
 
 pytestmark = pytest.mark.slow
 
@@ -59,7 +58,7 @@ def test_new_jobs_succeed_in_a_cluster_that_has_an_old_node(project, old_environ
     command = [sys.executable, "-c", NODE + "open('up', 'w').close()\ntime.sleep(120)"]
     old = subprocess.Popen(command, cwd=project, env=old_environment)
     try:
-        until((project / "up").exists)
+        until_sync((project / "up").exists)
         program = """
 while len(node.members()) < 2:
     time.sleep(0.05)

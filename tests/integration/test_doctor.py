@@ -80,7 +80,7 @@ def doctor(capsys: Capture, *options: str) -> tuple[int, dict[str, dict[str, str
     return code, {finding["what"]: finding for finding in findings["checks"]}
 
 
-def until(capsys: Capture, check: str, text: str, *options: str) -> tuple[int, dict[str, dict[str, str]]]:
+def doctor_until(capsys: Capture, check: str, text: str, *options: str) -> tuple[int, dict[str, dict[str, str]]]:
     """Repeat `zhero doctor` until the finding about a subject contains the text, or fail after a timeout."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
@@ -94,7 +94,7 @@ def until(capsys: Capture, check: str, text: str, *options: str) -> tuple[int, d
 def test_doctor_finds_nodes_through_the_runtime_directory_and_seeds(capsys: Capture) -> None:
     with child("one"), child("two"):
         seed = entry_of("one").endpoint
-        code, findings = until(capsys, "cluster", "2 members", "--join", seed)
+        code, findings = doctor_until(capsys, "cluster", "2 members", "--join", seed)
         assert code == 0
         assert findings[f"seed {seed}"]["level"] == "ok"
         for name in ("one", "two"):
@@ -111,7 +111,7 @@ def test_doctor_discovers_other_members_through_one_seed_node(
     monkeypatch.setenv("ZHERO_SECRET", "one passphrase for all")
     with child("one"), child("two"):
         seed = entry_of("one").endpoint
-        until(capsys, "cluster", "2 members")
+        doctor_until(capsys, "cluster", "2 members")
         monkeypatch.setenv("ZHERO_RUNTIME_DIR", str(tmp_path / "elsewhere"))
         code, findings = doctor(capsys, "--join", seed)
         assert code == 0
@@ -122,7 +122,7 @@ def test_doctor_discovers_other_members_through_one_seed_node(
 def test_doctor_reports_a_problem_only_while_a_node_is_suspended(capsys: Capture) -> None:
     with child("one"), child("two") as stopped:
         entry_of("two")
-        until(capsys, "cluster", "2 members")
+        doctor_until(capsys, "cluster", "2 members")
         os.kill(stopped.pid, signal.SIGSTOP)
         try:
             code, findings = doctor(capsys)
@@ -131,7 +131,7 @@ def test_doctor_reports_a_problem_only_while_a_node_is_suspended(capsys: Capture
         assert code == 1
         assert findings["node two"]["level"] == "problem"
         assert "does not answer" in findings["node two"]["found"]
-        code, findings = until(capsys, "cluster", "2 members")
+        code, findings = doctor_until(capsys, "cluster", "2 members")
         assert findings["node two"]["level"] == "ok"
 
 
@@ -152,8 +152,8 @@ def test_doctor_reports_and_removes_the_runtime_entry_of_a_killed_node(capsys: C
 @pytest.mark.parametrize(("off_ms", "where"), [(30_000, "ahead"), (-30_000, "behind")])
 def test_doctor_warns_about_clock_skew_and_suggests_ntp(off_ms: int, where: str, capsys: Capture) -> None:
     with child("one"), child("two", clock_off_ms=off_ms):
-        until(capsys, "cluster", "2 members")
-        code, findings = until(capsys, "node two", where)
+        doctor_until(capsys, "cluster", "2 members")
+        code, findings = doctor_until(capsys, "node two", where)
         assert code == 0  # Only a warning: jobs still run, but `run_at` may be early or late.
         assert findings["node two"]["level"] == "warning"
         assert "NTP" in findings["node two"]["advice"]
@@ -174,7 +174,7 @@ def test_doctor_reports_no_problem_if_a_cluster_member_uses_the_configured_port(
 ) -> None:
     with child("one"):
         monkeypatch.setenv("ZHERO_BIND", entry_of("one").endpoint)
-        code, findings = until(capsys, "cluster", "one member")
+        code, findings = doctor_until(capsys, "cluster", "one member")
         assert code == 0
         assert findings["bind"]["found"].endswith("node one of this cluster")
 

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -21,6 +21,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.waiting import until_sync
 from zhero.cluster.private_files import try_lock
 from zhero.cluster.secrets import generate
 from zhero.producer import session
@@ -139,13 +140,6 @@ def output_of(script: subprocess.Popen[str]) -> str:
     return output
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-
-
 def waiting(inbox: Path) -> list[Path]:
     return sorted(inbox.glob("*"))
 
@@ -157,7 +151,7 @@ def make_an_hour_old(inbox: Path) -> None:
 
 
 def finish_all(node: zhero.Node, inbox: Path) -> None:
-    wait_until(lambda: not waiting(inbox) and not node.all_jobs_sync())
+    until_sync(lambda: not waiting(inbox) and not node.all_jobs_sync())
 
 
 # --- through the node of this process ---------------------------------------------------------------------------------
@@ -348,7 +342,7 @@ def test_custom_ids_and_unique_jobs_are_deduplicated(inbox: Path) -> None:
     strict.enqueue_sync("strict")
     strict.enqueue_sync("strict")
     with running(workers=0) as node:  # so that no job finishes before its duplicate arrives
-        wait_until(lambda: not waiting(inbox))
+        until_sync(lambda: not waiting(inbox))
     with running() as node:
         assert [node.result_sync(job.id, TIMEOUT_S) for job in unique] == ["unique", "unique"]
         finish_all(node, inbox)
@@ -423,7 +417,7 @@ def test_file_that_survives_a_crash_of_its_reader_creates_no_second_job(inbox: P
 def test_scripts_write_while_nodes_start_and_every_job_runs_once(inbox: Path) -> None:
     code = "for number in range(150): zhero.enqueue_sync('note', {'value': f'%s{number}'})"
     scripts = [start_script(code % name) for name in "ab"]
-    wait_until(lambda: waiting(inbox))
+    until_sync(lambda: waiting(inbox))
     with running() as node, running():
         for script in scripts:
             output_of(script)
@@ -435,7 +429,7 @@ def test_idle_producer_ends_its_thread_and_can_be_used_again(inbox: Path, monkey
     monkeypatch.setattr(session, "IDLE_S", 0.02)
     for number in range(2):
         note.enqueue_sync(number)
-        wait_until(lambda: all(thread.name != "zhero-producer" for thread in threading.enumerate()))
+        until_sync(lambda: all(thread.name != "zhero-producer" for thread in threading.enumerate()))
     assert len(waiting(inbox)) == 2
 
 
@@ -475,10 +469,10 @@ def test_every_job_runs_once_while_servers_come_and_go(inbox: Path) -> None:
         sending = pool.submit(send)
         try:
             for _ in range(2):
-                wait_until(lambda: sending.done() or waiting(inbox))
+                until_sync(lambda: sending.done() or waiting(inbox))
                 with running():
                     target = len(sent) + 50
-                    wait_until(lambda target=target: sending.done() or len(sent) > target)
+                    until_sync(lambda target=target: sending.done() or len(sent) > target)
         finally:
             stop.set()
         sending.result()
@@ -552,10 +546,10 @@ def test_jobs_of_an_unknown_task_and_damaged_files_stay_and_block_nothing(
     once.enqueue_sync("new task")
     note.enqueue_sync("known")
     with running(note):
-        wait_until(lambda: RUNS and "no member has a task named 'once'" in caplog.text and "is damaged" in caplog.text)
+        until_sync(lambda: RUNS and "no member has a task named 'once'" in caplog.text and "is damaged" in caplog.text)
     assert len(waiting(inbox)) == 2
     with running():
-        wait_until(lambda: waiting(inbox) == [damaged] and len(RUNS) == 2)
+        until_sync(lambda: waiting(inbox) == [damaged] and len(RUNS) == 2)
     assert RUNS == ["known", "new task"]
 
 

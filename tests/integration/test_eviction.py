@@ -20,11 +20,6 @@ async def render() -> bytes:
     return bytes(RESULT_BYTES)
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 async def test_evicted_result_stays_evicted_after_a_restart(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

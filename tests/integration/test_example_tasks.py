@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.waiting import until
 from zhero.tasks.loader import load
 
 ROOT = Path(__file__).parents[2]
@@ -61,12 +62,6 @@ async def run_periodic_now(node: zhero.Node, name: str) -> Any:
     """Run a periodic task without waiting for its interval, and return the result."""
     assert await node.stop_task(name)
     return await (await node.enqueue(name, run_in=0.01)).result(TIMEOUT_S)
-
-
-async def wait_until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 # --- the folder ---------------------------------------------------------------------------------------------------
@@ -253,13 +248,13 @@ async def chat_server() -> AsyncGenerator[Callable[..., Awaitable[ChatClient]]]:
             before = len(clients)
             client = ChatClient(*await asyncio.open_connection("127.0.0.1", port), alive=alive)
             group.create_task(client.listen())
-            await wait_until(lambda: len(clients) == before + 1)
+            await until(lambda: len(clients) == before + 1)
             return client
 
         yield connect
         for client in clients:
             client.writer.close()
-        await wait_until(lambda: not clients)
+        await until(lambda: not clients)
 
 
 def test_ping_drops_only_unresponsive_clients() -> None:
@@ -293,9 +288,9 @@ def test_chat_server_forwards_lines_and_forgets_disconnected_clients() -> None:
         async with chat_server() as connect:
             ann, bob = await connect(alive=True), await connect(alive=True)
             ann.writer.write(b"hello\n")
-            await wait_until(lambda: bob.received == [b"hello\n"])
+            await until(lambda: bob.received == [b"hello\n"])
             assert ann.received == []
             ann.writer.close()
-            await wait_until(lambda: len(clients) == 1)
+            await until(lambda: len(clients) == 1)
 
     asyncio.run(main())

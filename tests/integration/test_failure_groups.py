@@ -13,11 +13,6 @@ from zhero.testing import TestNode
 pytestmark = pytest.mark.anyio
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @zhero.task
 async def mail(order: int, error: str) -> None:
     raise OSError(error)

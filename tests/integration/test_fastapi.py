@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 from websockets.sync.client import connect
 
-from tests.integration.web_server import LISTENING_LINE, TIMEOUT_S, served, until
+from tests.support.waiting import until_sync
+from tests.support.web_server import LISTENING_LINE, TIMEOUT_S, served
 
 APP = """
 import asyncio, os, shutil, sys, time
@@ -112,7 +113,7 @@ def ask(tmp_path: Path) -> Iterator[Callable[..., Any]]:
     """Run the application under uvicorn with three workers, and yield a function that sends requests."""
     (tmp_path / "app.py").write_text(APP)
     with served(tmp_path, "uvicorn", "--port", "0", "--workers", "3", "app:app") as ask:
-        until(lambda: all_workers_joined(ask))
+        until_sync(lambda: all_workers_joined(ask))
         yield ask
 
 
@@ -121,9 +122,9 @@ def test_background_task_runs_again_after_its_worker_is_killed(ask: Callable[...
         return (tmp_path / "notes").read_text().splitlines() if (tmp_path / "notes").exists() else []
 
     ask("greet")
-    begun = int(until(lambda: [line for line in notes() if line.startswith("begun")])[0].split()[1])
+    begun = int(until_sync(lambda: [line for line in notes() if line.startswith("begun")])[0].split()[1])
     os.kill(begun, signal.SIGKILL)
-    ended = until(lambda: [line for line in notes() if line.startswith("ended")])
+    ended = until_sync(lambda: [line for line in notes() if line.startswith("ended")])
     assert ended != [f"ended {begun}"]
     assert "ann 7" in notes()
 
@@ -156,8 +157,8 @@ def test_job_routes_serve_only_authorized_requests(ask: Callable[..., Any]) -> N
 
 
 def test_mounted_sub_application_can_use_the_node(ask: Callable[..., Any], tmp_path: Path) -> None:
-    until(lambda: ask("v2/members") == 3)
-    until(lambda: (tmp_path / "notes").exists() and "mounted" in (tmp_path / "notes").read_text())
+    until_sync(lambda: ask("v2/members") == 3)
+    until_sync(lambda: (tmp_path / "notes").exists() and "mounted" in (tmp_path / "notes").read_text())
 
 
 @pytest.mark.slow
@@ -166,4 +167,4 @@ def test_websocket_route_runs_jobs_while_it_is_open(ask: Callable[..., Any], tmp
     with connect(f"ws://127.0.0.1:{port}/v2/socket", open_timeout=TIMEOUT_S) as socket:
         socket.send("hello")
         assert socket.recv(TIMEOUT_S).isdigit()  # The result of a job.
-        until(lambda: (tmp_path / "notes").exists() and "hello" in (tmp_path / "notes").read_text())
+        until_sync(lambda: (tmp_path / "notes").exists() and "hello" in (tmp_path / "notes").read_text())

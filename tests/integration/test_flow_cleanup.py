@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import zhero
+from tests.support.waiting import until
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -53,21 +53,10 @@ TASKS = [split, work, report, release]
 CANCELLED = ("runFlow", None, "cancelled", "JobCancelled")
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @pytest.fixture(autouse=True)
 def reset_runs() -> None:
     RUNS.clear()
     FAILING.clear()
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 async def test_cleanup_step_runs_after_all_other_steps() -> None:

@@ -30,11 +30,6 @@ async def single(number: int) -> None:
     RUNS.append(number)
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @pytest.mark.parametrize("is_mapped", [False, True])
 @pytest.mark.parametrize("task", [ordered, single], ids=["in_order", "max_running"])
 async def test_limited_steps_run_in_the_order_of_the_workflow(task: Any, is_mapped: bool) -> None:

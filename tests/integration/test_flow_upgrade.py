@@ -14,8 +14,7 @@ from typing import Any
 import pytest
 
 import zhero
-
-from .released import released_zhero
+from tests.support.released import released_zhero
 
 pytestmark = pytest.mark.anyio
 
@@ -85,11 +84,6 @@ node.start()
 print("ready", flush=True)
 sys.stdin.read()
 """
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 @pytest.fixture

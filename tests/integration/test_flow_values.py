@@ -53,11 +53,6 @@ async def forward(**values: Any) -> list[str]:
 TASKS = [download, repeat, store, archive, fetch, forward]
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @pytest.fixture(autouse=True)
 def reset_stored() -> None:
     STORED.clear()

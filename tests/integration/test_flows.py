@@ -83,11 +83,6 @@ async def everywhere() -> None: ...
 TASKS = [split, upper, join, clean_up, join_varargs, alone, read, shout, everywhere]
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @pytest.fixture(autouse=True)
 def reset_runs() -> None:
     RUNS.clear()

@@ -11,13 +11,14 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import zhero
+from tests.support.waiting import until_sync
 from zhero.cluster.directory import parse_endpoint
 
 TIMEOUT_S = 30.0
@@ -349,12 +350,12 @@ def test_killed_node_leaves_no_child_process(how: str, tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", PARENT, str(tmp_path)]) as parent:
         try:
             files = [tmp_path / f"pid-{number}" for number in range(2)]
-            until(lambda: all(file.exists() for file in files))
+            until_sync(lambda: all(file.exists() for file in files))
             children = [int(file.read_text()) for file in files]
             assert all(map(is_alive, children))
             parent.send_signal(getattr(signal, how))
             parent.wait(TIMEOUT_S)
-            until(lambda: not any(map(is_alive, children)))
+            until_sync(lambda: not any(map(is_alive, children)))
         finally:
             parent.kill()
 
@@ -364,10 +365,3 @@ def is_alive(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except OSError:
         return False
-
-
-def until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)

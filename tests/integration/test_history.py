@@ -25,11 +25,6 @@ MARKER = "s3cr3t-marker"
 LOGGER = logging.getLogger("shop")
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @zhero.task(retries=2, backoff=0.001)
 async def invoice(customer: int, failures: int = 0, extra: Any = None) -> str:
     attempt = zhero.current().attempt

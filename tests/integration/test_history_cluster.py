@@ -15,8 +15,7 @@ from typing import Any
 import pytest
 
 import zhero
-
-from .released import released_zhero
+from tests.support.released import released_zhero
 
 pytestmark = pytest.mark.anyio
 
@@ -35,11 +34,6 @@ zhero.Node([resize], cluster="history", name="other", data_dir=sys.argv[1]).star
 print("ready", flush=True)
 sys.stdin.read()
 """
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 @pytest.fixture(autouse=True)

@@ -90,8 +90,3 @@ async def test_get_hub_returns_the_node_which_knows_its_loop():
 def test_celery_option_name_gets_the_equivalent_as_a_hint(option, hint):
     with pytest.raises(zhero.TaskInvalid, match=f"did you mean {hint}\\?"):
         zhero.task(name="work", **{option: 1})(lambda: None)
-
-
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"

@@ -6,7 +6,6 @@ import asyncio
 import os
 import socket
 import sys
-from collections.abc import Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,8 @@ from typing import Any
 import pytest
 
 import zhero
-from tests.integration.released import released_zhero
+from tests.support.released import released_zhero
+from tests.support.waiting import until
 from zhero.web.messages import Request
 from zhero.web.metrics import render_metrics
 from zhero.web.site import Dashboard
@@ -71,12 +71,6 @@ def pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pods:
     pods = Pods(tmp_path, free_range())
     monkeypatch.setattr(socket, "getaddrinfo", pods.getaddrinfo)
     return pods
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 async def one_cluster(*nodes: zhero.Node) -> None:

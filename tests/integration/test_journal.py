@@ -12,13 +12,13 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import zhero
+from tests.support.waiting import until
 
 TIMEOUT_S = 60.0
 CLUSTER = "journal-test"
@@ -109,13 +109,6 @@ def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Works
     created = Workspace(tmp_path)
     yield created
     created.kill()
-
-
-async def until(condition: Callable[[], Any], failure_message: str) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline, failure_message
-        await asyncio.sleep(0.05)
 
 
 @contextlib.asynccontextmanager

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.integration.released import released_zhero
+from tests.support.released import released_zhero
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 60
@@ -37,11 +37,6 @@ seen: list[int] = []
 @zhero.task(name="note")
 async def note(number: int) -> None:
     seen.append(number)
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 def new_node(workers: int, backups: int) -> zhero.Node:

@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import subprocess
 import sys
 import zlib
-from collections.abc import Awaitable, Callable, Generator
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import pytest
 
 import zhero
-from tests.integration.released import released_zhero
+from tests.support.large_payloads import CLUSTER, DATA, TIMEOUT_S, joined, new_node, process, read_line, reverse, run
+from tests.support.released import released_zhero
+from tests.support.waiting import until
 from zhero.core.limits import MIB
-
-TIMEOUT_S = 40.0
-CLUSTER = "large-payloads"
-DATA = Random(1).randbytes(3 * MIB)
 
 PRIMARY = """
 import asyncio, random, sys
@@ -70,11 +65,6 @@ with zhero.Client(cluster="large-payloads") as client:
 """
 
 
-@zhero.task(name="reverse")
-async def reverse(data: bytes) -> bytes:
-    return data[::-1]
-
-
 @zhero.task
 async def produce(size: int) -> bytes:
     return DATA[:size]
@@ -93,45 +83,6 @@ def reverse_in_child(data: bytes) -> bytes:
 @zhero.task(retries=0)
 async def reject(data: bytes) -> None:
     raise ValueError(len(data))
-
-
-def new_node(*tasks: Any, **options: Any) -> zhero.Node:
-    return zhero.Node(list(tasks), **{"cluster": CLUSTER, "data_dir": "none", "drain_timeout": 1, **options})
-
-
-def run(scenario: Callable[[], Awaitable[None]]) -> None:
-    async def limited() -> None:
-        async with asyncio.timeout(TIMEOUT_S):
-            await scenario()
-
-    asyncio.run(limited())
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        await asyncio.sleep(0.02)
-
-
-async def joined(*nodes: zhero.Node, count: int = 0) -> None:
-    await until(lambda: all(len(node.members()) >= (count or len(nodes)) for node in nodes))
-
-
-@contextlib.contextmanager
-def process(folder: Path, program: str, *args: str, is_old: bool = False) -> Generator[subprocess.Popen[str]]:
-    environment = os.environ | (released_zhero(folder / "old", "0.2.0") if is_old else {})
-    command = [sys.executable, "-c", program, *args]
-    with subprocess.Popen(
-        command, env=environment, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as child:
-        try:
-            yield child
-        finally:
-            child.kill()
-
-
-async def read_line(child: subprocess.Popen[str]) -> str:
-    assert child.stdout is not None
-    return await asyncio.to_thread(child.stdout.readline)
 
 
 def test_argument_and_result_of_16_mib_survive_the_kill_of_their_primary(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.integration.test_large_payloads import CLUSTER, DATA, joined, new_node, process, read_line, reverse, run
+from tests.support.large_payloads import CLUSTER, DATA, joined, new_node, process, read_line, reverse, run
 from zhero.producer.producer import Producer
 from zhero.settings.resolve import resolve
 

@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.waiting import until_sync
 from zhero.cluster.directory import Directory
 from zhero.runtime.journal.journal import Journal
 from zhero.runtime.network.heartbeat_thread import HeartbeatThread
@@ -30,13 +31,6 @@ TIMEOUT_S = 20
 @zhero.task
 async def add(a: int, b: int = 1) -> int:
     return a + b
-
-
-def until(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 class CountingTask:
@@ -168,7 +162,7 @@ def test_second_stop_call_can_shorten_the_drain_timeout() -> None:
     with started(counter.task, workers=1) as node, ThreadPoolExecutor(1) as pool:
         counter.task.enqueue_soon().wait_accepted(TIMEOUT_S)
         first = pool.submit(node.stop, 600)
-        until(lambda: _refuses(node))
+        until_sync(lambda: _refuses(node))
         assert node.stop(0) == 1
         assert first.result(TIMEOUT_S) == 1
 
@@ -276,7 +270,7 @@ def test_stop_call_during_startup_takes_effect_once_the_node_has_started(
     node = zhero.Node([add], data_dir=tmp_path / "data")
     with ThreadPoolExecutor(2) as pool:
         starting = pool.submit(node.start)
-        until(opens_a_journal)
+        until_sync(opens_a_journal)
         stopping = pool.submit(node.stop)
         time.sleep(0.05)
         assert not stopping.done()
@@ -325,7 +319,7 @@ def test_failed_startup_releases_its_resources_and_can_be_retried(
                 node.start() if method == "start" else asyncio.run(node.__aenter__())  # type: ignore[func-returns-value]
         assert list(own_runtime_dir.glob("*/*.json")) == []
         assert not [item.name for item in threading.enumerate() if item.name == "zhero-heart"]
-        until(lambda: descriptors() <= before)
+        until_sync(lambda: descriptors() <= before)
         node.start()
         assert add.enqueue_soon(1).result_sync(TIMEOUT_S) == 2
         node.stop()
@@ -380,7 +374,7 @@ def test_closing_the_loop_stops_only_its_own_node(caplog: pytest.LogCaptureFixtu
         loop = asyncio.new_event_loop()
         leaves = zhero.Node([add], name="leaves", profile="fast")
         loop.run_until_complete(leaves.__aenter__())
-        until(lambda: len(stays.members()) == 2)
+        until_sync(lambda: len(stays.members()) == 2)
         waiting = leaves.ask_soon  # calls from other threads must fail too
         loop.close()
         assert leaves.stop() == 0
@@ -389,7 +383,7 @@ def test_closing_the_loop_stops_only_its_own_node(caplog: pytest.LogCaptureFixtu
         with pytest.raises(zhero.NotRunning):
             waiting(None).result(TIMEOUT_S)  # type: ignore[arg-type]
         # a node has 40 descriptors; the peer's number varies
-        until(lambda: gc.collect() >= 0 and descriptors() <= before + 10)
+        until_sync(lambda: gc.collect() >= 0 and descriptors() <= before + 10)
 
 
 def test_stopping_a_node_finishes_its_jobs_even_if_the_event_loop_is_idle() -> None:
@@ -514,8 +508,8 @@ def test_random_lifecycle_operations_never_hang_leak_or_lose_jobs(tmp_path: Path
         if not operations.has_journal:
             assert len(operations.accepted - operations.ran) <= lost, seed
     assert states >= {"running", "closed"}
-    until(lambda: not [item.name for item in threading.enumerate() if item.name.startswith("zhero-")])
-    until(lambda: descriptors() <= before + 5)
+    until_sync(lambda: not [item.name for item in threading.enumerate() if item.name.startswith("zhero-")])
+    until_sync(lambda: descriptors() <= before + 5)
 
 
 def test_job_cancelled_at_event_loop_shutdown_runs_again_after_a_restart(tmp_path) -> None:

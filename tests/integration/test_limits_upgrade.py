@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 import zhero
-from tests.integration.released import released_zhero
+from tests.support.released import released_zhero
 
 TIMEOUT_S = 30.0
 

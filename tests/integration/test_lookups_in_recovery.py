@@ -11,11 +11,6 @@ import zhero
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
-
-
 @zhero.task(result_ttl=3600)
 async def double(x: int) -> int:
     return 2 * x

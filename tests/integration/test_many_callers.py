@@ -19,11 +19,6 @@ pytestmark = pytest.mark.anyio
 TIMEOUT_S = 10.0
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @zhero.task
 async def echo(value: int) -> int:
     return value

@@ -18,6 +18,7 @@ from typing import Any, get_args
 import pytest
 
 import zhero
+from tests.support.waiting import until
 from zhero.cluster.directory import Directory, NodeEntry
 from zhero.cluster.seeds import REFRESH_INTERVAL_S
 from zhero.core.schema.ids import NodeId
@@ -80,13 +81,6 @@ if pid:
 @zhero.task
 async def add(a: int, b: int) -> int:
     return a + b
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait until the condition holds, or fail after a timeout."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def alive(node: zhero.Node) -> set[str]:

@@ -18,11 +18,6 @@ PATIENCE_S = 60
 HOUR_S = 3600
 
 
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
-
-
 async def total(node, name, task=None):
     """Sum the samples of a metric, optionally of one task."""
     labels = "" if task is None else f'task="{task}"'

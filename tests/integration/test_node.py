@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.waiting import until
 from zhero.runtime.callers import CALLS_PER_ITERATION
 
 NODE_OPTIONS: dict[str, Any] = {"bind": "tcp://127.0.0.1:0", "drain_timeout": 5}
@@ -48,12 +49,6 @@ class Fails(zhero.Task):
 
     async def run(self, why: str) -> None:
         raise ValueError(why)
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(20):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 def test_job_runs_and_returns_its_result() -> None:

@@ -6,7 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ import pytest
 import zmq
 
 import zhero
+from tests.support.waiting import until
 from zhero.cli.main import main
 from zhero.cluster.identity import make_key_file, read_identity
 from zhero.cluster.secrets import Keyring
@@ -58,12 +59,6 @@ def ring(keys: Path, name: str) -> Keyring:
 
 def run_with_timeout(work: Coroutine[Any, Any, None]) -> None:
     asyncio.run(asyncio.wait_for(work, 3 * TIMEOUT_S))
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 async def wait_for_drop(target: zhero.Node, reason: str) -> None:

@@ -31,11 +31,6 @@ PATIENCE_S = 30.0
 Token = Annotated[str, zhero.Limit(running=1)]
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @pytest.fixture(autouse=True)
 def cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ZHERO_CLUSTER", "outputs-test")

@@ -19,11 +19,6 @@ CLUSTER = "pause-test"
 pytestmark = pytest.mark.anyio
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @zhero.task
 async def send(customer: int, text: str = "hi") -> str:
     return f"{text} {customer}"

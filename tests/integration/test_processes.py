@@ -11,12 +11,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Self
 
 import pytest
 
+from tests.support.processes import is_gone
+from tests.support.waiting import until
 from zhero.codec.values import decode, encode
 from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.values import Disposition, Header, Run, RunReport, Status
@@ -222,24 +224,6 @@ class Harness:
 
     async def __aexit__(self, *_: object) -> None:
         await self.executor.close()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
-def is_gone(pid: int) -> bool:
-    """Return whether the process has exited, counting a zombie as exited."""
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return True
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except OSError:
-        return not Path("/proc").exists() or not Path(f"/proc/{pid}").exists()
 
 
 def children() -> list[str]:

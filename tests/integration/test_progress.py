@@ -18,11 +18,6 @@ TIMEOUT_S = 30.0
 proceed = threading.Event()
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @pytest.fixture(autouse=True)
 def wait() -> None:
     proceed.clear()

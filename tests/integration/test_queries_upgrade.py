@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-
-from .released import released_zhero
+from tests.support.released import released_zhero
 
 pytestmark = pytest.mark.anyio
 
@@ -39,11 +38,6 @@ flow.enqueue_soon().wait_accepted()
 print("ready", flush=True)
 sys.stdin.read()
 """
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 @zhero.task

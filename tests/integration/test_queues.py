@@ -12,26 +12,16 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import zhero
-from tests.integration.released import released_zhero
+from tests.support.released import released_zhero
+from tests.support.waiting import until
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 30
 
 
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
-
-
 def node_with(*tasks, **settings):
     return zhero.Node(tasks, cluster="queues", data_dir="none", drain_timeout=0.1, **settings)
-
-
-async def until(condition):
-    async with asyncio.timeout(TIMEOUT_S):
-        while not await condition():
-            await asyncio.sleep(0.02)
 
 
 @zhero.task(queue="video")

@@ -10,13 +10,14 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Coroutine, Generator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import zhero
+from tests.support.waiting import until
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import generate
 from zhero.core.schema.requests import ClusterStatus, GetStatus
@@ -101,12 +102,6 @@ def node(name: str, **overrides: Any) -> zhero.Node:
 
 def run_with_timeout(work: Coroutine[Any, Any, None]) -> None:
     asyncio.run(asyncio.wait_for(work, 3 * TIMEOUT_S))
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 async def run_jobs(target: zhero.Node, count: int = 20) -> None:

@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.integration.web_server import TIMEOUT_S, until
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +58,7 @@ def connected():
             with contextlib.suppress(zhero.NotReached):
                 return stack.enter_context(zhero.Client(CLUSTER))
 
-        yield until(connect)
+        yield until_sync(connect)
 
 
 def test_client_keeps_waiting_for_a_result_while_the_only_node_restarts(tmp_path):
@@ -77,7 +78,7 @@ def test_job_runs_on_another_node_if_the_first_nodes_source_files_are_deleted(tm
     with running(old, *RUN), connected() as client:
         shutil.rmtree(old)
         jobs = [client.enqueue_sync("where") for _ in range(2)]
-        until(lambda: "! cannot start process jobs" in log.read_text())
+        until_sync(lambda: "! cannot start process jobs" in log.read_text())
         with running(new, *RUN):
             assert [job.result_sync(TIMEOUT_S) for job in jobs] == [str(new / "jobs.py")] * 2
             assert client.enqueue_sync("where").result_sync(TIMEOUT_S) == str(new / "jobs.py")

@@ -27,11 +27,6 @@ ran: list[tuple[int, str]] = []
 pytestmark = pytest.mark.anyio
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @zhero.task
 async def sync(customer: int) -> None:
     ran.append((customer, zhero.current().job_id))

@@ -6,15 +6,15 @@ import json
 import os
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from .released import released_zhero
+from tests.support.released import released_zhero
+from tests.support.waiting import until_sync
 
 TIMEOUT_S = 30.0
 PROGRAM = """
@@ -94,18 +94,11 @@ class Deployment:
 
     def wait_for_runs(self, name: str) -> None:
         seen = len(self.runs(name))
-        wait_until(lambda: len(self.runs(name)) >= seen + 3)
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+        until_sync(lambda: len(self.runs(name)) >= seen + 3)
 
 
 def wait_for_members(node: Program, count: int) -> None:
-    wait_until(lambda: node("sum(it.standing == 'alive' for it in hub.status_sync().members)") == count)
+    until_sync(lambda: node("sum(it.standing == 'alive' for it in hub.status_sync().members)") == count)
 
 
 @pytest.fixture
@@ -151,7 +144,7 @@ def test_journal_of_the_previous_release_keeps_its_schedules(deployment: Deploym
 def test_both_versions_manage_the_same_schedules(deployment: Deployment, owner_version: str) -> None:
     first, second = (deployment.old, deployment.new)[:: 1 if owner_version == "old" else -1]
     owner = first("owner")
-    wait_until(lambda: owner("hub.is_owner"))
+    until_sync(lambda: owner("hub.is_owner"))
     callers = [owner, second("other")]
     wait_for_members(owner, 2)
     callers += [deployment.old("client"), deployment.new("client")]
@@ -172,7 +165,7 @@ def test_both_versions_manage_the_same_schedules(deployment: Deployment, owner_v
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_schedules_survive_an_owner_of_the_previous_release(deployment: Deployment, is_killed: bool) -> None:
     first = deployment.new("first")
-    wait_until(lambda: first("hub.is_owner"))
+    until_sync(lambda: first("hub.is_owner"))
     first(CREATE)
     first("[hub.pause_plan_sync('paused'), plan('gone', frequency=100_000), hub.remove_plan_sync('gone')]")
     before = first("plans()")
@@ -180,18 +173,18 @@ def test_schedules_survive_an_owner_of_the_previous_release(deployment: Deployme
     old = deployment.old("old")
     wait_for_members(first, 2)
     deployment.wait_for_runs("often")
-    wait_until(lambda: not first("sum(it.degraded for it in hub.status_sync().members)"))
+    until_sync(lambda: not first("sum(it.degraded for it in hub.status_sync().members)"))
     if is_killed:
         first.process.kill()
     else:
         first.stop()
-    wait_until(lambda: old("hub.is_owner"))
+    until_sync(lambda: old("hub.is_owner"))
     deployment.wait_for_runs("often")
     last = deployment.new("last")
     wait_for_members(old, 2)
     deployment.wait_for_runs("often")
     old.stop()
-    wait_until(lambda: last("hub.is_owner"))
+    until_sync(lambda: last("hub.is_owner"))
     last("plan('once', frequency=100, times=1)")
     deployment.wait_for_runs("often")
     last("hub.remove_plan_sync('often')")

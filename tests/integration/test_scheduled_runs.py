@@ -20,11 +20,6 @@ MINUTE, HOUR, DAY = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
 pytestmark = pytest.mark.anyio
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 def recording_task(runs: list[Any], fails: Callable[[], bool] = lambda: False, **options: Any) -> Any:
     """Return a task that appends its `planned_at` to `runs`, and then raises if `fails()` is true."""
 

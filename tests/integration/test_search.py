@@ -18,11 +18,6 @@ pytestmark = pytest.mark.anyio
 Jobs = dict[str, zhero.Job[Any]]
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @zhero.task(sensitive=["card"])
 async def receipt(order: int, then: str = "", card: str = "gold-card") -> None:
     if then == "hang":

@@ -19,6 +19,7 @@ from zmq.auth.thread import ThreadAuthenticator
 from zmq.utils.monitor import recv_monitor_message
 
 import zhero
+from tests.support.waiting import until
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import KEY_FILE, Keyring, generate, keys_of
 from zhero.codec import frames as wire
@@ -53,12 +54,6 @@ def run_with_timeout(work: Coroutine[Any, Any, None]) -> None:
             await work
 
     asyncio.run(bounded())
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 async def wait_for_drops(target: zhero.Node, reason: str, count: int = 1) -> None:

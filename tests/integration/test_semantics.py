@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -15,6 +14,7 @@ from uuid import UUID
 import pytest
 
 import zhero
+from tests.support.waiting import until
 
 TIMEOUT_S = 20.0
 
@@ -52,15 +52,6 @@ def same_in_a_thread(**params: Any) -> dict[str, Any]:
 @zhero.task(executor="process")
 def same_in_a_process(**params: Any) -> dict[str, Any]:
     return params
-
-
-async def until(condition: Callable[[], bool] | Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while True:
-            now = condition()
-            if now if isinstance(now, bool) else await now:
-                return
-            await asyncio.sleep(0.005)
 
 
 async def lengths(node: zhero.Node) -> dict[str, int]:

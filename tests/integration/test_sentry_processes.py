@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.integration.web_server import environment
+from tests.support.web_server import environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 

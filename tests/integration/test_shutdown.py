@@ -9,12 +9,13 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
+
+from tests.support.waiting import until_sync
 
 TIMEOUT_S = 30
 
@@ -219,20 +220,13 @@ def serving(folder: Path, program: str, *before: str) -> Iterator[subprocess.Pop
         text=True,
     )
     try:
-        until(lambda: "ready" in notes(folder) or process.poll() is not None)
+        until_sync(lambda: "ready" in notes(folder) or process.poll() is not None)
         assert process.poll() is None, process.communicate()
         yield process
     finally:
         if process.poll() is None:
             process.kill()
         process.communicate()
-
-
-def until(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + TIMEOUT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 @pytest.mark.parametrize("kind", SERVES)

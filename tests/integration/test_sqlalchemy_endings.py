@@ -12,7 +12,6 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, cre
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import zhero
-from tests.integration.postgres import postgres, postgres_server  # noqa: F401
 from zhero.sqlalchemy import enqueue_after_commit
 from zhero.testing import TestNode
 

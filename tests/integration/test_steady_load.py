@@ -9,16 +9,12 @@ from collections import Counter
 import pytest
 
 import zhero
+from tests.support.waiting import until
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 30.0
 runs: Counter[int] = Counter()
-
-
-@pytest.fixture
-def anyio_backend():
-    return "asyncio"
 
 
 @pytest.fixture(autouse=True)
@@ -49,12 +45,6 @@ async def stream(node, task, seconds=0.2, data=b""):
 
 def new_node(tmp_path, name):
     return zhero.Node(tasks=[on_loop, in_thread], cluster=tmp_path.name, data_dir=str(tmp_path / name))
-
-
-async def until(condition):
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 @pytest.mark.parametrize("size", [0, 100_000])

@@ -19,11 +19,6 @@ seen: list[object] = []
 pytestmark = pytest.mark.anyio
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @pytest.fixture(autouse=True)
 def reset_seen() -> None:
     seen.clear()

@@ -14,11 +14,6 @@ pytestmark = pytest.mark.anyio
 TIMEOUT_S = 10.0
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 def unlimited(customer: int) -> None: ...
 
 

@@ -13,11 +13,6 @@ pytestmark = pytest.mark.anyio
 seen: list[object] = []
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @pytest.fixture(autouse=True)
 def reset_seen() -> None:
     seen.clear()

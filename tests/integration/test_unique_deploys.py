@@ -12,16 +12,10 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.released import released_zhero
 from zhero.testing import TestNode
 
-from .released import released_zhero
-
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 def first_version(**options: Any) -> Any:

@@ -18,11 +18,6 @@ USER: contextvars.ContextVar[str] = contextvars.ContextVar("user")
 MINUTE = zhero.Backoff(first_ms=60_000, factor=1, jitter=0)
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 class Index:
     """A unique task whose run for the text "old" fails when the test allows it."""
 

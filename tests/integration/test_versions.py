@@ -17,9 +17,8 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.released import released_zhero
 from zhero.errors import NotReached
-
-from .released import released_zhero
 
 CLUSTER = "versions-test"
 TIMEOUT_S = 30.0

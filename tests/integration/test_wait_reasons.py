@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from typing import Annotated, Any
 
 import pytest
 
 import zhero
+from tests.support.waiting import until
 from zhero.errors import ParamsInvalid
 from zhero.views.reasons import WaitReason
 
@@ -17,11 +18,6 @@ CLUSTER = "wait-reasons"
 OPTIONS: dict[str, Any] = {"cluster": CLUSTER, "profile": "fast", "data_dir": "none", "drain_timeout": 0.1}
 
 pytestmark = pytest.mark.anyio
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 async def hang() -> None:
@@ -67,12 +63,6 @@ async def node() -> AsyncIterator[zhero.Node]:
 async def client(node: zhero.Node) -> AsyncIterator[zhero.Client]:
     async with zhero.Client(CLUSTER) as client:
         yield client
-
-
-async def until(check: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(10):
-        while not await check():
-            await asyncio.sleep(0.01)
 
 
 async def reason(hub: zhero.Node | zhero.Client, job: zhero.Job[Any], kind: str) -> WaitReason:

@@ -1,5 +1,4 @@
 """Access to a mounted dashboard under real web servers and behind nginx."""
-# ruff: noqa: F811
 
 import contextlib
 import http.client
@@ -14,8 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.integration.test_django import project  # noqa: F401
-from tests.integration.web_server import TIMEOUT_S, environment, until
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S, environment
 
 pytestmark = pytest.mark.slow
 
@@ -99,7 +98,7 @@ def running(folder, port, command, **variables):
 
     server = subprocess.Popen(command, cwd=folder, env=environment(folder) | variables, start_new_session=True)
     try:
-        until(is_ready)
+        until_sync(is_ready)
         yield
         server.terminate()
         server.wait(TIMEOUT_S)
@@ -134,7 +133,7 @@ def statuses_of_both_workers(port, **options):
         return len(statuses) == 2
 
     with ThreadPoolExecutor(4) as pool:  # concurrent requests, or one worker may accept them all
-        until(lambda: True in list(pool.map(both_have_answered, range(4))))
+        until_sync(lambda: True in list(pool.map(both_have_answered, range(4))))
     return set().union(*statuses.values())
 
 

@@ -18,11 +18,6 @@ CLUSTER = "workflow-view"
 pytestmark = pytest.mark.anyio
 
 
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
 @zhero.task
 async def download(count: int) -> list[int]:
     return list(range(count))

@@ -10,10 +10,9 @@ from zoneinfo import ZoneInfo
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.examples import search_settings
 from zhero.codec.values import decode, encode
 from zhero.errors import ParamsInvalid
-
-from .searching import search_settings
 
 # --- strategies ---------------------------------------------------------------------------------------------------
 

@@ -14,6 +14,8 @@ from unittest.mock import patch
 import pytest
 from hypothesis.stateful import rule
 
+from tests.support.examples import search_settings
+from tests.support.job_machine import LIMITS, JobMachine, comparable_state
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_schedules
 from zhero.core.journal import compaction
@@ -21,9 +23,6 @@ from zhero.core.journal.compaction import Compaction
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.journal import JournalChunk, merge_chunks
-
-from .searching import search_settings
-from .test_jobs_model import LIMITS, JobMachine, comparable_state
 
 MENTIONED_MAX_COUNT = 60
 """The maximum number of jobs that the chunks may mention, with at most 12 live jobs and 2 dead letters."""

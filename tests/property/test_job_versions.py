@@ -8,22 +8,16 @@ from itertools import permutations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.property.searching import search_settings
-from zhero.core.failover.shard_merge import ShardMerge
+from tests.support.examples import search_settings
+from tests.support.shard_logs import DUE_MS, HEADER, merged, new_log
 from zhero.core.jobs.aliases import unpack_aliases
-from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_all, export_schedules
-from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.constraints import UniqueKey
 from zhero.core.schema.entries import Assigned, CheckpointSaved, Done, Due, Put, Replaced, RetryAt, TransferStarted
-from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation
-from zhero.core.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.values import SUCCEEDED, JobState, Outcome, Status
 
-HEADER = Header("t", "any", 0, result_ttl_ms=0)
 JOBS = [JobId(number) for number in range(1, 4)]
-DUE_MS = 10**9
 KINDS = ["enqueue", "replace", "checkpoint", "retry", "finish", "cancel", "transfer", "resubmit", "alias", "supersede"]
 
 changes = st.lists(
@@ -34,22 +28,6 @@ changes = st.lists(
     ),
     max_size=6,
 )
-
-
-def new_log(name: str) -> ShardLog:
-    return ShardLog(Shard("delayed", Incarnation(NodeId(name.encode().ljust(16)), 1, 0), 1, Limits(backups=0)))
-
-
-def merged(name: str, *sources: ShardLog) -> ShardLog:
-    """Return a new shard into which the sources were merged one after the other."""
-    target = new_log(name)
-    for source in sources:
-        merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
-        for chunk in (*export_all(source.shard), export_schedules(source.shard)):
-            merge.add(chunk, 1_000)
-        merge.finish()
-        target.shard.check()
-    return target
 
 
 def original() -> ShardLog:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.property.searching import search_settings
-from tests.unit.core.jobs.test_limiter import max_concurrency, params_for
-from tests.unit.engine_cluster import T, form_cluster
+from tests.support.engine_cluster import T, form_cluster
+from tests.support.examples import search_settings
+from tests.support.limits import max_concurrency, params_for
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Leave, PauseJobs

@@ -7,8 +7,8 @@ from itertools import permutations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.property.searching import search_settings
-from tests.property.test_job_versions import merged, new_log
+from tests.support.examples import search_settings
+from tests.support.shard_logs import merged, new_log
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.constraints import LimitHistory, LimitPause
 from zhero.core.schema.entries import Imported

@@ -8,8 +8,8 @@ from typing import get_args
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from tests.property.searching import search_settings
-from tests.property.test_job_versions import DUE_MS, HEADER, new_log
+from tests.support.examples import search_settings
+from tests.support.shard_logs import DUE_MS, HEADER, new_log
 from zhero.core.failover.shard_merge import ShardMerge
 from zhero.core.failover.workers import requeue_jobs_of
 from zhero.core.jobs.snapshot import export_all, export_schedules

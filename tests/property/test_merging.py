@@ -18,6 +18,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.examples import search_settings
 from zhero.core.dispatch.dispositions import Dispositions
 from zhero.core.dispatch.occurrences import drop_superseded
 from zhero.core.failover.reconcile import merge
@@ -50,8 +51,6 @@ from zhero.core.schema.ids import NO_JOB, JobId, NodeId, occurrence_id
 from zhero.core.schema.members import Incarnation, MemberInfo, MemberState, ShardId
 from zhero.core.schema.records import BroadcastState, Chunk
 from zhero.core.schema.values import SUCCEEDED, Header, JobState, Outcome, Status
-
-from .searching import search_settings
 
 if TYPE_CHECKING:
     from zhero.core.dispatch.waiters import Waiters

@@ -7,6 +7,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.examples import search_settings
 from zhero.core.failover.reconcile import merge
 from zhero.core.failover.schedule_merge import merge_schedules
 from zhero.core.jobs.shard import Shard
@@ -19,8 +20,6 @@ from zhero.core.schema.members import Incarnation
 from zhero.core.schema.records import ScheduleState
 from zhero.core.schema.schedules import CRON_FREQUENCY_MS, TIMESTAMP_NUMBER_MIN
 from zhero.core.schema.versions import Version
-
-from .searching import search_settings
 
 A, B = (Incarnation(NodeId(letter * 16), 1, 0) for letter in (b"a", b"b"))
 DEFINITIONS = [(100, False, ""), (100, True, ""), (5_000, False, ""), *[(CRON_FREQUENCY_MS, False, c) for c in "xy"]]

@@ -14,15 +14,14 @@ from typing import Any
 
 from hypothesis.stateful import rule
 
+from tests.support.examples import search_settings
+from tests.support.job_machine import LIMITS, JobMachine, comparable_state
 from zhero.core.jobs.copy_on_write import Snapshot
 from zhero.core.jobs.shard import Shard
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.validation import is_valid_chunk
-
-from .searching import search_settings
-from .test_jobs_model import LIMITS, JobMachine, comparable_state
 
 CHUNK_BYTES = 60
 """A chunk size that fits one or two jobs."""

@@ -6,7 +6,7 @@ from itertools import combinations_with_replacement, permutations
 
 import pytest
 
-from tests.property.test_job_versions import merged, new_log
+from tests.support.shard_logs import merged, new_log
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Assigned, Done, Put, Replaced, StepCompleted
 from zhero.core.schema.ids import JobId

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.patching import Patch, wrap
 from zhero.codec.schedules import request_call
 from zhero.codec.values import encode
 from zhero.core.dispatch.runtime_scheduler import RuntimeScheduler
@@ -39,8 +40,6 @@ from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
 from zhero.sim.tasks import SimTask
 from zhero.sim.trace import InvariantViolation
-
-from .test_cluster_checkers import Patch, wrap
 
 SECOND_US = 1_000_000
 TASKS = (

@@ -7,12 +7,13 @@ caller or a task, regardless of the engine's internals.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from tests.support.patching import Patch, wrap
 from zhero.core.engine import Engine
 from zhero.core.schema.effects import Caller, Effect, Outbox, Reply, Start
 from zhero.core.schema.ids import JobId
@@ -45,18 +46,7 @@ HEALTHY_SEEDS_COUNT = 6
 CALM = Scenario(nodes=3, hosts=3, profile="fast", calm=True)
 ROUGH = replace(CALM, nodes=4, calm=False, faults={"crash": 6_000})
 
-Patch = Callable[[pytest.MonkeyPatch], None]
 _EVERY = 5
-
-
-def wrap(owner_class: type, name: str, change: Callable[..., Any]) -> Patch:
-    """Return a patch that replaces a method with `change(original, self, *arguments)`."""
-
-    def patch(monkeypatch: pytest.MonkeyPatch) -> None:
-        original = getattr(owner_class, name)
-        monkeypatch.setattr(owner_class, name, lambda self, *args, **kwargs: change(original, self, *args, **kwargs))
-
-    return patch
 
 
 def is_chosen(job: JobId) -> bool:

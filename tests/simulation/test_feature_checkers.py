@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.patching import Patch, wrap
 from zhero.codec.schedules import request_call
 from zhero.core.dispatch.runtime_scheduler import RuntimeScheduler
 from zhero.core.engine import Engine
@@ -23,8 +24,6 @@ from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
 from zhero.sim.tasks import PERIODIC_TASKS
 from zhero.sim.trace import InvariantViolation
-
-from .test_cluster_checkers import Patch, wrap
 
 SEEDS_MAX = 30
 """The number of seeds within which each bug must be detected."""

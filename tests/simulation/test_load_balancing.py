@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, TICK, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import ALL, TICK, Cluster, Peer, T, form_cluster
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.messages import (
     AppendEntries,

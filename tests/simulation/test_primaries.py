@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.journals import A, B, journal_of, shard_with_jobs
+from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
 from zhero.core.failover.takeover import Takeover
 from zhero.sim.environment.disk import SimDisk
 from zhero.sim.scenario import DiskScenario, Scenario

@@ -14,11 +14,6 @@ QUIET = ("--disable-quic", "--no-first-run", "--disable-background-networking", 
 
 
 @pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
-
-
-@pytest.fixture
 def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     monkeypatch.setenv("ZHERO_CLUSTER", "pages")
     cluster = Cluster(tmp_path)

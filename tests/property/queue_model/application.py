@@ -171,7 +171,7 @@ class SteppedNode(TestNode):
         return bool(driver._step_handle or engine.has_more or executor.started or executor.finished or is_journaling)
 
 
-async def until(condition: Any, what: str) -> None:
+async def until_stable(condition: Any, what: str) -> None:
     """Wait until `condition()` has been true for three iterations of the event loop."""
     deadline, streak, polls = time.monotonic() + TIMEOUT_S, 0, 0
     while streak < 3:

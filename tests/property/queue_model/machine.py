@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 import zhero
 
-from .application import ENDINGS, HANDLER, TIMEOUT_S, USER, Run, SteppedNode, build_handler, build_task, until
+from .application import ENDINGS, HANDLER, TIMEOUT_S, USER, Run, SteppedNode, build_handler, build_task, until_stable
 from .reference import LIVE, Definition, Flow, Job, Limit, Queue, Unique
 
 STEP_MS = 10
@@ -291,7 +291,7 @@ class QueueMachine(RuleBasedStateMachine):
                     run.ending.set_result("bug")
             return closing.done()
 
-        await until(is_closed, "the node stops")
+        await until_stable(is_closed, "the node stops")
         await closing
 
     async def restart_node(self) -> None:
@@ -348,7 +348,7 @@ class QueueMachine(RuleBasedStateMachine):
             ended.extend(event for event in self.take_events() if event.id == run.context.job_id)
             return bool(ended)
 
-        await until(has_ended, f"the run of {job} ends")
+        await until_stable(has_ended, f"the run of {job} ends")
 
     async def cancel_job(self, target: Job | Flow, which_id: int) -> None:
         if isinstance(target, Flow):
@@ -393,7 +393,7 @@ class QueueMachine(RuleBasedStateMachine):
 
     async def check_starts(self) -> None:
         """Wait until the node is idle, and apply the runs that have started to the model."""
-        await until(self.is_idle, "the node becomes idle")
+        await until_stable(self.is_idle, "the node becomes idle")
         started, self.started = self.started, []
         for job_id, attempt in started:
             run = self.find_run(job_id, attempt)

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from tests.property.searching import TIMES, search_settings
+from tests.support.examples import TIMES, search_settings
 from zhero.core.schema.values import Run
 from zhero.runtime.execution import prefetch
 from zhero.runtime.execution.executor import Executor

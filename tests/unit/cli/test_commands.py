@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
-import asyncio
 import json
 import re
 from collections.abc import Callable
@@ -13,14 +11,19 @@ from typing import Any
 
 import pytest
 
-from zhero.cli import commands
+from tests.support.commands import (
+    INCARNATION,
+    JOB_ID,
+    MEMBER,
+    STATUS,
+    Capture,
+    job_info,
+    run_command,
+)
 from zhero.cli.main import main
-from zhero.cli.parser import build_parser
-from zhero.client import Client
 from zhero.codec import values as codec
-from zhero.core.schema.history import AskHistory, HistoryReplies
-from zhero.core.schema.ids import NO_JOB, IdSource, JobId, NodeId, format_job_id
-from zhero.core.schema.members import Incarnation, MemberInfo, MemberState
+from zhero.core.schema.ids import NO_JOB, JobId, format_job_id
+from zhero.core.schema.members import Incarnation, MemberState
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
@@ -48,46 +51,8 @@ from zhero.core.schema.requests import (
     StopTask,
 )
 from zhero.core.schema.schedules import CRON_FREQUENCY_MS
-from zhero.core.schema.values import Failure, JobInfo, JobState, Outcome, Status
+from zhero.core.schema.values import Failure, JobState, Outcome, Status
 from zhero.errors import JobFailed
-
-INCARNATION = Incarnation(NodeId(bytes(16)), 1, 0)
-MEMBER = MemberInfo(INCARNATION, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
-JOB_ID = "0123456789abcdef0123456789abcdef"
-
-Capture = pytest.CaptureFixture[str]
-
-
-class FakeClient(Client):
-    """A client that answers each call with a function instead of a node."""
-
-    def __init__(self, node: Callable[[Any], Answer]) -> None:
-        super().__init__("fake")
-        self.calls: list[Call] = []
-        self._answer_to = node
-        self.ids = iter(IdSource(1).take, None)
-
-    async def ask(self, call: Call) -> Answer:
-        if isinstance(call, AskHistory):  # The fake cluster keeps no history.
-            return HistoryReplies([])
-        if isinstance(call, AskHistory):
-            return HistoryReplies([])
-        self.calls.append(call)
-        return self._answer_to(call)
-
-
-def parse(*argv: str) -> argparse.Namespace:
-    return build_parser("0").parse_command(argv)
-
-
-def run_command(node: Callable[[Any], Answer], *argv: str) -> tuple[bool, FakeClient]:
-    args = parse(*argv)
-
-    async def work() -> tuple[bool, FakeClient]:
-        client = FakeClient(node)
-        return await commands.COMMANDS[args.command](client, args), client
-
-    return asyncio.run(work())
 
 
 def accept(call: Enqueue) -> Answer:
@@ -144,20 +109,6 @@ def test_waiting_for_a_broadcast_prints_the_outcome_from_every_member(status: St
             "error": None if is_success else "add failed: ValueError: no",
         }
     }
-
-
-STATUS = ClusterStatus(
-    members=[MemberStatus(MEMBER, True, 8, 2, ["add", "tick"])],
-    queues={"global": 3, "local": 0, "delayed": 1, "processing": 2},
-    dead=4,
-    schedules=[
-        ScheduleInfo("tick", 1000, 7, None, False),
-        ScheduleInfo("tock", 90_000, 1, 1500, False),
-        ScheduleInfo("rest", 90_000, 1, None, True),
-    ],
-    missing=["gone"],
-    uptime_ms=65_000,
-)
 
 
 def test_detailed_status_output_shows_members_queues_and_schedules(capsys: Capture) -> None:
@@ -280,11 +231,6 @@ def test_members_command_shows_member_states_and_names_unreachable_members(capsy
     assert [status["members"][1][key] for key in keys] == ["suspect", True, False, 3, 4, 4, 7, False, 2500]
     run_command(lambda call: cluster_status, "members", "--json")
     assert json.loads(capsys.readouterr().out) == status["members"]
-
-
-def job_info(params: dict[str, Any], state: JobState = JobState.READY, outcome: Outcome | None = None) -> JobInfo:
-    data = codec.encode(params, "params")
-    return JobInfo(JobId(5), "add", "any", state, 0, data, 0, 0, 1, 0, 0, INCARNATION, None, NO_JOB, 0, outcome)
 
 
 def nested(levels: int) -> list[Any]:

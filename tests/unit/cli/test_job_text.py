@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.cli.test_commands import JOB_ID, Capture, job_info, run_command
+from tests.support.commands import JOB_ID, Capture, job_info, run_command
 from zhero.codec import values as codec
 from zhero.core.schema.requests import Answer, Call, FindJob, JobList, JobResult, Refusal, Refused
 from zhero.core.schema.values import JobState, Outcome, Status

@@ -54,11 +54,11 @@ def test_passphrase_gives_different_keys_per_cluster() -> None:
 @pytest.mark.parametrize(
     ("text", "wrong"),
     [
-        (generate(), None),
+        pytest.param(generate(), None, id="generated"),
         (PHRASE, None),
         ("short", "keygen"),
         ("", "keygen"),
-        (generate()[:-1], "complete"),
+        pytest.param(generate()[:-1], "complete", id="truncated"),
         (PREFIX, "complete"),
         ("a, comma is not allowed", "commas"),
         (" a space at its end ", "spaces"),

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, T, form_cluster
+from tests.support.engine_cluster import ALL, T, form_cluster
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.engine_cluster import TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.draining import Draining
 from zhero.core.schema.ids import JobId

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conversations.harness import Node
+from tests.support.conversations import Node
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.requests import Leave, LeaveResult
 from zhero.core.schema.values import TaskSpec

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.local_server import LocalServer
+from tests.support.local_server import LocalServer
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.events import PeerDied
 from zhero.core.schema.requests import AwaitResult, JobResult, Refused

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import FAILURE, ME, START_MS, SUCCESS, Node
+from tests.support.conversations import FAILURE, ME, START_MS, SUCCESS, Node
 from zhero.core.draining import STOP_MS
 from zhero.core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, Limits
 from zhero.core.schema.effects import Emit, Reply, Send, Start, Stop

@@ -13,7 +13,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, form_cluster
+from tests.support.engine_cluster import Cluster, form_cluster
 from zhero.codec import frames as wire
 from zhero.core.schema.requests import AwaitResult, JobResult
 

@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
+from tests.support.restarts import crash, restart
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results
 from zhero.core.journal.writer import JournalWriter
@@ -46,21 +47,6 @@ SLOW_MS = 60_000
 
 def single_node_cluster(run_duration_ms: int | None = 5, *specs: TaskSpec) -> Cluster:
     return form_cluster("a", run_duration_ms=run_duration_ms, disks=True, specs=specs)
-
-
-def crash(cluster: Cluster, *names: str) -> None:
-    """Kill these peers at the same moment."""
-    for name in names:
-        cluster.peers[name].running = False
-
-
-def restart(
-    cluster: Cluster, name: str, *seeds: str, run_duration_ms: int | None = 5, specs: tuple[TaskSpec, ...] = ()
-) -> Peer:
-    peer = cluster.restart(name, *seeds)
-    peer.run_duration_ms = run_duration_ms
-    peer.define(T, ONCE, ALL, *specs)
-    return peer
 
 
 def is_idle(cluster: Cluster) -> bool:

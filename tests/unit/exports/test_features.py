@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.unit.core.dispatch.test_flows import FLOW, enqueue_call, result_of, step
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster, owner_of
+from tests.support.exports import earlier_cluster, export, load, other_than_owner, stored_count
+from tests.support.flows import FLOW, enqueue_call, result_of, step
 from zhero.codec.values import decode, encode
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.exports import CommitRestore
@@ -16,8 +17,6 @@ from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Accepted, Call, Enqueue, PauseJobs
 from zhero.core.schema.values import Disposition, Outcome, Run, Status, TaskSpec
 from zhero.core.schema.workflows import StepInput
-
-from .clusters import earlier_cluster, export, load, other_than_owner, owner_of, stored_count
 
 ELEMENT_COUNT = 40
 SPECS = (FLOW, TaskSpec("split"), TaskSpec("sum"))

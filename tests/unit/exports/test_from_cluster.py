@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
-from tests.unit.core.dispatch.test_flows import FLOW, enqueue_call, step
-from tests.unit.engine_cluster import Cluster, T, form_cluster
-from tests.unit.exports.clusters import asking
+from tests.support.engine_cluster import Cluster, T, form_cluster, owner_of
+from tests.support.exports import asking, export, load, other_than_owner, stored_count
+from tests.support.flows import FLOW, enqueue_call, step
 from zhero.core.api import exports
 from zhero.core.jobs import late_jobs
 from zhero.core.limits import Limits
@@ -20,8 +20,6 @@ from zhero.core.schema.values import JobState, TaskSpec
 from zhero.errors import NotReached
 from zhero.exports.contents import no_progress
 from zhero.exports.from_cluster import contents_of_cluster
-
-from .clusters import export, load, other_than_owner, owner_of, stored_count
 
 CALL = TaskSpec("call")
 

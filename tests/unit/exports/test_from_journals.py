@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.engine_cluster import Peer, T, form_cluster
+from tests.support.engine_cluster import Peer, T, form_cluster, owner_of
+from tests.support.exports import earlier_cluster, export, load, other_than_owner
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.entries import Put
@@ -20,8 +21,6 @@ from zhero.errors import DataDirInvalid
 from zhero.exports.contents import Contents, no_progress
 from zhero.exports.from_journals import merge_journals
 from zhero.runtime.journal.offline import StoredJournal
-
-from .clusters import earlier_cluster, export, load, other_than_owner, owner_of
 
 CALL = TaskSpec("call")
 

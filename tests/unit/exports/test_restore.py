@@ -8,8 +8,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.core.test_recovery import crash, restart
-from tests.unit.engine_cluster import Cluster, form_cluster
+from tests.support.engine_cluster import Cluster, form_cluster, owner_of
+from tests.support.exports import earlier_cluster, export, load, other_than_owner, stored_count
+from tests.support.restarts import crash, restart
 from zhero.codec.restores import encode_part
 from zhero.core.api.restores import STAGED_TTL_MS
 from zhero.core.limits import Limits
@@ -37,8 +38,6 @@ from zhero.core.schema.requests import (
 from zhero.core.schema.values import TaskSpec
 from zhero.errors import QueueFull
 from zhero.exports.contents import Contents
-
-from .clusters import earlier_cluster, export, load, other_than_owner, owner_of, stored_count
 
 COUNT = 30
 DELAY_MS = 20_000

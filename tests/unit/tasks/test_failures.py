@@ -7,14 +7,13 @@ from typing import Any, Literal
 
 import pytest
 
+from tests.support.executor import Harness
 from zhero.core.schema.values import Disposition, RunReport, Status
 from zhero.errors import Discard, Retry, TaskInvalid
 from zhero.runtime.execution.children.imports import find_function
 from zhero.runtime.execution.results import call_task
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.task import Task
-
-from ..runtime.execution.test_executor import Harness
 
 Where = Literal["async", "thread", "process"]
 

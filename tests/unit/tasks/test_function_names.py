@@ -10,14 +10,13 @@ from pathlib import Path
 import pytest
 
 import zhero
+from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from zhero.core.schema.events import FunctionMissing, TaskMixed
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Enqueue, Leave
 from zhero.core.schema.values import TaskSpec
 from zhero.tasks.function_names import function_name
-
-from ..engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 
 SHOP, BLOG = TaskSpec("clean", function="shop:clean"), TaskSpec("clean", function="blog:clean")
 OLD = TaskSpec("clean")

@@ -14,14 +14,13 @@ from unittest import mock
 
 import pytest
 
+from tests.support.fake_hub import FakeHub
 from zhero.codec.values import decode
 from zhero.errors import ParamsInvalid, TaskDuplicate, TaskInvalid
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.loader import load
 from zhero.tasks.running_nodes import running_nodes
 from zhero.tasks.task import Task
-
-from ..hub import FakeHub
 
 
 @pytest.fixture

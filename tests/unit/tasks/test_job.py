@@ -14,6 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.support.fake_hub import FakeHub
 from zhero.codec.values import decode, encode
 from zhero.core.limits import DURATION_MAX_MS, Limits
 from zhero.core.schema.history import AskHistory, HistoryReplies
@@ -56,8 +57,6 @@ from zhero.tasks.decorator import task
 from zhero.tasks.draft import Draft
 from zhero.tasks.job import NO_OPTIONS, Job, build_enqueue, enqueue_all, enqueue_soon
 from zhero.views.outcomes import Outcomes
-
-from ..hub import FakeHub
 
 TIMEOUT_S = 5.0
 
@@ -397,7 +396,7 @@ def test_view_method_returns_the_current_job_state(hub: FakeHub) -> None:
     assert (view.id, view.name, view.state, view.priority) == (format_job_id(JobId(7)), "tick", "ready", 3)
 
 
-@pytest.mark.parametrize("ask", [Job.cancel, Job.view, Job.result], ids=str)
+@pytest.mark.parametrize("ask", [Job.cancel, Job.view, Job.result], ids=lambda method: method.__name__)
 def test_unknown_job_raises_jobnotfound(ask: Callable[[Job[Any]], Awaitable[Any]], hub: FakeHub) -> None:
     refused = Refused(Refusal.UNKNOWN_JOB, format_job_id(JobId(7)))
     hub.answers |= {CancelJob: refused, FindJob: refused, AwaitResult: refused, AskHistory: HistoryReplies([])}

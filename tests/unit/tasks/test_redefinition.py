@@ -7,11 +7,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.fake_hub import FakeHub
 from zhero.tasks.decorator import task
 from zhero.tasks.running_nodes import running_nodes
 from zhero.tasks.task import Task
-
-from ..hub import FakeHub
 
 
 class FakeNode(FakeHub):

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.fake_hub import FakeHub
 from zhero.codec.values import decode
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.values import Header, Run, TaskSpec
@@ -21,8 +22,6 @@ from zhero.runtime.execution.context import RUNNING, RunningJob
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.running_nodes import running_nodes
 from zhero.tasks.task import Task
-
-from ..hub import FakeHub
 
 
 @pytest.fixture

@@ -13,12 +13,11 @@ from typing import Any
 
 import pytest
 
+from tests.support.executor import Harness
 from zhero.codec.values import decode
 from zhero.errors import TaskInvalid
 from zhero.runtime.execution.children.imports import find_function
 from zhero.tasks.decorator import task
-
-from ..runtime.execution.test_executor import Harness
 
 Function = Callable[..., Any]
 

@@ -9,9 +9,9 @@ from typing import Any, cast
 
 import pytest
 
-from tests.unit.cli.test_commands import STATUS, run_command
-from tests.unit.core.failover.test_loss_detection import LOSS, NO_BACKUPS, idle_cluster, lose
-from tests.unit.engine_cluster import Peer
+from tests.support.commands import STATUS, run_command
+from tests.support.engine_cluster import Peer
+from tests.support.losses import LOSS, NO_BACKUPS, idle_cluster, lose
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.requests import Answer, Call, GetStatus
 from zhero.web.metrics import render_metrics

@@ -14,6 +14,7 @@ from wsgiref.util import setup_testing_defaults
 
 import pytest
 
+from tests.support.conversations import Node
 from zhero.codec.values import encode
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Answer, Call
@@ -25,8 +26,6 @@ from zhero.web.gateways import asgi
 from zhero.web.server import CONNECTIONS_MAX_COUNT, HEAD_MAX_BYTES, DashboardServer
 from zhero.web.site import Dashboard
 from zhero.web.truncation import ITEMS_MAX_COUNT, truncate
-
-from ...conversations.harness import Node
 
 MAIL = TaskSpec("mail", sensitive=("token",))
 EVIL = "<img src=x onerror=alert(1)>\u202e"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.core.jobs import queue
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.requests import CancelJob, GetStats, Stats

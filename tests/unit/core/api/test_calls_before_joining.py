@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, T
+from tests.support.engine_cluster import Cluster, T
 from zhero.core.limits import Limits
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS

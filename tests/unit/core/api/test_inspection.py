@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import FAILURE, ME, START_MS, SUCCESS, Node
+from tests.support.conversations import FAILURE, ME, START_MS, SUCCESS, Node
 from zhero.core.api.listing import SCAN_COUNT
 from zhero.core.api.minutes import MINUTES_COUNT
 from zhero.core.limits import Limits

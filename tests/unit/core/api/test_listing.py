@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import CountJobs, JobCounts, JobList, Leave, ListJobs
 

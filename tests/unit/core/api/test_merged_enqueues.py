@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.api import routing
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import UniqueRule

@@ -6,8 +6,8 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
-from tests.unit.pods import backups_of
+from tests.support.engine_cluster import form_cluster
+from tests.support.pods import backups_of
 from zhero.core.schema.requests import AwaitResult, JobResult, Leave
 
 

@@ -6,11 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import Node
-from tests.unit.core.jobs.test_limiter import cluster_with, max_concurrency, params_for
-from tests.unit.core.jobs.test_limiter_order import all_started, run_jobs
-from tests.unit.core.test_recovery import crash, restart
-from tests.unit.engine_cluster import form_cluster
+from tests.support.conversations import Node
+from tests.support.engine_cluster import form_cluster
+from tests.support.limits import all_started, cluster_with, max_concurrency, params_for, run_jobs
+from tests.support.restarts import crash, restart
 from zhero.core.journal import writer
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.requests import Enqueue

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.core.schema.requests import ActionResult, CancelJob
 
 

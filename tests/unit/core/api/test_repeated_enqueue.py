@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.engine_cluster import T, form_cluster
-from tests.unit.pods import job_count
+from tests.support.engine_cluster import T, form_cluster
+from tests.support.pods import job_count
 from zhero.core.schema.ids import NO_JOB, JobId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import IN_DOUBT, Accepted, Enqueue, NewStep

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.core.schema.requests import ActionResult, PauseJobs
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.codec.schedules import decode_request, request_call
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch.calendar import no_cron_times

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
 from zhero.core.membership import member_list
 from zhero.core.schema.events import TaskMixed
 from zhero.core.schema.gossip import GetTaskTable

@@ -6,11 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import Node
-from tests.unit.core.jobs.test_limiter import WORKS_MS, max_concurrency, max_starts_within, params_for
-from tests.unit.core.jobs.test_limiter_order import all_started, run_jobs
-from tests.unit.core.test_recovery import crash, restart
-from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.conversations import Node
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.limits import WORKS_MS, all_started, max_concurrency, max_starts_within, params_for, run_jobs
+from tests.support.restarts import crash, restart
 from zhero.core.api import transfers
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId

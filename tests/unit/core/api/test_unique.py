@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import FAILURE, Node
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.conversations import FAILURE, Node
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.unique_jobs import enqueue_one, params
 from zhero.codec.matching import matches, unique_key
-from zhero.codec.values import encode
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.events import JobMerged
 from zhero.core.schema.ids import JobId, format_job_id
@@ -20,19 +20,6 @@ from zhero.core.schema.values import Disposition, TaskSpec
 KEEP = TaskSpec("keep", result_ttl_ms=3_600_000, unique=UniqueRule(("customer",)))
 RAISE = TaskSpec("raise", unique=UniqueRule(("customer",), "raise"))
 PER = TaskSpec("per", result_ttl_ms=0, unique=UniqueRule(("customer",), per_ms=60_000))
-
-
-def params(**arguments: object) -> bytes:
-    return encode(arguments, "params")
-
-
-def enqueue_one(node: Node, task: str, delay_ms: int = 0, **arguments: object) -> tuple[JobId, bool]:
-    """Enqueue a job. Return the id of the resulting job, and whether that job already existed."""
-    job = node.new_id()
-    answer = node.ask(Enqueue(task, [(job, params(**arguments))], delay_ms=delay_ms))
-    assert isinstance(answer, Accepted), answer
-    assert answer.existed is (answer.jobs != [job])
-    return answer.jobs[0], answer.existed
 
 
 def params_of(node: Node, job: JobId) -> bytes:

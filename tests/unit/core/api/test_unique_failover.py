@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from zhero.codec.values import decode, encode
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.requests import Accepted, Enqueue, Leave

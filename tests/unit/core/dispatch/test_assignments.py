@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import T, form_cluster
+from tests.support.engine_cluster import T, form_cluster
 from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.limits import PROFILES, STUCK_AFTER_MS, Limits
 from zhero.core.membership.membership import Membership

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import Node
-from tests.unit.engine_cluster import Cluster
+from tests.support.conversations import Node
+from tests.support.engine_cluster import Cluster
 from zhero.core.dispatch.calendar import CLOCK_MARGIN_MS, CLOCK_ROLLBACK_MAX_MS
 from zhero.core.schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
 from zhero.core.schema.ids import occurrence_id

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conversations.harness import Node
+from tests.support.conversations import Node
 from zhero.core.schema.values import Disposition, TaskSpec
 
 MAIL, SMS = TaskSpec("mail"), TaskSpec("sms")

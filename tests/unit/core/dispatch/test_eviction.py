@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.core.dispatch.test_flows import FLOW, enqueue_call, owner_of, result_of, step
-from tests.unit.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster, owner_of
+from tests.support.flows import FLOW, enqueue_call, result_of, step
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch import flows
 from zhero.core.dispatch.flows import WINDOW_BYTES

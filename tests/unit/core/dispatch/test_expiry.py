@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.core.dispatch.expiry import EXPIRED_PER_ITERATION
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.requests import AwaitResult, GetStats, GetStatus, Leave, PauseJobs, RetryDeadLetter

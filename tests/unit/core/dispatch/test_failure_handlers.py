@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.codec.values import decode, encode
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits

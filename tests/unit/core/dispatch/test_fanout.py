@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import FAILURE, ME, SUCCESS, Node
-from tests.unit.engine_cluster import ALL, Cluster, Peer, T, form_cluster
+from tests.support.conversations import FAILURE, ME, SUCCESS, Node
+from tests.support.engine_cluster import ALL, Cluster, Peer, T, form_cluster
 from zhero.core.dispatch.fanout import FanOut
 from zhero.core.limits import Limits
 from zhero.core.membership.member_list import MemberList

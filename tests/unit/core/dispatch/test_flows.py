@@ -6,21 +6,20 @@ from typing import Any
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import form_cluster, owner_of
+from tests.support.flows import FLOW, enqueue_call, result_of, step
 from zhero.codec.records import packer
 from zhero.codec.splicing import VALUES
 from zhero.codec.values import decode, encode
 from zhero.core.dispatch.flows import STEPS_PER_ITERATION
 from zhero.core.limits import FRAME_MAX_BYTES
-from zhero.core.schema.ids import NO_JOB, JobId, step_id
+from zhero.core.schema.ids import NO_JOB, step_id
 from zhero.core.schema.messages import AppendEntries
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
     AwaitResult,
     CancelJob,
-    Enqueue,
-    JobResult,
     NewStep,
     Refusal,
     Refused,
@@ -28,27 +27,6 @@ from zhero.core.schema.requests import (
 )
 from zhero.core.schema.values import Disposition, JobState, Outcome, Run, Status, TaskSpec
 from zhero.core.schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
-
-FLOW = TaskSpec(WORKFLOW_TASK, result_ttl_ms=3_600_000)
-
-
-def step(number: int, *needs: int, task: str = "t", **fields: Any) -> NewStep:
-    return NewStep(task, encode({}, "params"), StepSpec(NO_JOB, number, needs, **fields))
-
-
-def enqueue_call(cluster: Cluster, *steps: NewStep, **fields: Any) -> tuple[JobId, Enqueue]:
-    flow = cluster.new_id()
-    return flow, Enqueue(WORKFLOW_TASK, [(flow, encode({"flow": "f"}, "params"))], steps=[*steps], **fields)
-
-
-def owner_of(cluster: Cluster) -> Peer:
-    return next(peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
-
-
-def result_of(peer: Peer, flow: JobId) -> Outcome:
-    answer = peer.ask_and_wait(AwaitResult(flow), 120_000)
-    assert isinstance(answer, JobResult), answer
-    return answer.outcome
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from zhero.codec.values import decode, encode
 from zhero.core.schema.ids import NO_JOB, JobId
 from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, JobResult, Leave, NewStep

@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
-from tests.conversations.harness import Node
-from tests.unit.core.jobs.test_limiter import params_for
-from tests.unit.core.test_recovery import crash, restart
-from tests.unit.engine_cluster import Cluster, form_cluster
+from tests.support.conversations import Node
+from tests.support.engine_cluster import Cluster, form_cluster
+from tests.support.limits import params_for
+from tests.support.restarts import crash, restart
 from zhero.codec.values import encode
 from zhero.core.dispatch.limit_pauses import limits_to_pause
 from zhero.core.journal import writer

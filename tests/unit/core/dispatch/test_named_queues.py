@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, Cluster, T
+from tests.support.engine_cluster import ALL, Cluster, T
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.events import QueueUnserved
 from zhero.core.schema.messages import AssignJobs, NoWork, ReturnJobs, WindowUpdate

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.codec.values import encode
 from zhero.core.limits import Limits
 from zhero.core.schema.gossip import OLDEST_PROTOCOL

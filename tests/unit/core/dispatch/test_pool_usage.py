@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, T
+from tests.support.engine_cluster import Cluster, T
 from zhero.core.dispatch.pool_usage import PoolUsage
 
 QUEUES = {"default": 2, "video": 1}

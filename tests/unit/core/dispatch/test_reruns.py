@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.entries import CheckpointSaved

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.conversations.harness import FAILURE, Node
-from tests.unit.engine_cluster import Peer, T, form_cluster
+from tests.support.conversations import FAILURE, Node
+from tests.support.engine_cluster import Peer, T, form_cluster
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import FindJob, JobList
 from zhero.core.schema.values import Disposition, Progress

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import ME, START_MS, Node
+from tests.support.conversations import ME, START_MS, Node
 from zhero.core.dispatch.scheduler import DUE_MAX_COUNT
 from zhero.core.schema.effects import Reply
 from zhero.core.schema.events import TaskScheduled, TaskUnscheduled

@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from tests.unit.core.replication.test_primary import backup_of, cluster_with_slotless_primary
-from tests.unit.core.test_recovery import crash, restart
-from tests.unit.engine_cluster import WRITE_DURATION_MS, Peer
+from tests.support.engine_cluster import WRITE_DURATION_MS, Peer
+from tests.support.replication import backup_of, cluster_with_slotless_primary
+from tests.support.restarts import crash, restart
 from zhero.core.schema.effects import Send, Start
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import ONCE, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import ONCE, Cluster, Peer, T, form_cluster
 from zhero.core.limits import JOIN_TIMEOUT_MS, Limits
 from zhero.core.schema.events import AtMostOnceJobsHeld
 from zhero.core.schema.ids import JobId

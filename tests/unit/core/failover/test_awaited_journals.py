@@ -1,6 +1,6 @@
 """The founder of a cluster holds back ordered jobs while other local journals may have older jobs."""
 
-from tests.unit.engine_cluster import Cluster, T
+from tests.support.engine_cluster import Cluster, T
 from zhero.core.failover.awaited_journals import WAIT_MAX_MS
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.requests import Leave

@@ -7,8 +7,8 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer
-from tests.unit.pods import add_node, backups_of, job_count, settle
+from tests.support.engine_cluster import Cluster, Peer
+from tests.support.pods import add_node, backups_of, job_count, settle
 from zhero.core.failover.durable_owner import FULL_DISK_WAIT_MS
 from zhero.core.limits import SUCCESSOR_WAIT_MS, Limits
 from zhero.core.schema.events import AwaitingSuccessor, JobsLeftBehind, OwnerChanged

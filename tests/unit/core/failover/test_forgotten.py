@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.core.failover.test_shard_merge import SPECS, live_jobs, prepared, replace_node
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.merging import SPECS, live_jobs, prepared, replace_node
 from zhero.core.failover import placement
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.failover.owner import SUPERSEDE_AFTER_MS
 from zhero.core.replication.roles import Role
 from zhero.core.schema.members import ShardId

@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from tests.unit.engine_cluster import TICK, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.components import Components
 from zhero.core.draining import Draining
 from zhero.core.jobs import snapshot

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from tests.unit.engine_cluster import ONCE, Cluster, Peer, form_cluster
+from tests.support.engine_cluster import ONCE, Cluster, Peer, form_cluster
 from zhero.core.failover.in_doubt import HANDOFF_WAIT_MS, InDoubtJobs
 from zhero.core.limits import Limits
 from zhero.core.membership.member_list import MemberList

@@ -8,7 +8,8 @@ from itertools import permutations
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, T
+from tests.support.losses import DEAD, LOSS, NO_BACKUPS, idle_cluster, lose
 from zhero.core import components
 from zhero.core.failover import loss_detection
 from zhero.core.limits import LOSS_TTL_MS, LOSSES_MAX_COUNT, Limits
@@ -17,22 +18,12 @@ from zhero.core.membership.membership import Membership
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.events import PeerDied, ShardLost
 from zhero.core.schema.gossip import Heartbeat
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.losses import ShardLoss
-from zhero.core.schema.members import Incarnation, ShardId
+from zhero.core.schema.members import ShardId
 from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import ClusterStatus, GetStats, GetStatus, Leave, Stats
 from zhero.views.log import format_event
 
-NO_BACKUPS = Limits(backups=0)
 HOUR_MS = 3_600_000
-DEAD = Incarnation(NodeId(bytes(16)), 1, 0)
-LOSS = ShardLoss(ShardId("own", DEAD, 1), DEAD, "web-1", 3, 1_000, awaits_journal=False)
-
-
-def idle_cluster(names: str, limits: Limits | None = None, *, disks: bool = False) -> Cluster:
-    """Return a cluster in which no job starts."""
-    return form_cluster(*names, slots=0, limits=limits, disks=disks)
 
 
 def reports(cluster: Cluster) -> list[tuple[str, str, int | None]]:
@@ -44,13 +35,6 @@ def shown_by(peer: Peer) -> list[str]:
     status = peer.ask_and_wait(GetStatus())
     assert isinstance(status, ClusterStatus)
     return [loss.name for loss in status.losses]
-
-
-def lose(cluster: Cluster, name: str, count: int = 3) -> None:
-    cluster.peers[name].put("t", count)
-    cluster.run(1_000)
-    cluster.kill(name)
-    cluster.run(20_000)
 
 
 def test_one_node_reports_a_shard_without_a_replica() -> None:

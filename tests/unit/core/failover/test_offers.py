@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.draining import Draining
 from zhero.core.limits import Limits
 from zhero.core.schema.messages import HandoffChunk, ShardMoved

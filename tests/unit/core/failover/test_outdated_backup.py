@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
-from tests.unit.engine_cluster import TICK, form_cluster
+from tests.support.engine_cluster import TICK, form_cluster
 from zhero.core.schema.events import TakeoverCompleted
 from zhero.core.schema.messages import BackupList
 

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import TICK, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
 from zhero.core.failover.owner import Ownership
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import PROFILES, Limits

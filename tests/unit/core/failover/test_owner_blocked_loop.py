@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine_cluster import TICK, Cluster, Peer, form_cluster
+from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
 from zhero.core.draining import DEADLINE_EXTENSION_MS
 from zhero.core.failover.owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS
 from zhero.core.failover.takeover import Takeover

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.engine_cluster import ALL
+from tests.support.engine_cluster import ALL
 from zhero.core.failover.reconcile import merge
 from zhero.core.failover.schedule_merge import merge_schedules
 from zhero.core.jobs.shard import Shard

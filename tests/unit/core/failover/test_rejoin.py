@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.core.schema.gossip import MemberUpdate, MemberUpdates
 from zhero.core.schema.members import MemberState
 from zhero.core.schema.messages import Frame, ShardMoved

@@ -7,8 +7,9 @@ from random import Random
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
-from tests.unit.journals import A, B, journal_of, shard_with_jobs
+from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
+from tests.support.restarts import crash
 from zhero.core.failover.rejoin import Rejoin
 from zhero.core.failover.returns import ReturnedShards
 from zhero.core.failover.takeover import RETURN_TIMEOUT_MS, Takeover
@@ -33,11 +34,6 @@ def start(cluster: Cluster, name: str, *seeds: str, disk: SimDisk | None = None,
     peer.run_duration_ms = works_ms
     peer.define(T, ONCE, ALL)
     return peer
-
-
-def crash(cluster: Cluster, *names: str) -> None:
-    for name in names:
-        cluster.peers[name].running = False
 
 
 def restart_with_truncated_journal() -> tuple[Cluster, Peer, Peer, list[JobId]]:

@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from tests.unit.core.test_recovery import restart
-from tests.unit.engine_cluster import ONCE, TICK, T, form_cluster
+from tests.support.engine_cluster import ONCE, TICK, T, form_cluster
+from tests.support.restarts import restart
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard
 from zhero.core.schema.entries import Put

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.engine_cluster import TICK, Cluster, Peer, form_cluster
+from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
 from zhero.core.schema.requests import ActionResult, StartTask, StopTask
 from zhero.core.schema.values import TaskSpec
 

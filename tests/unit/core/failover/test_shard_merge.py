@@ -7,11 +7,11 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.merging import MAIL, SPECS, live_jobs, prepared, replace_node
 from zhero.codec.values import encode
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
-from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.events import OwnerChanged
 from zhero.core.schema.messages import HandoffChunk
 from zhero.core.schema.requests import (
@@ -20,39 +20,18 @@ from zhero.core.schema.requests import (
     AwaitResult,
     CancelJob,
     Enqueue,
-    Leave,
     Refusal,
     Refused,
     StopTask,
 )
 from zhero.core.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
 
-MAIL = TaskSpec("mail", result_ttl_ms=0)
-INDEX = TaskSpec("index", unique=UniqueRule(("page",), "replace"))
-SPECS = (MAIL, INDEX)
 TOMBSTONES_EXPIRED_MS = 70_000
 SMALL_STEPS = Limits(at_once_count=4, chunk_bytes=128)
 
 
-def prepared(peer: Peer, run_duration_ms: int = 5) -> Peer:
-    peer.run_duration_ms = run_duration_ms
-    peer.define(*SPECS)
-    return peer
-
-
 def owner_first(cluster: Cluster) -> list[Peer]:
     return sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
-
-
-def replace_node(cluster: Cluster, old: Peer, name: str, *specs: TaskSpec) -> Peer:
-    """Start a node with an empty disk, and let `old` hand everything over to it."""
-    new = prepared(cluster.start(name, old.name, has_disk=True))
-    new.define(*SPECS, *specs)
-    cluster.run(3_000)
-    old.ask_and_wait(Leave(5_000), 10_000)
-    cluster.kill(old.name)
-    cluster.run(3_000)
-    return new
 
 
 def restart_without_workers(cluster: Cluster, name: str, *seeds: str, wait_ms: int = 10_000) -> Peer:
@@ -67,10 +46,6 @@ def start_workers(cluster: Cluster, *peers: Peer) -> None:
     for peer in peers:
         peer.do(partial(peer.engine.set_capacity, 4))
     cluster.run(5_000)
-
-
-def live_jobs(*peers: Peer) -> int:
-    return sum(peer.engine.shards.jobs_count for peer in peers)
 
 
 @pytest.mark.parametrize("limits", [None, SMALL_STEPS], ids=["at once", "in chunks"])

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.messages import HandoffAccepted, HandoffChunk

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import ALL, ONCE, TICK, Cluster, Peer, T, form_cluster
 from zhero.core.limits import Limits
 from zhero.core.schema.events import JobFinished, OwnerChanged, TakeoverCompleted
 from zhero.core.schema.ids import JobId, child_job_id

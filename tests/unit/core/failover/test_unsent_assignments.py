@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.codec import values as codec
 from zhero.core.limits import LARGE_BYTES
 from zhero.core.schema.requests import Leave

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster
-from tests.unit.pods import add_node, job_count, settle
+from tests.support.engine_cluster import Cluster
+from tests.support.pods import add_node, job_count, settle
 from zhero.core.limits import Limits
 from zhero.core.schema.events import OwnerChanged
 from zhero.core.schema.requests import Leave

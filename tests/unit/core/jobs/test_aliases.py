@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from tests.conversations.harness import Node
+from tests.support.conversations import Node
+from tests.support.unique_jobs import enqueue_one, params
 from zhero.core.jobs.aliases import AliasIndex, unpack_aliases
 from zhero.core.limits import ALIASES_MAX_COUNT
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Accepted, AwaitResult, Enqueue, JobResult, Refused
 from zhero.core.schema.values import TaskSpec
-
-from ..api.test_unique import enqueue_one, params
 
 REPLACE = TaskSpec("replace", unique=UniqueRule(("customer",), "replace"))
 

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from tests.conversations.harness import Node
-from tests.unit.core.test_recovery import crash, restart
-from tests.unit.engine_cluster import Cluster, StartedRun, T, form_cluster
+from tests.support.conversations import Node
+from tests.support.engine_cluster import Cluster, T, form_cluster
+from tests.support.limits import cluster_with, max_concurrency, max_starts_within, params_for
+from tests.support.restarts import crash, restart
 from zhero.codec.values import encode
 from zhero.core.journal import writer
 from zhero.core.schema.constraints import LimitSpec
@@ -22,29 +22,6 @@ from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Cluste
 from zhero.core.schema.values import Disposition, Outcome, RunReport, Status, TaskSpec
 
 THREE = TaskSpec("three", limits=(LimitSpec("three()", running=3),))
-WORKS_MS = 20
-
-
-def cluster_with(*specs: TaskSpec, names: str = "abc", works_ms: int = WORKS_MS) -> Cluster:
-    cluster = form_cluster(*names, run_duration_ms=works_ms)
-    for peer in cluster.peers.values():
-        peer.define(T, *specs)
-    cluster.run(1_000)
-    return cluster
-
-
-def params_for(customer: int) -> bytes:
-    return encode({"customer": customer}, "params")
-
-
-def max_concurrency(started: Iterable[StartedRun], works_ms: int = WORKS_MS) -> int:
-    """Return the largest number of these runs that were in progress at the same time."""
-    running = maximum = 0
-    changes = [change for item in started for change in ((item.at_ms, 1), (item.at_ms + works_ms, -1))]
-    for _, change in sorted(changes):
-        running += change
-        maximum = max(maximum, running)
-    return maximum
 
 
 def test_concurrency_limit_is_cluster_wide() -> None:
@@ -231,12 +208,6 @@ def test_ordered_jobs_keep_their_order_when_members_die() -> None:
 
 
 # --- rate limits ------------------------------------------------------------------------------------------------------
-
-
-def max_starts_within(started: Iterable[StartedRun], window_ms: int) -> int:
-    """Return the largest number of these runs that started within any window of the given length."""
-    start_times = sorted(item.at_ms for item in started)
-    return max(sum(at_ms <= item < at_ms + window_ms for item in start_times) for at_ms in start_times)
 
 
 def test_rate_limit_spreads_jobs_over_time_and_is_never_exceeded() -> None:

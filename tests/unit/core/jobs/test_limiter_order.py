@@ -6,13 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.conversations.harness import Node
-from tests.unit.core.jobs.test_limiter import cluster_with, params_for
+from tests.support.conversations import Node
+from tests.support.limits import all_started, cluster_with, params_for, run_jobs
 from zhero.codec.values import encode
 from zhero.core.jobs.ready import LOWER_PRIORITY_EVERY
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.effects import Start
-from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ActionResult, CancelJob, Enqueue, Leave, PauseJobs
 from zhero.core.schema.values import Disposition, TaskSpec
 
@@ -20,19 +18,6 @@ ONE = LimitSpec("shared", running=1)
 SHARED_LIMITS = [ONE, LimitSpec("shared", running=3), LimitSpec("shared", starts=10, per_ms=1_000)]
 ACCOUNT = LimitSpec("account", 1, "customer", in_order=True)
 PAYMENTS = TaskSpec("pay_in", limits=(ACCOUNT,)), TaskSpec("pay_out", limits=(ACCOUNT,))
-
-
-def all_started(node: Node) -> list[JobId]:
-    return [run.job for effect in node.all_effects if isinstance(effect, Start) for run in effect.runs]
-
-
-def run_jobs(node: Node, count: int, first: int = 0) -> list[JobId]:
-    """Finish jobs one by one in the order of their starts, and return them. `first` starts are skipped."""
-    for position in range(first, first + count):
-        if len(all_started(node)) == position:
-            node.tick_until_due()
-        node.finished(all_started(node)[position])
-    return all_started(node)[first : first + count]
 
 
 @pytest.mark.parametrize("capacity", [1, 8])

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.conversations.harness import FAILURE, Node
-from tests.unit.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.conversations import FAILURE, Node
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.core.limits import CHECKPOINT_MAX_BYTES
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import ActionResult, PeerRequest, Refused, SaveCheckpoint

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
-from tests.unit.journals import HEADER, A, shard_with_jobs
+from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.support.journal_contents import HEADER, A, shard_with_jobs
 from zhero.core.journal.compaction import Compaction
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard

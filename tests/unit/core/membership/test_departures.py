@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from tests.unit.engine_cluster import ALL, ONCE, T, form_cluster
+from tests.support.engine_cluster import ALL, ONCE, T, form_cluster
 from zhero.core.schema.events import PeerDied, PeerLeft
 from zhero.core.schema.requests import Leave
 

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, T
+from tests.support.engine_cluster import Cluster, Peer, T
 from zhero.core.limits import JOIN_TIMEOUT_MS, SOLO_AFTER_MS, Limits
 from zhero.core.membership.founding import UNRESOLVED
 from zhero.core.membership.joining import ABSENT_SEED_RETRY_MS

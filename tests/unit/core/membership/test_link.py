@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from tests.unit.engine_cluster import Cluster
+from tests.support.engine_cluster import Cluster
 from zhero.core.limits import LINK_FRAME_BYTES, PROFILES
 from zhero.core.membership.link import ACK_DELAY_MS, FAST_RESEND_DIVISOR, RESEND_MAX_FACTOR, Link
 from zhero.core.schema.effects import Outbox, Send

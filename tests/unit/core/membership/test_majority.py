@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.unit.engine_cluster import TICK, Cluster, Peer, form_cluster
+from tests.support.engine_cluster import TICK, Cluster, Peer, form_cluster
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.membership.majority import DEAD_VOTER_RETENTION_MS, Majority
 from zhero.core.membership.member_list import MemberList

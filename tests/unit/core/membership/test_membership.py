@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.limits import MEMBER_TEXT_MAX_LENGTH, NUMBER_MAX, PROFILES, SOLO_AFTER_MS, Limits
 from zhero.core.schema.events import (
     DeathCause,

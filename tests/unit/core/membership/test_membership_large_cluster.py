@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.limits import PROFILES, SOLO_AFTER_MS
 from zhero.core.membership.founding import BOOTSTRAP_DELAY_MS
 from zhero.core.membership.member_list import HEARTBEATS_PER_INTERVAL_COUNT, LARGE_CLUSTER_COUNT, heartbeat_scale

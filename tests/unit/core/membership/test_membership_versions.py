@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.core.membership import membership
 from zhero.core.schema.events import PeerOutdated
 from zhero.core.schema.gossip import OLDEST_PROTOCOL

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conversations.harness import Node
-from tests.unit.engine_cluster import Cluster, T, form_cluster
+from tests.support.conversations import Node
+from tests.support.engine_cluster import Cluster, T, form_cluster
 from zhero.codec.matching import matches
 from zhero.codec.values import encode
 from zhero.core.api.tasks import REMIND_MS

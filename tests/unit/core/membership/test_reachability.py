@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer
+from tests.support.engine_cluster import Cluster, Peer
 from zhero.core.limits import JOIN_TIMEOUT_MS, Limits
 from zhero.core.schema.events import PeerUnreachable
 from zhero.core.schema.requests import ClusterStatus, GetStats, GetStatus, Stats

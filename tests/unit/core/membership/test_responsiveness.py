@@ -1,6 +1,6 @@
 """A member that sends heartbeats but answers no requests is reported; a blocked event loop is not."""
 
-from tests.unit.engine_cluster import Cluster
+from tests.support.engine_cluster import Cluster
 from zhero.core.schema.events import PeerUnresponsive
 from zhero.core.schema.values import TaskSpec
 

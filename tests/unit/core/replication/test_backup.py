@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.schema.entries import Assigned, Done, Due, Entry, Put, RetryAt, ScheduleStopped, Unassigned
 from zhero.core.schema.events import PeerMisbehaved
 from zhero.core.schema.ids import JobId, NodeId

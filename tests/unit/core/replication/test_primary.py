@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.engine_cluster import TICK, Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import TICK, Cluster, T, form_cluster
+from tests.support.replication import backup_names, backup_of, cluster_with_slotless_primary
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import Done, Put
 from zhero.core.schema.events import Degraded, PeerDied
@@ -30,19 +31,6 @@ from zhero.core.schema.requests import (
 from zhero.core.schema.values import JobState, TaskSpec
 
 
-def backup_names(peer: Peer) -> list[str]:
-    """Return the names of the members that have an in-sync replica of the peer's own shard."""
-    names = {item.incarnation: item.name for item in peer.cluster.peers.values()}
-    return sorted(
-        names[incarnation] for incarnation, item in peer.engine.shards.own.backups.items() if item.acked_index >= 0
-    )
-
-
-def backup_of(cluster: Cluster, peer: Peer) -> Peer:
-    (name,) = backup_names(peer)
-    return cluster.peers[name]
-
-
 def test_job_is_accepted_and_started_only_after_replication() -> None:
     cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
@@ -56,15 +44,6 @@ def test_job_is_accepted_and_started_only_after_replication() -> None:
     cluster.run(2)
     (started,) = cluster.runs_of([job])
     assert started.run.attempt == 1
-
-
-def cluster_with_slotless_primary(*names: str, **options: Any) -> tuple[Cluster, Peer, Peer]:
-    """Form a cluster whose first node has no slots, and return the cluster and its first two nodes."""
-    cluster = form_cluster(*names, **options)
-    a, b, *_ = cluster.peers.values()
-    a.do(partial(a.engine.set_capacity, 0))
-    cluster.run(1_000)
-    return cluster, a, b
 
 
 def test_backup_node_can_start_jobs_before_the_primary_receives_its_ack() -> None:

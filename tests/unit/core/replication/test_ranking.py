@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.engine_cluster import Cluster, Peer, T
-from tests.unit.pods import add_node, backups_of, job_count, settle
+from tests.support.engine_cluster import Cluster, Peer, T
+from tests.support.pods import add_node, backups_of, job_count, settle
 from zhero.core.limits import Limits
 from zhero.core.replication.ranking import AVOID_MS, SILENT_MS, STALLED_MS
 from zhero.core.schema.events import PeerDied

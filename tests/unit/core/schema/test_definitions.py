@@ -7,7 +7,7 @@ import runpy
 import pytest
 
 import zhero
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.codec.values import encode
 from zhero.core.schema.definitions import Definition, parse_definition
 from zhero.core.schema.events import TaskMixed

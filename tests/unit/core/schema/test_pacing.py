@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.core.schema.entries import Put
 from zhero.core.schema.messages import AppendEntries, AssignJobs
 from zhero.core.schema.pacing import BATCH_MS, GAP_MS, PAUSE_MS

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from tests.unit.engine_cluster import form_cluster
+from tests.support.engine_cluster import form_cluster
 from zhero.core.engine import Engine
 from zhero.core.failover.placement import Placement
 from zhero.core.schema.messages import AppendEntries, AssignJobs, ReplicaAck, RunsFinished

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.engine_cluster import ALL, ONCE, TICK, T, form_cluster
+from tests.support.engine_cluster import ALL, ONCE, TICK, T, form_cluster
 from zhero.codec import frames as wire
 from zhero.core.failover.workers import adopt_reported
 from zhero.core.jobs.shard import Shard

@@ -7,18 +7,20 @@ import logging
 import os
 import random
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Self
+from typing import Any
 
 import pytest
 
-from zhero.codec.values import decode, encode
+from tests.support.executor import TIMEOUT_S, Function, Harness, nothing, task
+from tests.support.waiting import until
+from zhero.codec.values import decode
 from zhero.core.schema.ids import JobId, format_job_id
-from zhero.core.schema.values import SUCCEEDED, Disposition, Header, Run, RunReport, Status
+from zhero.core.schema.values import SUCCEEDED, Disposition, RunReport, Status
 from zhero.errors import Discard, NotRunning, Retry, Snooze
 from zhero.runtime.execution import executor as executor_module
 from zhero.runtime.execution.backoff import Backoff
@@ -27,87 +29,6 @@ from zhero.runtime.execution.executor import Executor
 from zhero.runtime.execution.failures import TRACEBACK_MAX_BYTES
 from zhero.runtime.execution.handlers import Handler
 from zhero.runtime.execution.results import delay_to_ms
-
-TIMEOUT_S = 10.0
-Function = Callable[[dict[str, Any]], Any]
-
-
-def task(
-    name: str, call: Function, *, timeout_ms: int | None = None, retries: int = 0, backoff: Backoff | None = None
-) -> Handler:
-    return Handler(name, "async", call, timeout_ms, retries, backoff or Backoff(), None)
-
-
-class Harness:
-    """An executor that is open inside `async with`, and a record of its reports."""
-
-    def __init__(self, *handlers: Handler, workers: int = 2, result_max_bytes: int = 1000) -> None:
-        self.started: list[int] = []
-        self.finished_jobs: dict[int, RunReport] = {}
-        self.order: list[int] = []
-        self.handlers = {handler.name: handler for handler in handlers}
-        self._has_reports = asyncio.Event()
-        self._run_count = 0
-        self.executor = Executor(
-            {"": workers},
-            self.handlers,
-            lambda: asyncio.get_running_loop().call_soon(self._take) and None,
-            node="the node",
-            rng=random.Random(1),
-            logger=logging.getLogger("zhero.test"),
-            result_max_bytes=result_max_bytes,
-        )
-
-    def _take(self) -> None:
-        self.started += self.executor.take_started()
-        for finished in self.executor.take_finished():
-            assert finished.job not in self.finished_jobs, "reported twice"
-            if finished.disposition is Disposition.DONE and finished.job not in self.started:
-                self.started.append(finished.job)  # a job that succeeds without suspending has no start report
-            self.finished_jobs[finished.job] = finished
-            self.order.append(finished.job)
-        self._has_reports.set()
-
-    def slot_count(self) -> int:
-        """Return the executor's capacity without the jobs that it prefetches."""
-        ((_, capacity, ahead),) = self.executor.capacities()
-        return capacity - ahead
-
-    def make_run(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> Run:
-        self._run_count += 1
-        data = encode(params, "params") if data is None else data
-        return Run(JobId(self._run_count), Header(name), data, attempt=tries, tries=tries, epoch=7, enqueued_at_ms=5)
-
-    def submit(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> JobId:
-        run = self.make_run(name, tries=tries, data=data, **params)
-        self.executor.submit([run])
-        return run.job
-
-    async def wait_finished(self, job: int) -> RunReport:
-        async with asyncio.timeout(TIMEOUT_S):
-            while job not in self.finished_jobs:
-                self._has_reports.clear()
-                await self._has_reports.wait()
-        return self.finished_jobs[job]
-
-    async def run(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> RunReport:
-        return await self.wait_finished(self.submit(name, tries=tries, data=data, **params))
-
-    async def __aenter__(self) -> Self:
-        self.executor.open()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        others = asyncio.all_tasks()
-        await self.executor.close()
-        workers = {item for item in asyncio.all_tasks() if item.get_name() == "zhero-worker" or item not in others}
-        assert not workers, "close left workers behind"
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 async def run_ready_callbacks() -> None:
@@ -131,10 +52,6 @@ def raising(error: BaseException) -> Function:
         raise error
 
     return call
-
-
-async def nothing(params: dict[str, Any]) -> None:
-    pass
 
 
 async def echo(params: dict[str, Any]) -> dict[str, Any]:

@@ -10,11 +10,10 @@ from typing import Any
 
 import pytest
 
+from tests.support.executor import Harness
 from zhero.core.schema.values import Disposition, RunReport, Status
 from zhero.errors import Discard, JobTimedOut, Retry, Snooze, TooMany
 from zhero.tasks.decorator import task
-
-from .test_executor import Harness
 
 
 def run_raising(*errors: Exception, **options: Any) -> RunReport:

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from tests.support.thread_executor import TIMEOUT_S, Harness, task
+from tests.support.waiting import until
 from zhero.core.schema.values import Disposition, Status
 from zhero.runtime.execution import overdue
 from zhero.runtime.execution.context import current
-
-from .test_threads import TIMEOUT_S, Harness, task, until
 
 
 def quick(params: dict[str, Any]) -> None:

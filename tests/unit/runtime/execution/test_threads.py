@@ -4,84 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import logging
-import random
 import sys
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
-from typing import Any, Self
+from typing import Any
 
 import pytest
 
-from zhero.codec.values import decode, encode
-from zhero.core.schema.ids import JobId, format_job_id
-from zhero.core.schema.values import SUCCEEDED, Disposition, Header, Run, RunReport, Status
+from tests.support.thread_executor import TIMEOUT_S, Harness, task
+from tests.support.waiting import until
+from zhero.codec.values import decode
+from zhero.core.schema.ids import format_job_id
+from zhero.core.schema.values import SUCCEEDED, Disposition, Status
 from zhero.errors import Retry
 from zhero.runtime.execution import threads as threads_module
-from zhero.runtime.execution.backoff import Backoff
 from zhero.runtime.execution.context import current
 from zhero.runtime.execution.executor import Executor
-from zhero.runtime.execution.handlers import Handler
 from zhero.runtime.execution.results import CallResult
 from zhero.runtime.execution.threads import JobThreadPool
 
-TIMEOUT_S = 10.0
-Function = Callable[[dict[str, Any]], Any]
 COLOUR: ContextVar[str] = ContextVar("colour", default="none")
-
-
-def task(call: Function, *, timeout_ms: int | None = None, retries: int = 0) -> Handler:
-    return Handler(call.__name__, "thread", call, timeout_ms, retries, Backoff(), None)
-
-
-class Harness:
-    """An executor that is open inside `async with`, and a record of its reports."""
-
-    def __init__(self, *handlers: Handler, workers: int = 2) -> None:
-        self.started: list[int] = []
-        self.finished_jobs: dict[int, RunReport] = {}
-        self._run_count = 0
-        self.executor = Executor(
-            {"": workers},
-            {handler.name: handler for handler in handlers},
-            lambda: asyncio.get_running_loop().call_soon(self._take) and None,
-            node="the node",
-            rng=random.Random(1),
-            logger=logging.getLogger("zhero.test"),
-        )
-
-    def _take(self) -> None:
-        self.started += self.executor.take_started()
-        for finished in self.executor.take_finished():
-            assert finished.job not in self.finished_jobs, "reported twice"
-            self.finished_jobs[finished.job] = finished
-
-    def submit(self, call: Function, **params: Any) -> JobId:
-        self._run_count += 1
-        run = Run(JobId(self._run_count), Header(call.__name__), encode(params, "params"), 1, 1, 0, 0)
-        self.executor.submit([run])
-        return run.job
-
-    async def wait_finished(self, job: JobId) -> RunReport:
-        await until(lambda: job in self.finished_jobs)
-        return self.finished_jobs[job]
-
-    async def run(self, call: Function, **params: Any) -> RunReport:
-        return await self.wait_finished(self.submit(call, **params))
-
-    async def __aenter__(self) -> Self:
-        self.executor.open()
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.executor.close()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 def zhero_threads() -> set[str]:

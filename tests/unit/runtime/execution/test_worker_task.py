@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from tests.support.executor import Harness, nothing, task
+from tests.support.waiting import until
 from zhero.core.schema.ids import format_job_id
 from zhero.core.schema.values import Disposition
 from zhero.runtime.execution import executor as executor_module
 from zhero.runtime.execution.worker_task import WorkerTask
-
-from .test_executor import Harness, nothing, task, until
 
 Current = "asyncio.Task[Any]"
 

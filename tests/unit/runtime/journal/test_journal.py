@@ -13,8 +13,7 @@ import sys
 import threading
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -26,17 +25,24 @@ from zlib import crc32
 import pytest
 from msgpack import packb, unpackb
 
+from tests.support.journal_files import (
+    HEADER,
+    INCARNATION,
+    NOW_MS,
+    TIMEOUT_S,
+    JournaledPrimary,
+    copy_files,
+    opened,
+    put,
+    rebuilt,
+)
 from zhero.cluster.cluster import Cluster
 from zhero.core.jobs.shard import Shard
 from zhero.core.journal import compaction
 from zhero.core.journal import writer as journal
-from zhero.core.journal.writer import JournalWriter
 from zhero.core.limits import Limits
-from zhero.core.membership.member_list import MemberList
-from zhero.core.replication.backup import Replicas
-from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.constraints import RateLimiterState
-from zhero.core.schema.effects import Outbox, Persist
+from zhero.core.schema.effects import Persist
 from zhero.core.schema.entries import (
     Assigned,
     DeadLettered,
@@ -57,9 +63,8 @@ from zhero.core.schema.journal import (
     CreateSegment,
     DeleteSegment,
     DiskFault,
-    StoredSegment,
 )
-from zhero.core.schema.members import Incarnation, MemberInfo
+from zhero.core.schema.members import Incarnation
 from zhero.core.schema.policies import work_of
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED, Header, Outcome, Status
@@ -72,85 +77,9 @@ from zhero.runtime.journal.tables import VERSION, Op
 from zhero.runtime.journal.wal import find_wal_damage
 from zhero.sim.environment.disk import SimDisk
 
-TIMEOUT_S = 60.0
-INCARNATION = Incarnation(NodeId(bytes(16)), 1_000, 0)
 OTHER = Incarnation(NodeId(b"o" * 16), 1_000, 0)
-HEADER = Header("send_email")
-NOW_MS = 1_700_000_000_000
 LIVE_JOB_ITEMS = 6
 """The number of leading items of `shard_state` that describe live jobs."""
-
-
-class JournalRecorder:
-    """An open journal, and a record of its callbacks."""
-
-    def __init__(self, journal: Journal) -> None:
-        self.journal = journal
-        self.faults: list[DiskFault] = []
-        self.has_space = threading.Event()
-        self.is_faulty = threading.Event()
-        self._written = 0
-        self._changed = threading.Condition()
-        journal.start(self._on_written, self._on_fault, self.has_space.set)
-
-    def _on_written(self, ticket: int) -> None:
-        with self._changed:
-            self._written = ticket
-            self._changed.notify_all()
-
-    def _on_fault(self, fault: DiskFault, reason: str) -> None:
-        with self._changed:
-            self.faults.append(fault)
-            self._changed.notify_all()
-        self.is_faulty.set()
-
-    def wait(self, ticket: int) -> None:
-        """Wait until the ticket is written. Keep waiting on a full disk, but fail at once on a permanent error."""
-        with self._changed:
-            self._changed.wait_for(lambda: self._written >= ticket or DiskFault.FAILED in self.faults, TIMEOUT_S)
-            assert self._written >= ticket, (self._written, self.faults)
-
-    def append(self, persist: Persist) -> None:
-        self.journal.append(persist)
-
-
-@contextmanager
-def opened(
-    folder: Path, cluster: str = "shop", level: str = "process", now_ms: int = NOW_MS
-) -> Iterator[JournalRecorder]:
-    recorder = JournalRecorder(Journal(folder, cluster, level, now_ms))
-    try:
-        yield recorder
-    finally:
-        recorder.journal.close()
-
-
-class JournaledPrimary:
-    """A primary that journals its shard as the engine does. `stored` is the segment that it continues, if any."""
-
-    def __init__(self, shard: Shard | None = None, stored: StoredSegment | None = None) -> None:
-        self.outbox = Outbox()
-        member_list = MemberList(MemberInfo(INCARNATION, "web-1", "tcp://127.0.0.1:1", 1, "0"))
-        self.log = ShardLog(shard or Shard("own", INCARNATION, 1, Limits()))
-        shards = LocalShards(self.log)
-        replicas = Replicas(shards, Limits(), self.outbox)
-        self.journal = JournalWriter(member_list, shards, replicas, self.outbox, lambda shard_id: (), is_enabled=True)
-        if stored is not None:
-            self.journal.attach(self.log, stored)
-
-    def apply(self, *entries: Entry) -> Persist | None:
-        for entry in entries:
-            self.log.append(entry)
-        self.log.shard.finished.clear()
-        self.journal.flush(None, NOW_MS)
-        found = [item for item in self.outbox.drain() if isinstance(item, Persist)]
-        assert len(found) <= 1
-        return found[0] if found else None
-
-
-def put(first: int, count: int, *, due_at_ms: int = 0, keyed: bool = False) -> Put:
-    jobs = [(JobId(number), b"\x81\xa1n" + bytes([number % 100])) for number in range(first, first + count)]
-    return Put(HEADER, jobs, NOW_MS, due_at_ms, keyed)
 
 
 def shard_state(shard: Shard) -> tuple[object, ...]:
@@ -204,16 +133,6 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
         assert (segment.last_index > 0) == (count > 20_000)
         assert [item.chunks_bytes for item in simulated.read().segments] == [segment.chunks_bytes]
         restored.check()
-
-
-def rebuilt(journal: Journal) -> Shard:
-    (segment,) = journal.contents.segments
-    shard = Shard(segment.shard_id.name, segment.primary, segment.epoch, Limits())
-    shard.import_chunk(segment.contents)
-    shard.epoch, shard.last_index = segment.epoch, max(0, segment.last_index)
-    for entry in segment.entries:
-        shard.apply(entry)
-    return shard
 
 
 def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
@@ -291,14 +210,6 @@ def compacts_on_every_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal, "COMPACT_AFTER_COUNT", 1)
     for name, value in {"CHUNK_BYTES": 400, "SLACK_BYTES": 0, "REWRITE_FACTOR": 0, "RECORD_BYTES": 40}.items():
         monkeypatch.setattr(compaction, name, value)
-
-
-def copy_files(folder: Path, into: Path) -> Path:
-    """Copy the database files as they are, because an open journal locks out other connections."""
-    into.mkdir(exist_ok=True)
-    for end in ("", "-wal"):
-        (into / (DATABASE_FILE + end)).write_bytes((folder / (DATABASE_FILE + end)).read_bytes())
-    return into
 
 
 def chunks_count(folder: Path) -> int:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.journal_contents import A, B, shard_with_jobs, writes_of
 from zhero.core.schema.effects import Persist
 from zhero.runtime.journal.data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, DataDir, unlocked_slots
 from zhero.runtime.journal.journal import Journal
@@ -18,8 +19,6 @@ from zhero.runtime.journal.orphans import (
     inspect_journal,
     remove_journal,
 )
-
-from ...journals import A, B, shard_with_jobs, writes_of
 
 TIMEOUT_S = 60.0
 

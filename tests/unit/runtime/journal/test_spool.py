@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from tests.unit.runtime.journal.test_journal import HEADER, NOW_MS, JournaledPrimary, copy_files, opened, put, rebuilt
+from tests.support.journal_files import HEADER, NOW_MS, JournaledPrimary, copy_files, opened, put, rebuilt
 from zhero.core.journal import writer
 from zhero.core.schema.entries import Assigned, Done, Imported, Put
 from zhero.core.schema.ids import JobId

@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from tests.unit.runtime.journal.test_journal import HEADER, NOW_MS, JournaledPrimary, opened, put, rebuilt
+from tests.support.journal_files import HEADER, NOW_MS, JournaledPrimary, opened, put, rebuilt
 from zhero.core.schema.entries import Put
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault

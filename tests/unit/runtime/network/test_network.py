@@ -3,97 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import socket
-import threading
-from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import pytest
 
+from tests.support.network import open_network
+from tests.support.waiting import until
 from zhero.cluster.cluster import Cluster
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import Secret
 from zhero.core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
 from zhero.core.schema.gossip import Heartbeat, Ping
-from zhero.core.schema.ids import NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo, ProbeResult
+from zhero.core.schema.members import MemberInfo, ProbeResult
 from zhero.core.schema.messages import Frame
 from zhero.errors import BindFailed, RuntimeDirInvalid
 from zhero.runtime.network import network as module
-from zhero.runtime.network.gate import Gate
-from zhero.runtime.network.network import Network, NetworkConfig
 
 TIMEOUT_S = 15.0
-LOGGER = logging.getLogger("zhero.test")
-
-
-class RecordingHandler:
-    """A network handler that records what it receives."""
-
-    def __init__(self) -> None:
-        self.frames: list[Frame] = []
-        self.lost: list[Incarnation] = []
-        self.probes: list[tuple[Incarnation, ProbeResult]] = []
-        self.seed_updates: list[list[str]] = []
-
-    def receive(self, frame: Frame, more: bool) -> None:
-        self.frames.append(frame)
-
-    def peer_lost(self, incarnation: Incarnation) -> None:
-        self.lost.append(incarnation)
-
-    def probed(self, incarnation: Incarnation, result: ProbeResult) -> None:
-        self.probes.append((incarnation, result))
-
-    def seeds(self, endpoints: list[str]) -> None:
-        self.seed_updates.append(endpoints)
-
-    def rejected(self, endpoint: str, reason: str) -> None:
-        pass
-
-    def known(self) -> set[tuple[NodeId, int]]:
-        return set()
-
-
-class OpenNetwork:
-    """An open network with its handler, its member details and its initial seeds."""
-
-    def __init__(self, network: Network, handler: RecordingHandler, info: MemberInfo, seeds: list[str]) -> None:
-        self.network, self.handler, self.info, self.seeds = network, handler, info, seeds
-
-    def ping(self, to: Incarnation | None, ref: int = 1) -> Frame:
-        return Frame(self.info.incarnation, to, [Ping(ref)])
-
-
-def run_gate(gate: Gate, finished: threading.Event) -> None:
-    while not finished.is_set():
-        gate.wait(0.02)
-
-
-@asynccontextmanager
-async def open_network(number: int, **overrides: Any) -> AsyncIterator[OpenNetwork]:
-    incarnation = Incarnation(NodeId(number.to_bytes(16)), number, 0)
-    config = NetworkConfig(f"side-{number}", Cluster("network-test"), "tcp://127.0.0.1:0", None, "0")
-    handler = RecordingHandler()
-    network = Network(replace(config, **overrides), incarnation, handler, LOGGER, Random(number))
-    async with AsyncExitStack() as stack:
-        info, seeds = await network.open(stack)
-        network.listen()
-        finished = threading.Event()
-        gate_thread = threading.Thread(target=run_gate, args=[network.gate, finished], name="zhero-gate")
-        gate_thread.start()
-        try:
-            yield OpenNetwork(network, handler, info, seeds)
-        finally:
-            network.leave()
-            finished.set()
-            gate_thread.join()
 
 
 def test_node_with_seed_addresses_and_a_secret_needs_no_runtime_directory() -> None:
@@ -154,13 +85,6 @@ def test_binding_fails_if_the_port_is_in_use_and_cannot_be_shared() -> None:
                     pass
 
     asyncio.run(main())
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait until the condition holds, or fail after a timeout."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def name_server(known: dict[str, str], lookups: list[str]) -> Any:

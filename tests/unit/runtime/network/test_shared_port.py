@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 
 import pytest
 
-from tests.unit.runtime.network.test_network import OpenNetwork, open_network
+from tests.support.network import OpenNetwork, open_network
 from zhero.runtime.network.shared_port import spare_endpoints
 
 PORT_COUNT = 8

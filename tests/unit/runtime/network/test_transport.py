@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 import zmq
 
+from tests.support.waiting import until
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import PLAIN, Keyring, generate, keys_of
 from zhero.codec import frames as wire
@@ -43,13 +44,6 @@ HEARTBEAT = Heartbeat(number=1, join_number=1, view_hash=2, tasks_hash=3, slots=
 
 def incarnation(number: int, boot: int = 1) -> Incarnation:
     return Incarnation(NodeId(number.to_bytes(16)), boot, 0)
-
-
-async def until(condition: Callable[[], Any]) -> None:
-    """Wait until the condition holds, or fail after a timeout."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.005)
 
 
 class Endpoint:

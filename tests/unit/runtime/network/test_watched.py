@@ -7,7 +7,7 @@ import select
 import pytest
 import zmq
 
-from tests.unit.runtime.network.test_transport import until
+from tests.support.waiting import until
 from zhero.runtime.network.watched import WatchedSocket
 
 

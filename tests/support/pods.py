@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.engine_cluster import Cluster, Peer, T
+from tests.support.engine_cluster import Cluster, Peer, T
 from zhero.core.schema.members import ShardName
 from zhero.sim.environment.disk import SimDisk
 

@@ -18,7 +18,8 @@ import pytest
 
 import zhero
 import zhero.celery
-from tests.integration.web_server import TIMEOUT_S, until
+from tests.support.waiting import until_sync
+from tests.support.web_server import TIMEOUT_S
 from zhero.producer.session import close_sessions
 
 SOURCE = Path(__file__).with_name("celery_shop")
@@ -34,7 +35,7 @@ class Shop(SimpleNamespace):
         variables = {**os.environ, **self.variables, "SHOP_SETTINGS": json.dumps(settings)}
         with (self.FOLDER / f"{name}.log").open("w") as log:
             self.nodes.append(subprocess.Popen(command, cwd=SOURCE, env=variables, stderr=log))
-        until(lambda: len(self.events("worker_ready")) > ready or self.nodes[-1].poll() is not None)
+        until_sync(lambda: len(self.events("worker_ready")) > ready or self.nodes[-1].poll() is not None)
         assert self.nodes[-1].poll() is None, self.log(name)
         return self.nodes[-1]
 
@@ -57,7 +58,7 @@ class Shop(SimpleNamespace):
             views = hub.search_sync(result.id).values()
             return [view for view in views if view.ended_at and view.params.get("_celery_id") == result.id]
 
-        return hub.job_sync(until(find)[0].id)
+        return hub.job_sync(until_sync(find)[0].id)
 
     def use(self, monkeypatch: pytest.MonkeyPatch) -> Shop:
         """Make the test's process a sender of this application."""

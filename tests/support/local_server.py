@@ -7,7 +7,7 @@ seeds (`cluster/seeds.py`) and the recovery of orphaned journals (`runtime/adopt
 from functools import partial
 from itertools import count
 
-from tests.unit.engine_cluster import Cluster
+from tests.support.engine_cluster import Cluster
 from zhero.cluster.seeds import INITIAL_REFRESH_DELAYS_S, REFRESH_INTERVAL_S
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard

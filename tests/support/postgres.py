@@ -1,9 +1,4 @@
-"""Fixtures for a private, temporary PostgreSQL server.
-
-Import both into a test module::
-
-    from tests.integration.postgres import postgres, postgres_server  # noqa: F401
-"""
+"""Fixtures for a private, temporary PostgreSQL server."""
 
 import dataclasses
 import os

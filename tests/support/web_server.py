@@ -7,25 +7,17 @@ import os
 import re
 import subprocess
 import sys
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.support.waiting import until_sync
+
 TIMEOUT_S = 60
 LISTENING_LINE = re.compile(r"http://127\.0\.0\.1:(\d+)")
 """The pattern of the line that a server logs when it is listening."""
-
-
-def until(condition: Callable[[], Any]) -> Any:
-    """Poll a condition and return its first true value. Fail after `TIMEOUT_S`."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while not (found := condition()):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-    return found
 
 
 def environment(folder: Path) -> dict[str, str]:
@@ -47,7 +39,7 @@ def served(folder: Path, *command: str) -> Iterator[Callable[..., Any]]:
             [sys.executable, "-m", *command], cwd=folder, env=environment(folder), stderr=output, start_new_session=True
         )
     try:
-        port = until(lambda: LISTENING_LINE.search(log.read_text()))[1]
+        port = until_sync(lambda: LISTENING_LINE.search(log.read_text()))[1]
 
         def ask(path: str, method: str = "GET", post: object = None) -> Any:
             data = None if post is None else json.dumps(post).encode()

@@ -44,7 +44,13 @@ from zhero.core.schema.members import Incarnation, MemberInfo, ProbeResult
 from zhero.core.schema.messages import Frame, Message
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.queues import ANY_QUEUE
-from zhero.core.schema.requests import Answer, AwaitResult, Call, Enqueue, JobResult
+from zhero.core.schema.requests import (
+    Answer,
+    AwaitResult,
+    Call,
+    Enqueue,
+    JobResult,
+)
 from zhero.core.schema.values import (
     SUCCEEDED,
     Disposition,
@@ -547,3 +553,7 @@ def form_cluster(
         assert peer.engine.owner is not None
     assert sum(peer.is_owner for peer in cluster.peers.values()) == 1
     return cluster
+
+
+def owner_of(cluster: Cluster) -> Peer:
+    return next(peer for peer in cluster.peers.values() if peer.running and peer.is_owner)

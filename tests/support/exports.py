@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from tests.unit.engine_cluster import ALL, ONCE, Cluster, Peer, T
+from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.requests import Answer, Call
 from zhero.core.schema.values import TaskSpec
@@ -49,10 +49,6 @@ def export(peer: Peer, before: Hook = lambda call: None) -> Contents:
 def load(peer: Peer, contents: Contents, before: Hook = lambda call: None, *, paused: bool = False) -> ImportSummary:
     """Import `contents` through `peer`."""
     return asyncio.run(restore(asking(peer, before), contents, no_progress, paused=paused))
-
-
-def owner_of(cluster: Cluster) -> Peer:
-    return next(peer for peer in cluster.peers.values() if peer.running and peer.is_owner)
 
 
 def other_than_owner(cluster: Cluster) -> Peer:

@@ -1,0 +1,32 @@
+"""Logs of a shard, and the result of merging them."""
+
+from __future__ import annotations
+
+from zhero.core.failover.shard_merge import ShardMerge
+from zhero.core.jobs.shard import Shard
+from zhero.core.jobs.snapshot import export_all, export_schedules
+from zhero.core.limits import Limits
+from zhero.core.replication.log import ShardLog
+from zhero.core.schema.ids import NodeId
+from zhero.core.schema.members import Incarnation
+from zhero.core.schema.values import Header
+
+HEADER = Header("t", "any", 0, result_ttl_ms=0)
+
+DUE_MS = 10**9
+
+
+def new_log(name: str) -> ShardLog:
+    return ShardLog(Shard("delayed", Incarnation(NodeId(name.encode().ljust(16)), 1, 0), 1, Limits(backups=0)))
+
+
+def merged(name: str, *sources: ShardLog) -> ShardLog:
+    """Return a new shard into which the sources were merged one after the other."""
+    target = new_log(name)
+    for source in sources:
+        merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
+        for chunk in (*export_all(source.shard), export_schedules(source.shard)):
+            merge.add(chunk, 1_000)
+        merge.finish()
+        target.shard.check()
+    return target
