@@ -98,7 +98,7 @@ class Store:
                 os.close(os.open(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
         self._inode = None if file is None else file.stat().st_ino
         self._db = db = sqlite3.connect(
-            file or ":memory:", BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+            file or ":memory:", timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
         )
         self._variables_max = db.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
         try:
