@@ -105,7 +105,7 @@ def encode(value: object, name: str) -> bytes:
         if reason:  # Drop the cause: it adds nothing, and may have a thousand stack frames.
             raise ParamsInvalid(reason) from None
         raise ParamsInvalid(f"{name} cannot be sent: {error}") from error
-    is_long = data[_LONG_BYTES : _LONG_BYTES + 1]
+    is_long = len(data) > _LONG_BYTES
     has_markers = (
         _has_any(data, _BIN_AND_EXT_MARKERS) if is_long else data.translate(None, _BIN_AND_EXT_MARKERS) != data
     )

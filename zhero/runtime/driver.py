@@ -406,7 +406,7 @@ class Driver:
         if not is_preloaded:
             # These cheap tests spare the most common calls the preloader's own check.
             may_be_large = type(call) is Enqueue and (
-                call.steps or call.jobs[1:2] or (call.jobs and call.jobs[0][1][LARGE_BYTES : LARGE_BYTES + 1])
+                call.steps or len(call.jobs) > 1 or (call.jobs and len(call.jobs[0][1]) > LARGE_BYTES)
             )
             if (may_be_large or self._preloader.calls or type(call) is Leave) and self._preloader.hold(ref, call):
                 return

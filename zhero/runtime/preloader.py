@@ -155,8 +155,8 @@ class Preloader:
 
     def filter_reports(self, reports: list[RunReport]) -> list[RunReport]:
         """Return the reports that the engine can have now. Those with large results follow after their preload."""
-        for report in reports:  # This runs for every job, so it avoids function calls.
-            if report.outcome.result[LARGE_BYTES : LARGE_BYTES + 1]:
+        for report in reports:
+            if len(report.outcome.result) > LARGE_BYTES:
                 return self._hold_large(reports)
         return reports
 

@@ -288,10 +288,9 @@ def encode_params(channel: Channel, task: str, params: Mapping[str, Any]) -> byt
     """
     # Arguments that are only a little too large are encoded, so that the error can give their exact size.
     bound = 2 * channel.payload_max_bytes
-    for name in params:
-        value = params[name]
-        # Numbers and short texts are the common case, and need no function call.
-        if type(value) not in _SMALL_TYPES and (type(value) not in (str, bytes) or value[bound : bound + 1]):
+    for value in params.values():
+        # Numbers and short texts are the common case, and need no estimate of their size.
+        if type(value) not in _SMALL_TYPES and (type(value) not in (str, bytes) or len(value) > bound):
             if is_larger_than(params, bound):
                 raise _too_large_error(channel, task, f"over {bound}")
             break

@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 
+from ..schema.entries import Put
 from ..schema.ids import JobId
 from ..schema.members import ShardId
 
@@ -86,6 +87,13 @@ class Lineage:
         self.origins: dict[JobId, int] = {}
         # An index that is too high would lose jobs, so a merge raises it only when the merge is complete.
         self.known: dict[int, int] = {}
+
+    def record_put(self, entry: Put, index: int) -> None:
+        """Record the entry at `index` of its log as the origin of its jobs."""
+        origins, origin = self.origins, entry.log_id << INDEX_BITS | index
+        self.known[entry.log_id] = index
+        for job, _ in entry.jobs:
+            origins[job] = origin
 
     def finished_among(self, origins: Iterable[tuple[JobId, int, int]]) -> list[JobId]:
         """Return the jobs in `origins` that this shard has had at some time.

@@ -58,7 +58,6 @@ from ..schema.records import (
 from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION, Version
 from ..schema.workflows import PROVISIONAL, is_never
-from .lineage import INDEX_BITS
 from .queue import JobQueue
 from .transitions import TRANSITIONS
 
@@ -171,13 +170,10 @@ class Shard(JobQueue):
 
     def _insert(self, entry: Put) -> None:
         header, due_at_ms = entry.header, entry.due_at_ms
-        if entry.log_id:  # This is inlined, to save function calls for each enqueued job.
-            origins, origin = self.lineage.origins, entry.log_id << INDEX_BITS | self.last_index
-            self.lineage.known[entry.log_id] = self.last_index
-            for job, _ in entry.jobs:
-                origins[job] = origin
+        if entry.log_id:
+            self.lineage.record_put(entry, self.last_index)
         # Packing would copy large arguments. A job above `LARGE_BYTES` is the only job of its entry.
-        if header.is_unshared or (entry.jobs and entry.jobs[0][1][UNPACKED_BYTES : UNPACKED_BYTES + 1]):
+        if header.is_unshared or (entry.jobs and len(entry.jobs[0][1]) > UNPACKED_BYTES):
             self._insert_records(entry)
             return
         prefix = self.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)

@@ -58,7 +58,7 @@ class Member:
         specs: The tasks that the member defines (its *task table*), by task name.
         eligible_work: The kinds of jobs that the member may run, as computed by `MemberList.match_workers`.
         pools: The member's slot pools, by name. There is at least one.
-        pool_list: The values of `pools`. Like `has_several_pools`, it saves function calls for each job.
+        pool_list: The values of `pools`.
         tasks_hash: The hash that the member reports for its task table, or 0 if the table has not arrived yet.
         slots: Number of jobs that the member accepts at once, from its last heartbeat or else from its task table.
         busy: Number of jobs that were assigned to the member at its last heartbeat.

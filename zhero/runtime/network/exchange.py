@@ -132,7 +132,7 @@ class PayloadExchange:
                 if is_old_peer:
                     raise
             else:
-                if is_old_peer or not data[LARGE_BYTES : LARGE_BYTES + 1]:
+                if is_old_peer or len(data) <= LARGE_BYTES:
                     return (data,)
         data = self._encode_by_reference(frame, LARGE_BYTES)
         if len(frame.messages) > 1 and not frame.reliable and data.startswith(packets.HEADER):

@@ -9,7 +9,7 @@ from ...core.schema.requests import Enqueue
 
 def large_params(call: Enqueue) -> list[bytes]:
     """Return the encoded arguments in the call that are sent in chunks."""
-    values = [params for _, params in call.jobs if params[LARGE_BYTES : LARGE_BYTES + 1]]  # faster than `len`
+    values = [params for _, params in call.jobs if len(params) > LARGE_BYTES]
     return values + [step.params for step in call.steps if len(step.params) > LARGE_BYTES] if call.steps else values
 
 
