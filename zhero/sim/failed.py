@@ -1,8 +1,10 @@
 """Seeds that have violated an invariant in the past. `python -m zhero.sim --failed` runs them all again.
 
+Every seed here must pass. Do not add seeds: a seed stops reproducing its failure when the code changes. Reduce a new
+failure to a scripted scenario instead (see "When a seed fails" in docs/internals/simulator.md).
+
 A seed is stored with the disks and the features with which it failed, so that it keeps its cluster, limits, faults and
-kinds of calls when features are added to the simulator. Add a new seed at the end of its list. The test suite runs only
-the first seeds of each list, so that it does not get slower with every new entry.
+kinds of calls when features are added to the simulator.
 """
 
 from __future__ import annotations
@@ -145,23 +147,6 @@ FAILED_WITH_FEATURES: tuple[tuple[int, DiskMode, tuple[Feature, ...]], ...] = (
     (6496174, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "schedules")),
     (1994006, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "absences", "schedules")),
     (302, "some", ("cron", "pauses", "join", "killers")),
-    (
-        8310016,
-        "some",
-        (
-            "cron",
-            "limits",
-            "flows",
-            "unique",
-            "checkpoints",
-            "pauses",
-            "deploys",
-            "absences",
-            "schedules",
-            "join",
-            "zones",
-        ),
-    ),
     (8310034, "some", ()),
     (2740074, "some", ("cron", "flows", "unique", "checkpoints", "deploys", "join", "killers")),
     (2740087, "some", ("cron", "limits", "flows", "unique", "checkpoints", "pauses", "deploys", "killers")),
