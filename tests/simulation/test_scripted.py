@@ -1,18 +1,17 @@
-"""Small scripted simulations: reduced versions of failures that seeds found, and cases that seeds rarely reach."""
+"""Scripted scenarios that pass: failures that have been fixed, and cases that seeds rarely reach."""
 
 from __future__ import annotations
 
 import pytest
 
+from tests.support.scripts import Script
 from zhero.core.limits import Limits
-from zhero.core.schema.effects import Start
-from zhero.core.schema.ids import IdSource, JobId, keyed_id
+from zhero.core.schema.ids import JobId, keyed_id
+from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
-    Answer,
     AwaitResult,
-    Call,
     CancelJob,
     Enqueue,
     Leave,
@@ -21,51 +20,8 @@ from zhero.core.schema.requests import (
     StartTask,
     StopTask,
 )
-from zhero.core.schema.values import Disposition, Run, TaskSpec
-from zhero.sim.simulation import Simulation
+from zhero.core.schema.values import Disposition, TaskSpec
 from zhero.sim.tasks import SimTask
-from zhero.sim.workload import SimOptions
-
-PARAMS = b"\x80"
-
-
-def simulation_with(*sim_tasks: SimTask, limits: Limits | None = None) -> Simulation:
-    """Start a simulation with these tasks, one slot and no automatic callers. All checkers are active."""
-    options = SimOptions(
-        load_ms=0,
-        call_interval_ms=100,
-        workers=1,
-        window=0,
-        clients=0,
-        reload_every_ms=0,
-        restores_tasks=True,
-        node_leaves=False,
-        limits=limits or Limits(),
-    )
-    simulation = Simulation(0, generates_load=False, options=options, sim_tasks=sim_tasks)
-    simulation.start()
-    wait(simulation, 100)
-    return simulation
-
-
-def ask(simulation: Simulation, call: Call) -> Answer | None:
-    """Make a call and return its reply, or None if the reply is not immediate."""
-    return simulation.local_caller.answers.get(simulation.local_caller.call(call))
-
-
-def wait(simulation: Simulation, span_ms: int) -> None:
-    simulation.run_until(simulation.now_us + span_ms * 1000)
-
-
-def starts(simulation: Simulation) -> list[Run]:
-    """Return all runs that the engine has started, in order."""
-    effects = [effect for step in simulation.trace for effect in step.effects]
-    return [run for effect in effects if isinstance(effect, Start) for run in effect.runs]
-
-
-def new_jobs(ids: IdSource, count: int) -> list[tuple[JobId, bytes]]:
-    return [(ids.take(), PARAMS) for _ in range(count)]
-
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(1, 1))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(500, 500))
@@ -74,91 +30,122 @@ PERIODIC = SimTask(TaskSpec("every", frequency_ms=1000), run_ms=(300, 300))
 BROADCAST = SimTask(TaskSpec("all", scope="all"), run_ms=(1, 1))
 
 
+def single_node(*tasks: SimTask, limits: Limits | None = None) -> Script:
+    """Start the node a without a journal, so that the reference model checks every step."""
+    script = Script("a", tasks=tasks, limits=limits, journals=False)
+    script.start("a")
+    script.wait(seconds=0.1)
+    return script
+
+
+def new_jobs(script: Script, count: int) -> list[tuple[JobId, bytes]]:
+    return [(script.new_job("a"), NO_PARAMS) for _ in range(count)]
+
+
+# --- one node ---------------------------------------------------------------------------------------------------------
+
+
 def test_resent_enqueue_request_is_accepted_even_if_the_task_was_removed_meanwhile() -> None:
-    simulation = simulation_with(SLOW, QUICK)
-    first = Enqueue("slow", new_jobs(simulation.local_caller.ids(), 1))
-    again = Enqueue("quick", new_jobs(simulation.local_caller.ids(), 1))
-    assert ask(simulation, first) == ask(simulation, first)
-    ask(simulation, again)
-    simulation.node.define([SLOW.spec])
-    assert ask(simulation, again) == Accepted([job for job, _ in again.jobs])
-    simulation.node.define([SLOW.spec, QUICK.spec])
-    simulation.check_liveness()
+    script = single_node(SLOW, QUICK)
+    first = Enqueue("slow", new_jobs(script, 1))
+    again = Enqueue("quick", new_jobs(script, 1))
+    assert script.call("a", first) == script.call("a", first)
+    script.call("a", again)
+    script.node("a").define([SLOW.spec])
+    assert script.call("a", again) == Accepted([job for job, _ in again.jobs])
+    script.node("a").define([SLOW.spec, QUICK.spec])
+    script.finish()
 
 
 def test_periodic_task_continues_if_its_schedule_is_restarted_during_a_run() -> None:
-    simulation = simulation_with(PERIODIC)
-    wait(simulation, 1100)
-    assert ask(simulation, StopTask("every")) == ActionResult(True)
-    assert ask(simulation, StartTask("every")) == ActionResult(True)
-    wait(simulation, 3000)
-    assert simulation.coverage["task stopped while it ran"] == 1
-    assert simulation.coverage["occurrence"] == 3
-    simulation.check_liveness()
+    script = single_node(PERIODIC)
+    script.wait(seconds=1.1)
+    assert script.call("a", StopTask("every")) == ActionResult(True)
+    assert script.call("a", StartTask("every")) == ActionResult(True)
+    script.wait(seconds=3)
+    assert script.simulation.coverage["task stopped while it ran"] == 1
+    assert script.simulation.coverage["occurrence"] == 3
+    script.finish()
 
 
 @pytest.mark.parametrize("first", ["all", "quick"])
 def test_broadcasts_and_ordinary_jobs_share_a_single_worker_fairly(first: str) -> None:
-    simulation = simulation_with(BROADCAST, QUICK)
+    script = single_node(BROADCAST, QUICK)
     second = "quick" if first == "all" else "all"
-    ask(simulation, Enqueue("quick", new_jobs(simulation.local_caller.ids(), 1)))  # takes the slot
+    script.call("a", Enqueue("quick", new_jobs(script, 1)))  # takes the slot
     for delay_ms in (0, 1):  # fill both the local shard and the delayed shard, which also alternate
-        ask(simulation, Enqueue(first, new_jobs(simulation.local_caller.ids(), 50), delay_ms=delay_ms))
-        ask(simulation, Enqueue(second, new_jobs(simulation.local_caller.ids(), 5), delay_ms=delay_ms))
-    simulation.check_liveness()
-    assert [run.header.task for run in starts(simulation)][1:41].count(second) >= 9
+        script.call("a", Enqueue(first, new_jobs(script, 50), delay_ms=delay_ms))
+        script.call("a", Enqueue(second, new_jobs(script, 5), delay_ms=delay_ms))
+    script.finish()
+    assert [started.run.header.task for started in script.runs][1:41].count(second) >= 9
 
 
 def test_medium_priority_job_is_not_starved_by_many_high_and_low_priority_jobs() -> None:
-    simulation = simulation_with(QUICK)
+    script = single_node(QUICK)
     for priority in (50, -50):
-        ask(simulation, Enqueue("quick", new_jobs(simulation.local_caller.ids(), 300), priority=priority))
-    ask(simulation, Enqueue("quick", new_jobs(simulation.local_caller.ids(), 1), priority=0))
-    simulation.check_liveness()
-    assert [run.header.priority for run in starts(simulation)].index(0) < 50
+        script.call("a", Enqueue("quick", new_jobs(script, 300), priority=priority))
+    script.call("a", Enqueue("quick", new_jobs(script, 1), priority=0))
+    script.finish()
+    assert [started.run.header.priority for started in script.runs].index(0) < 50
 
 
 def test_dead_letter_can_be_retried_after_its_custom_id_has_expired() -> None:
-    simulation = simulation_with(DYING, limits=Limits(id_ttl_ms=1000))
+    script = single_node(DYING, limits=Limits(id_ttl_ms=1000))
     job = keyed_id("dying", "order-1")
-    ask(simulation, Enqueue("dying", [(job, PARAMS)], keyed=True))
-    wait(simulation, 2000)
-    assert ask(simulation, RetryDeadLetter(job)) == ActionResult(True)
-    simulation.check_liveness()
-    assert [run.job for run in starts(simulation)] == [job, job]
+    script.call("a", Enqueue("dying", [(job, NO_PARAMS)], keyed=True))
+    script.wait(seconds=2)
+    assert script.call("a", RetryDeadLetter(job)) == ActionResult(True)
+    script.finish()
+    assert [started.run.job for started in script.runs] == [job, job]
 
 
 def test_cancelling_a_scheduled_run_sends_a_reply_to_the_caller_awaiting_the_result() -> None:
-    simulation = simulation_with(PERIODIC)
-    (next_occurrence,) = [job for _, job in simulation.node.schedule_model.next_occurrences()]
-    assert ask(simulation, AwaitResult(next_occurrence)) is None
-    assert ask(simulation, CancelJob(next_occurrence)) == ActionResult(True)
-    assert len(simulation.local_caller.answers) == 2
+    script = single_node(PERIODIC)
+    (next_occurrence,) = [job for _, job in script.node("a").schedule_model.next_occurrences()]
+    reply = script.send("a", AwaitResult(next_occurrence))
+    assert reply() is None
+    assert script.call("a", CancelJob(next_occurrence)) == ActionResult(True)
+    assert reply() is not None
 
 
 def test_cancelled_job_does_not_delay_the_shutdown_of_a_node() -> None:
-    simulation = simulation_with(SLOW)
-    running, waiting = new_jobs(simulation.local_caller.ids(), 2)
-    ask(simulation, Enqueue("slow", [running, waiting]))
-    assert ask(simulation, CancelJob(waiting[0])) == ActionResult(True)
-    wait(simulation, 1000)
-    assert ask(simulation, Leave(60_000)) == LeaveResult(0)
+    script = single_node(SLOW)
+    running, waiting = new_jobs(script, 2)
+    script.call("a", Enqueue("slow", [running, waiting]))
+    assert script.call("a", CancelJob(waiting[0])) == ActionResult(True)
+    script.wait(seconds=1)
+    assert script.send("a", Leave(60_000))() == LeaveResult(0)
 
 
 def test_duplicate_reports_that_a_job_finished_are_ignored() -> None:
-    simulation = simulation_with(QUICK)
-    job, _ = enqueued = simulation.local_caller.ids().take(), PARAMS
-    ask(simulation, Enqueue("quick", [enqueued]))
-    wait(simulation, 100)
+    script = single_node(QUICK)
+    job = script.enqueue("a", QUICK)
+    script.wait(seconds=0.1)
     (report,) = [
         report
-        for step in simulation.trace
+        for step in script.simulation.trace
         if step.method == "finished"
         for report in step.argument
         if report.job == job
     ]
     assert report.disposition is Disposition.DONE
-    simulation.node.executor.report_again(report, report)
-    wait(simulation, 100)
-    assert simulation.coverage["late report ignored"] == 2
-    simulation.check_liveness()
+    script.node("a").executor.report_again(report, report)
+    script.wait(seconds=0.1)
+    assert script.simulation.coverage["late report ignored"] == 2
+    script.finish()
+
+
+# --- clusters ---------------------------------------------------------------------------------------------------------
+
+
+def test_job_is_not_repeated_when_its_owner_returns_after_days() -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", QUICK, delay_s=5)
+    script.kill("a")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.skip(hours=72)
+
+    script.start("a")
+    script.finish()
+    script.expect(len(script.runs_of(job)) == 1, "P2: a job started again after it finished", job)
