@@ -14,6 +14,8 @@ from zhero.sim.simulation import Simulation
 from zhero.sim.tasks import PERIODIC_TASKS, SimTask
 from zhero.sim.trace import InvariantViolation
 
+pytestmark = pytest.mark.release
+
 TASKS = (
     SimTask(TaskSpec("once", once=True), run_ms=(0, 500)),
     SimTask(TaskSpec("pay", once=True, result_ttl_ms=60_000), run_ms=(50, 1500)),

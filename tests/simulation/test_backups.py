@@ -26,6 +26,8 @@ from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
 from zhero.sim.trace import InvariantViolation
 
+pytestmark = pytest.mark.release
+
 START_US = 7_000_000
 """When the operator begins. By then, all initial nodes have started."""
 PATIENCE_US = 4_000_000

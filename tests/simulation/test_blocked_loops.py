@@ -10,6 +10,8 @@ import pytest
 from tests.mutations.scenarios import BLOCKED_LOOPS
 from zhero.sim.simulation import Simulation
 
+pytestmark = pytest.mark.release
+
 
 @pytest.mark.parametrize("seed", [15, 22, 23, 38])
 def test_blocking_the_event_loop_briefly_violates_no_invariant(seed: int) -> None:

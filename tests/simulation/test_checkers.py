@@ -13,6 +13,8 @@ from ..mutations.methods import ENGINE_MUTATIONS, MEMBERSHIP_MUTATIONS, METHODS,
 from ..mutations.scenarios import ROUGH, SCENARIOS
 from ..mutations.trial import reject_outdated_mutation
 
+pytestmark = pytest.mark.release
+
 SEEDS_MAX = 12
 """The number of seeds within which each engine mutation must be detected."""
 

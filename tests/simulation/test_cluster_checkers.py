@@ -219,6 +219,7 @@ BUGS: dict[str, tuple[str, Patch]] = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scenario", [CALM, ROUGH], ids=["calm", "rough"])
 @pytest.mark.parametrize("name", BUGS)
 def test_injected_bug_violates_the_matching_guarantee(
@@ -239,6 +240,7 @@ def find_violation(seed: int, scenario: Scenario) -> str:
     return ""
 
 
+@pytest.mark.release
 def test_checker_allows_a_repeated_scheduled_run_when_a_primary_without_backups_dies() -> None:
     """Without backups, the checker must allow a repeat even if the primary died before the first run started."""
     slow_network = replace(
@@ -258,6 +260,7 @@ def test_checker_allows_a_repeated_scheduled_run_when_a_primary_without_backups_
     simulation.run()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scenario", [CALM, ROUGH], ids=["calm", "rough"])
 def test_correct_cluster_passes_the_checkers(scenario: Scenario) -> None:
     for seed in range(HEALTHY_SEEDS_COUNT):

@@ -10,6 +10,8 @@ import pytest
 from zhero.sim.__main__ import main
 from zhero.sim.runner import SeedResult, run_seed
 
+pytestmark = pytest.mark.release
+
 SEEDS = range(40)
 
 

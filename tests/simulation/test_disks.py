@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from tests.support.seeds import seeds_by_tier
 from zhero.core.journal.writer import JournalWriter
 from zhero.core.schema.effects import Persist
 from zhero.core.schema.ids import NodeId
@@ -22,7 +23,7 @@ from zhero.sim.trace import InvariantViolation
 
 SEEDS = range(12)
 REGRESSION_SEEDS = FAILED_SEEDS["all"][:9]
-"""Some of the seeds that failed in the past. `make sim` runs all of them."""
+"""Some of the seeds that failed in the past. `make failed` runs all of them."""
 MAJORITY = (100_013, 100_014, 100_019, 100_033)
 """Seeds that use majority mode."""
 BLACKOUTS = DiskScenario(outages={"blackout": 6_000})
@@ -33,11 +34,12 @@ def seed_result(seed: int) -> SeedResult:
     return run_seed(seed, "all", features=None if seed in SEEDS else ())
 
 
-@pytest.mark.parametrize("seed", [*SEEDS, *REGRESSION_SEEDS, *MAJORITY])
+@pytest.mark.parametrize("seed", seeds_by_tier([*SEEDS, *REGRESSION_SEEDS, *MAJORITY], slow=4))
 def test_simulation_with_disks_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 
+@pytest.mark.release
 def test_simulations_together_cover_all_common_disk_scenarios() -> None:
     summary = SeedSummary()
     for seed in (*SEEDS, *REGRESSION_SEEDS):
@@ -62,10 +64,12 @@ def first_violation(seeds: range) -> str:
     return ""
 
 
+@pytest.mark.release
 def test_killing_all_nodes_at_once_violates_no_invariant() -> None:
     assert first_violation(range(2)) == ""
 
 
+@pytest.mark.release
 def test_journal_that_drops_entries_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     flush = JournalWriter.flush
 

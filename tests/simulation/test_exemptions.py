@@ -93,6 +93,7 @@ def test_summary_adds_up_the_uses_of_each_exemption() -> None:
     assert "        3  a job ran twice (a node was killed)" in summary.format_lines()
 
 
+@pytest.mark.slow
 def test_replay_prints_the_exemptions(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--seed", "5", "--disks", "none"])
     assert "exemptions used:" in capsys.readouterr().out

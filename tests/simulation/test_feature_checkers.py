@@ -25,6 +25,8 @@ from zhero.sim.simulation import Simulation
 from zhero.sim.tasks import PERIODIC_TASKS
 from zhero.sim.trace import InvariantViolation
 
+pytestmark = pytest.mark.release
+
 SEEDS_MAX = 30
 """The number of seeds within which each bug must be detected."""
 

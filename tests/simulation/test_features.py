@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.seeds import seeds_by_tier
 from zhero.sim.__main__ import main
 from zhero.sim.faults.absences import ABSENCES_MS
 from zhero.sim.features import ALL_FEATURES
@@ -29,6 +30,7 @@ def test_required_feature_is_added_to_the_drawn_features() -> None:
         assert drawn.scenario.idle or set(extended.features) == {*drawn.features, "cron"}
 
 
+@pytest.mark.slow
 def test_command_line_uses_exactly_the_given_features(capsys: pytest.CaptureFixture[str]) -> None:
     main(["--seed", "5", "--disks", "none", "--features", "unique,cron"])
     assert "features: cron,unique\n" in capsys.readouterr().out
@@ -40,7 +42,7 @@ def test_command_line_refuses_an_unknown_feature(capsys: pytest.CaptureFixture[s
     assert "unknown feature 'uniq'" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(3), slow=1))
 def test_node_returns_after_hours_to_a_cluster_of_new_nodes(seed: int) -> None:
     scenario = Scenario(nodes=3, hosts=3, profile="fast", calm=True)
     simulation = Simulation(seed, scenario=scenario, disks=DiskScenario(), features=("unique", "absences"))

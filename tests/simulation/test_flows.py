@@ -8,6 +8,8 @@ from zhero.sim.__main__ import main
 from zhero.sim.runner import run_seed
 from zhero.sim.simulation import DiskMode
 
+pytestmark = pytest.mark.release
+
 
 @pytest.mark.parametrize("seed", [2, 105, 219, 224, 232])
 def test_simulation_with_workflows_violates_no_invariant(seed: int) -> None:

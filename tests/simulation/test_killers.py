@@ -19,6 +19,8 @@ from zhero.sim.tasks import SimTask
 from zhero.sim.trace import InvariantViolation
 from zhero.sim.workload import SimOptions
 
+pytestmark = pytest.mark.release
+
 TASKS = (
     SimTask(TaskSpec("long"), run_ms=(1_000, 3_000)),
     SimTask(TaskSpec("quick"), run_ms=(0, 50)),

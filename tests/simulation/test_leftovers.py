@@ -15,6 +15,8 @@ from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
 from zhero.sim.trace import InvariantViolation
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def simulation() -> Simulation:

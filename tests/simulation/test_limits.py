@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from zhero.sim.__main__ import main
 from zhero.sim.runner import run_seed
+
+pytestmark = pytest.mark.release
 
 SEEDS = (2, 18, 29, 510, 92530013)
 """All of these seeds except the first failed in the past."""

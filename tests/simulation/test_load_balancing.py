@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from tests.support.engine_cluster import ALL, TICK, Cluster, Peer, T, form_cluster
+from tests.support.seeds import seeds_by_tier
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.messages import (
     AppendEntries,
@@ -99,6 +100,7 @@ def test_running_a_job_on_another_node_needs_one_assignment_and_one_result_messa
     assert counts[AppendEntries] <= 60
 
 
+@pytest.mark.slow
 def test_number_of_flow_control_messages_does_not_grow_with_the_backlog() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=10)
     flow_control_counts: list[int] = []
@@ -152,7 +154,7 @@ def test_scheduled_runs_use_the_same_message_types_as_ordinary_jobs() -> None:
 # --- distribution of jobs ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(5), quick=1, slow=4))
 @pytest.mark.parametrize("at_once", [True, False])
 def test_three_equal_members_each_run_about_a_third_of_the_jobs(at_once: bool, seed: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=10)
@@ -175,6 +177,7 @@ def test_members_take_turns_running_a_single_periodic_task() -> None:
     assert len({item.peer for item in cluster.started_runs}) >= 2
 
 
+@pytest.mark.slow
 def test_flood_of_jobs_delays_other_jobs_by_at_most_200_ms() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=10, specs=(URGENT,))
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
@@ -191,6 +194,7 @@ def test_flood_of_jobs_delays_other_jobs_by_at_most_200_ms() -> None:
     assert 0 <= second.at_ms - asked_at_ms - 500 <= 200
 
 
+@pytest.mark.slow
 def test_new_members_share_a_backlog_evenly() -> None:
     """The new members take even shares, and no job moves more than twice."""
     cluster = form_cluster("a", run_duration_ms=100)
@@ -217,7 +221,7 @@ def test_new_members_share_a_backlog_evenly() -> None:
 # --- broadcasts -------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(DRAWS))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(DRAWS), quick=3, slow=7))
 def test_broadcast_finishes_although_members_die_stall_and_join(seed: int) -> None:
     rng = Random(seed)
     cluster = form_cluster("a", "b", "c", "d", "e", run_duration_ms=100)

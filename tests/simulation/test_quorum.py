@@ -17,6 +17,7 @@ BUSY_MAJORITY_SEED = 100330
 """A seed in which the majority side has jobs to run during a partition."""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", PARTITION_SEEDS)
 def test_only_nodes_in_the_majority_start_jobs_during_a_partition(seed: int) -> None:
     result = run_seed(seed, features=())
@@ -25,6 +26,7 @@ def test_only_nodes_in_the_majority_start_jobs_during_a_partition(seed: int) -> 
     assert result.coverage["run on the larger side"] or seed != BUSY_MAJORITY_SEED
 
 
+@pytest.mark.release
 def test_job_started_without_a_quorum_lease_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Majority, "has_lease", property(lambda self: True, lambda self, value: None), raising=False)
     assert any("the quorum is" in run_seed(seed, features=()).violation for seed in PARTITION_SEEDS)

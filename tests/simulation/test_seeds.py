@@ -9,6 +9,7 @@ from functools import cache
 
 import pytest
 
+from tests.support.seeds import seeds_by_tier
 from zhero.core.dispatch.waiters import Waiters
 from zhero.sim import __main__ as command
 from zhero.sim.__main__ import main
@@ -20,7 +21,7 @@ from zhero.sim.simulation import CLUSTER_LOAD_US, Simulation
 
 SEEDS = range(60)
 REGRESSION_SEEDS = FAILED_SEEDS["none"][:41]
-"""Some of the seeds that failed in the past. `make sim` runs all of them."""
+"""Some of the seeds that failed in the past. `make failed` runs all of them."""
 
 
 @cache
@@ -33,20 +34,23 @@ def regression_result(seed: int) -> SeedResult:
     return run_seed(seed, "none", features=())
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", seeds_by_tier(SEEDS, quick=4, slow=6))
 def test_random_simulation_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", REGRESSION_SEEDS)
 def test_seed_that_failed_in_the_past_violates_no_invariant(seed: int) -> None:
     assert regression_result(seed).violation == ""
 
 
+@pytest.mark.release
 def test_handoff_to_a_stalled_node_never_repeats_an_at_most_once_job() -> None:
     assert regression_result(1381).violation == ""
 
 
+@pytest.mark.release
 def test_random_simulations_together_cover_all_common_situations() -> None:
     summary = SeedSummary()
     for result in (*map(seed_result, SEEDS), *map(regression_result, REGRESSION_SEEDS)):
@@ -54,6 +58,7 @@ def test_random_simulations_together_cover_all_common_situations() -> None:
     assert summary.missing_coverage == []
 
 
+@pytest.mark.release
 def test_simulations_run_long_enough_and_create_enough_jobs() -> None:
     least_s = CLUSTER_LOAD_US[0] / 1_000_000  # large clusters have the shortest load phase
     assert all(seed_result(seed).virtual_s >= least_s for seed in SEEDS)
@@ -62,6 +67,7 @@ def test_simulations_run_long_enough_and_create_enough_jobs() -> None:
     assert sum(busy) >= 200 * len(busy)
 
 
+@pytest.mark.release
 def test_fifty_nodes_started_together_agree_on_membership_within_five_seconds() -> None:
     simulation = Simulation(0, generates_load=False, scenario=Scenario(nodes=50, hosts=10))
     simulation.start()
@@ -70,6 +76,7 @@ def test_fifty_nodes_started_together_agree_on_membership_within_five_seconds() 
     assert find_disagreement(simulation.live_nodes) == ""
 
 
+@pytest.mark.slow
 def test_trace_does_not_depend_on_the_hash_seed() -> None:
     traces = {
         subprocess.run(
@@ -85,11 +92,13 @@ def test_trace_does_not_depend_on_the_hash_seed() -> None:
     assert len(trace.splitlines()) > 1000
 
 
+@pytest.mark.release
 def test_process_pool_gives_the_same_results_as_one_process() -> None:
     several = {other.seed: other for other in run_seeds(range(2), processes=2, disks="none")}
     assert all(several[seed].coverage == seed_result(seed).coverage for seed in range(2))
 
 
+@pytest.mark.release
 def test_failure_prints_the_replay_command(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(Waiters, "handle_job_finished", lambda *args: None)
     assert main(["--seeds", "1", "--from", "5", "--jobs", "1", "--disks", "none", "--features", "none"]) == 1
@@ -100,11 +109,13 @@ def test_failure_prints_the_replay_command(monkeypatch: pytest.MonkeyPatch, caps
     assert "never received" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_simulator_exits_with_code_zero_when_all_simulations_pass(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seeds", "1", "--jobs", "1"]) == 0
     assert "1 seeds, 0 failed" in capsys.readouterr().out
 
 
+@pytest.mark.release
 def test_simulator_can_rerun_the_random_seeds_that_failed_in_the_past(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,6 +130,7 @@ def test_simulator_can_rerun_the_random_seeds_that_failed_in_the_past(
     assert "python -m zhero.sim --seed 5 --trace --disks none" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_simulator_in_soak_test_mode_stops_at_the_time_limit(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
