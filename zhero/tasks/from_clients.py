@@ -48,8 +48,6 @@ def _check_schedules(call: Enqueue, tasks: Mapping[str, Task]) -> None:
     for _, encoded in call.jobs:
         params = _decode_params(encoded)
         match params:
-            case {"order": {"params_were_stored": True}}:  # an older schedule can still be paused and resumed
-                pass
             case {"order": {"task": str(name), "params": dict()}} if name in tasks:
                 internals(tasks[name]).refuse_sensitive(params["order"]["params"], "a schedule")
             case _:

@@ -1,8 +1,8 @@
 """The worker's part of runtime schedules: the code of the built-in task `runPlan`.
 
 A job of that task is normally a *trigger*, which enqueues the job for one run through the node's enqueue middleware
-(see `core/dispatch/runtime_scheduler.py`). An owner that runs zhero 0.2.0 assigns the schedule's row instead, and the
-worker must then advance the schedule as well.
+(see `core/dispatch/runtime_scheduler.py`). An owner that cannot evaluate the schedule's cron expression assigns the
+schedule's row instead, and the worker must then advance the schedule as well.
 """
 
 from __future__ import annotations
@@ -12,19 +12,20 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 
-from ..codec.schedules import decode_request, run_key
+from ..codec.schedules import decode_request, encode_record, run_key
 from ..core.jobs import schedule_rules as rules
-from ..core.schema.ids import NO_JOB
-from ..core.schema.requests import FindJob, JobList
+from ..core.schema.ids import NO_JOB, JobId
+from ..core.schema.requests import Enqueue, FindJob, JobList, Refusal, Refused
 from ..core.schema.schedule_records import ScheduleRecord
 from ..core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
+from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobState, Run
 from ..diagnostics.logger import LOG
 from ..errors import Discard, NoMajority, NotAccepted, QueueFull, Snooze, TaskNotFound
 from ..runtime.cron import next_occurrence_ms, split_zone
+from ..views.refusals import error_from_refusal
 from .job import Channel, JobOptions, enqueue_encoded
 from .middleware import EnqueueContext, Middleware
-from .schedule_requests import replace_row
 
 RETRY_MAX_S = 30
 """The maximum time that a trigger waits before it retries, after the cluster has refused the schedule's job."""
@@ -53,7 +54,7 @@ async def run_schedule_job(channel: Channel, run: Run) -> None:
         key = ""
     else:
         await _enqueue_run(channel, record, due_ms)
-    await replace_row(channel, run.job, rules.advance(record, due_ms, next_occurrence_ms, key))
+    await _replace_row(channel, run.job, rules.advance(record, due_ms, next_occurrence_ms, key))
 
 
 def job_options_of(record: ScheduleRecord) -> JobOptions:
@@ -74,6 +75,17 @@ async def _enqueue_run(channel: Channel, record: ScheduleRecord, due_ms: int) ->
     except (TaskNotFound, QueueFull, NoMajority, NotAccepted) as error:
         period_s = definition.timing.every_ms / 1000 or RETRY_MAX_S
         raise Snooze(str(error), run_in=min(period_s, RETRY_MAX_S)) from error
+
+
+async def _replace_row(channel: Channel, row: JobId, record: ScheduleRecord) -> None:
+    """Have the owner store `record` in place of `row`, unless the schedule has changed while the row was running."""
+    (job,) = channel.take_ids(1)
+    jobs, delay_ms = [(job, encode_record(record))], rules.row_delay_ms(record, channel.time_of_day_ms())
+    answer = await channel.ask(
+        Enqueue(SCHEDULE_TASK, jobs, delay_ms=delay_ms, key=record.name, replaces=True, follows=row)
+    )
+    if isinstance(answer, Refused) and answer.reason is not Refusal.ALREADY_QUEUED:
+        raise error_from_refusal(answer)
 
 
 async def _is_unfinished(channel: Channel, key: str) -> bool:

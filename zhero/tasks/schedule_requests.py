@@ -1,8 +1,4 @@
-"""The caller's part of runtime schedules: it sends requests to the owner, and reads the stored records.
-
-An owner that runs zhero 0.2.0 cannot apply a request. The caller then applies the same rules to the row that it finds,
-and replaces that row on condition that it is still the current one.
-"""
+"""The caller's part of runtime schedules: it sends requests to the owner, and reads the stored records."""
 
 from __future__ import annotations
 
@@ -10,20 +6,10 @@ import asyncio
 from collections.abc import Iterable
 from functools import reduce
 
-from ..codec.schedules import decode_request, encode_record, request_call
+from ..codec.schedules import decode_request, request_call
 from ..core.jobs import schedule_rules as rules
-from ..core.schema.ids import NO_JOB, JobId
-from ..core.schema.requests import (
-    Accepted,
-    ActionResult,
-    CancelJob,
-    Enqueue,
-    FindJob,
-    JobList,
-    ListJobs,
-    Refusal,
-    Refused,
-)
+from ..core.schema.ids import NO_JOB
+from ..core.schema.requests import FindJob, JobList, ListJobs, Refusal, Refused
 from ..core.schema.schedule_records import ScheduleRecord, ScheduleRequest
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobInfo, JobState
@@ -33,7 +19,7 @@ from ..views.refusals import error_from_refusal
 from .job import Channel
 
 RETRY_S = 0.05
-"""How long a request waits before it is repeated, while its schedule is moving or is being changed by another node."""
+"""How long a request waits before it is repeated, while its schedule is moving to the owner."""
 RETRY_MAX_COUNT = 200
 ROWS_PER_ITERATION = 200
 """The number of rows that `list_records` decodes before it lets other coroutines run."""
@@ -50,22 +36,14 @@ async def send_request(channel: Channel, request: ScheduleRequest) -> ScheduleRe
         answer = await channel.ask(request_call(request, *channel.take_ids(1)))
         if isinstance(answer, JobList) and answer.jobs:
             return _merge_rows(channel, answer.jobs)
-        is_old_owner = isinstance(answer, Refused) and answer.reason is Refusal.ALREADY_QUEUED
         rows = await _find_rows(channel, name)
-        if not (is_old_owner or isinstance(answer, JobList)):
+        if not isinstance(answer, JobList):
             return _require_unchanged(channel, request, rows, answer)
-        if not is_old_owner:
-            if not rows:  # otherwise the schedule is on its way to the owner, or has just arrived
-                return None
-        elif not rows or any(row.state in (JobState.DELAYED, JobState.READY) for row in rows):
-            stored = _merge_rows(channel, rows)
-            record = rules.apply_request(stored, request, channel.time_of_day_ms(), next_occurrence_ms)
-            if record is None or record == stored:
-                return record
-            if await replace_row(channel, rows[0].job if rows else NO_JOB, record, is_checked=request.action != "set"):
-                return record
+        if not rows:
+            return None
+        # The schedule is on its way to the owner, or has just arrived.
         await asyncio.sleep(RETRY_S if attempt else 0)
-    raise NotAccepted(f"the schedule {name!r} is busy or is moving to another node: repeat the call")
+    raise NotAccepted(f"the schedule {name!r} is moving to another node: repeat the call")
 
 
 def _require_unchanged(
@@ -80,29 +58,6 @@ def _require_unchanged(
     if rules.apply_request(stored, request, channel.time_of_day_ms(), next_occurrence_ms) != stored:
         raise _error_for(refusal)
     return stored
-
-
-async def replace_row(channel: Channel, row: JobId, record: ScheduleRecord, *, is_checked: bool = True) -> bool:
-    """Store a record under an owner that runs zhero 0.2.0. Return False if `row` is no longer the schedule's row.
-
-    Args:
-        is_checked: Whether the job arguments come from the stored schedule. The node then accepts them from a client
-            even if the task has marked one of them as sensitive since.
-    """
-    (job,) = channel.take_ids(1)
-    data = encode_record(record, params_were_stored=is_checked)
-    delay_ms = rules.row_delay_ms(record, channel.time_of_day_ms())
-    answer = await channel.ask(
-        Enqueue(SCHEDULE_TASK, [(job, data)], delay_ms=delay_ms, key=record.name, replaces=True, follows=row)
-    )
-    if isinstance(answer, Refused) and answer.reason is Refusal.ALREADY_QUEUED:
-        return False
-    if isinstance(answer, Refused) and not record.is_active:
-        # A node refuses such a row from a client, and when its queue is full. The schedule must end all the same.
-        answer = await channel.ask(CancelJob(row)) if row else ActionResult(True)
-    if not isinstance(answer, Accepted | ActionResult):
-        raise _error_for(answer)
-    return isinstance(answer, Accepted) or answer.done
 
 
 async def list_records(channel: Channel) -> list[tuple[ScheduleRecord, set[str]]]:

@@ -4,7 +4,7 @@ Each argument should be converted to the type in its parameter's annotation. The
 because it does not load the tasks. It sends the raw text (`Enqueue.typed`), and the node converts the text.
 
 The tool also sends a value whose type it has guessed from the text. This value is used if the parameter has no
-annotation, or if the node runs an older zhero version that cannot convert the text.
+annotation, or if the node does not have the task.
 """
 
 from __future__ import annotations

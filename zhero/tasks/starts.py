@@ -77,7 +77,7 @@ def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
 def _start_of(limit: Limit) -> Task:
     async def begin() -> None:
         """Do nothing. Each job of this task counts one call of Limit.take() against the limit."""
-        # This function runs only if the elected leader is a node of zhero 0.2.0.
+        # The elected leader finishes these jobs itself, so no worker calls this function.
 
     return task(name=f"{TAKE_TASK_PREFIX}{limit.name}", limits=[limit], announce=False, priority=PRIORITY_MAX)(begin)
 
