@@ -316,7 +316,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             enqueued_at_s=time.time(),
             run_after_s=run_after and run_after.timestamp(),
         )
-        params = backend_task.params_for(call, prefer_wrapped=False)
+        params = backend_task.params_for(call)
         hub = self._process.hub()
         if is_deferred and isinstance(hub, Producer):
             hub.check_way()
@@ -330,17 +330,14 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         options: JobOptions = backend_task.options(run_at=run_after, priority=priority, queue=queue).job_options
         (job_id,) = hub.take_ids(1)
         options = replace(options, job=job_id, around=(*options.around, CallHeader(call)))
+        if is_wrapped(params):  # Such a job names no parameter, so it must not be routed by the function's signature.
+            options = replace(options, function="", definition="")
         redacted_call = backend_task.arguments.redacted(call, backend_task.definition.spec.sensitive)
         result = new_result(task, format_job_id(job_id), redacted_call, enqueued_at=None)
 
         async def enqueue_job() -> str:
-            wire_params = (
-                backend_task.params_for(call, prefer_wrapped=True) if await self._process.has_old_nodes(hub) else params
-            )
-            # Nodes of all versions can run arguments in the format of 0.2.0, so any node may take such a job.
-            routed = replace(options, function="", definition="") if is_wrapped(wire_params) else options
             try:
-                (job,) = await enqueue_all(hub, backend_task.name, [wire_params], routed)
+                (job,) = await enqueue_all(hub, backend_task.name, [params], options)
             except TaskNotFound as error:
                 raise TaskNotFound(
                     f"no running process has loaded the task {backend_task.name}: define or import it in the "

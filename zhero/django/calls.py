@@ -3,8 +3,8 @@
 A job stores its arguments in `params`, as a dict by parameter name. Options such as `unique` and `sensitive` need these
 names. The other details of the call, such as its priority, are stored in one job header.
 
-zhero 0.2.0 used another format, called the *wrapped form*: a dict with the keys `args`, `kwargs` and `asked` (the
-details of the call). Jobs in that format can still run.
+The *wrapped form* is a dict with the keys `args`, `kwargs` and `asked` (the details of the call). It is used for a call
+whose arguments cannot be stored by name, and in results. zhero 0.2.0 stored every job in this form.
 """
 
 from __future__ import annotations
@@ -39,17 +39,13 @@ class Call:
 
     @classmethod
     def from_wrapped(cls, params: Mapping[str, Any]) -> Call:
-        """Create a `Call` from job arguments that are stored in the format of zhero 0.2.0.
-
-        That format is a dict with the keys `args`, `kwargs` and `asked`. `asked` lists the call's settings, such as its
-        priority.
-        """
+        """Create a `Call` from job arguments in the wrapped form."""
         args, kwargs = params["args"], params["kwargs"]
         # In a dict from a `JobView`, sensitive arguments are replaced by a placeholder. Treat them as empty.
         return cls([] if args == HIDDEN else args, {} if kwargs == HIDDEN else kwargs, *params["asked"])
 
     def wrapped(self) -> dict[str, Any]:
-        """Return the call as a dict of job arguments in the format of zhero 0.2.0. `from_wrapped` does the reverse."""
+        """Return the call as a dict of job arguments in the wrapped form. `from_wrapped` does the reverse."""
         call_settings = [self.backend, self.queue_name, self.priority, self.enqueued_at_s]
         return {"args": self.args, "kwargs": self.kwargs, "asked": call_settings}
 

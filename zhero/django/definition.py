@@ -32,15 +32,12 @@ from .queues import unusable_reason
 
 RESULT_TTL_S = 86_400
 """The time for which results are kept, unless the task sets `result_ttl`."""
-# Nodes that run 0.2.0 cannot run jobs whose arguments are stored by name. Each job records the name of its function,
-# and a primary of any version prefers workers that have a function of that name. Workers that run 0.2.0 have no
-# function with this suffix.
-NAMED_FORM = "(named)"
-"""A suffix for a task's function name that steers the task's jobs away from nodes that run zhero 0.2.0."""
+FUNCTION_SUFFIX = "(named)"
+"""The suffix of a task's function name. Stored jobs and the nodes of zhero 0.3.0 identify the function by that name."""
 
 
 class _WrappedFormSignature(Signature):
-    """A task signature that also accepts job arguments in the old format that zhero 0.2.0 used for Django tasks."""
+    """A task signature that also accepts job arguments in the wrapped form (see `calls.py`)."""
 
     __slots__ = ()
 
@@ -77,7 +74,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         super()._set_up(definition, function, declaration, label)
         self._signature = _WrappedFormSignature(function)
         self._signature.adapter.sensitive = definition.spec.sensitive
-        self.function_name = f"{self.function_name}{NAMED_FORM}"[-NAME_MAX_LENGTH:]
+        self.function_name = f"{self.function_name}{FUNCTION_SUFFIX}"[-NAME_MAX_LENGTH:]
         code = parse_definition(self._job_options.definition)._replace(function=self.function_name)
         self._job_options = replace(self._job_options, function=self.function_name, definition=code.text)
 
@@ -105,10 +102,8 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         spec = self.spec
         return bool(spec.sensitive or spec.unique or any(limit.by for limit in spec.limits))
 
-    def params_for(self, call: Call, *, prefer_wrapped: bool) -> Mapping[str, Any]:
+    def params_for(self, call: Call) -> Mapping[str, Any]:
         """Return the dict of job arguments (`params`) for a call of this Django task.
-
-        If `prefer_wrapped` is True, use the format of zhero 0.2.0 where the task's options allow it.
 
         Raises:
             TypeError: The function does not accept the arguments.
@@ -129,7 +124,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
                 f"task {self.name}: a keyword argument has the same name as a positional-only or `*args` parameter. "
                 "The options `unique`, `sensitive` and `limits` need distinct names, so rename the parameter"
             )
-        return call.wrapped() if params is None or (prefer_wrapped and not needs_names) else params
+        return call.wrapped() if params is None else params
 
 
 def _named_signature(parameters: list[Parameter], scope: AnnotationScope) -> inspect.Signature:

@@ -8,14 +8,11 @@ from __future__ import annotations
 import os
 import sys
 import threading
-import time
 from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, cast
 
-from .._version import __version__
 from ..diagnostics.logger import LOG
-from ..errors import NotReached
 from ..hub import Hub
 from ..node import Node
 from ..producer.default import producer_of
@@ -29,10 +26,6 @@ from .duplicates import redirect
 SERVING_COMMANDS = ("runserver", "runserver_plus", "zhero")
 """The management commands whose process runs a node, and therefore runs tasks."""
 START_HINT = 'your web server or `manage.py zhero` (which needs "zhero.django" in INSTALLED_APPS)'
-WRAPPED_FORM_VERSIONS = frozenset({"0.1.0", "0.2.0"}) - {__version__}
-"""The old zhero versions that cannot run a Django job whose arguments are stored by parameter name."""
-VERSION_CHECK_S = 5.0
-"""How long a process caches the result of checking the cluster for members that run zhero 0.1.0 or 0.2.0."""
 
 
 class Process:
@@ -57,8 +50,6 @@ class Process:
         self._pid = os.getpid()
         self._lock = threading.RLock()
         self._hub: Hub | None = None
-        self._has_old_nodes = False
-        self._versions_expire_at_s = 0.0
 
     def _locked(self) -> threading.RLock:
         # A node works only in the process that opened it. Detect a fork by the process id, because uWSGI
@@ -150,20 +141,6 @@ class Process:
         """Shut this process's node down gracefully, if the process has a node."""
         if isinstance(self._hub, Node):
             await self._hub.aclose()
-
-    async def has_old_nodes(self, hub: Hub) -> bool:
-        """Return whether any member runs zhero 0.1.0 or 0.2.0, as during a rolling upgrade."""
-        if time.monotonic() >= self._versions_expire_at_s:
-            try:
-                members = hub.members() if isinstance(hub, Node) else (await hub.status()).members
-            except NotReached:  # The job may still go to the journal. Otherwise the enqueue call reports the problem.
-                return self._has_old_nodes
-            self._has_old_nodes = any(
-                member.version in WRAPPED_FORM_VERSIONS and member.standing in ("alive", "suspect")
-                for member in members
-            )
-            self._versions_expire_at_s = time.monotonic() + VERSION_CHECK_S
-        return self._has_old_nodes
 
 
 def find_celery_app() -> Any:

@@ -99,7 +99,7 @@ def to_record(result: Any, call: Call, max_bytes: int) -> dict[str, Any]:
     If the dict is larger than `max_bytes`, leave out the arguments. If it is still too large, leave out the return
     value.
     """
-    record = {  # 0.2.0 reads these keys too
+    record = {
         **call.wrapped(),
         "task": result.task.module_path,
         "began": result.started_at.timestamp(),
