@@ -45,7 +45,7 @@ from .core.schema.values import JobInfo, Queue, SortKey
 from .errors import Bug, JobNotFound, NotReached, ParamsInvalid, TaskInvalid
 from .history import queries as history_queries
 from .queries.failures import FailureGroups, apply_to_all, group_failures, has_error
-from .queries.filters import check_text, has_stage_and_queue, parse_stage
+from .queries.filters import check_text, parse_stage
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
 from .tasks.history_api import HistoryApi
@@ -644,7 +644,6 @@ class Hub(HistoryApi):
 
         Raises:
             NotReached: A member did not reply, or jobs are missing and `salvage` is false. The file is unchanged.
-            ParamsInvalid: A member runs zhero 0.2.0 or earlier.
             OSError: The file cannot be written.
         """
         from .exports.operations import export_to_file  # Imported late, because few programs need it.
@@ -665,7 +664,6 @@ class Hub(HistoryApi):
             ExportInvalid: The file is damaged or truncated.
             QueueFull: The cluster has no capacity for the jobs.
             NotReached: The cluster did not reply. Repeat the import.
-            ParamsInvalid: A member runs zhero 0.2.0 or earlier.
             OSError: The file cannot be read.
         """
         from .exports.operations import import_from_file  # Imported late, because few programs need it.
@@ -787,7 +785,7 @@ class Hub(HistoryApi):
         views = JobViews(
             (), listed.unreachable, listed.total, None if job == NO_JOB else f"{at_ms}.{format_job_id(job)}"
         )
-        await self._build_views(jobs, views, lambda info: has_stage_and_queue(info, call) and has_error(info, error))
+        await self._build_views(jobs, views, lambda info: has_error(info, error))
         views.total = max(views.total, len(views))
         return views
 

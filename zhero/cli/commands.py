@@ -175,8 +175,6 @@ async def _show_details(client: Client, view: ClusterView) -> None:
         print("PAUSED", shown_pause(pause_view))
     print(f"cluster {client.cluster}, elected leader: {owner}, up {format_duration(view.uptime_ms)}")
     print("queues  ", "  ".join(f"{queue} {count}" for queue, count in view.queues.items()), f" failed {view.dead}")
-    if view.limited and not view.limits:  # An elected leader with zhero 0.2.0 reports only these counts.
-        print("limits  ", "  ".join(f"{limit} {count}" for limit, count in view.limited.items()))
     print()
     _show_members(view)
     if uses_queues(view):

@@ -45,7 +45,7 @@ def show_steps(view: WorkflowView) -> None:
     for line in format_table(("STEP", "STATE", "DURATION", "ID", "DETAILS"), _rows(view.steps)):
         print(line)
     if not view.is_complete:
-        print_notice("some steps are missing: they are not in the history, or the elected leader runs zhero 0.2.0")
+        print_notice("some steps are missing: they have finished and are not in the history")
     warn_unresponsive(view.silent)
 
 

@@ -8,11 +8,12 @@ from typing import TypeVar
 
 from ..core.schema.exports import BeginExport, CheckExport, ExportPage, ExportState, MemberSnapshot, ReadExport
 from ..core.schema.ids import JobId
+from ..core.schema.requests import ClusterStatus, GetStatus
 from ..core.schema.values import Pause
 from ..errors import NotReached
 from . import requests
 from .contents import Contents, Progress, random_id
-from .requests import Ask, request, require_current_release
+from .requests import Ask, request
 
 R = TypeVar("R", ExportState, ExportPage)
 
@@ -34,7 +35,6 @@ async def contents_of_cluster(ask: Ask, progress: Progress, *, salvage: bool = F
         NotReached: A member did not answer, jobs did not stop moving between the members, or jobs are missing.
     """
     contents = Contents(time.time_ns() // 1_000_000)
-    await require_current_release(ask)
     pauses: dict[Pause, None] = {}
     for page in sorted(await read_pages(ask, progress), key=lambda page: page.shard == "delayed"):
         assert page.chunk is not None
@@ -43,7 +43,7 @@ async def contents_of_cluster(ask: Ask, progress: Progress, *, salvage: bool = F
         await asyncio.sleep(0)
     latest = {(pause.task, pause.where): pause for pause in sorted(pauses, key=lambda pause: pause.at_ms)}
     contents.pauses = list(latest.values())
-    status = await require_current_release(ask)
+    status = await request(ask, GetStatus(), ClusterStatus)
     losses = [loss for loss in status.losses if loss.jobs != 0]
     names = ", ".join(sorted({loss.name for loss in losses}))
     # A regular backup must not replace the last complete file while the volumes may be gone.

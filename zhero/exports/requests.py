@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from ..core.api.exports import old_member_refusal
-from ..core.schema.requests import Answer, Call, ClusterStatus, GetStatus, Refusal, Refused
+from ..core.schema.requests import Answer, Call, Refusal, Refused
 from ..errors import Bug, JobNotFound, NotReached, QueueFull
 from ..views.refusals import error_from_refusal
 
@@ -19,7 +18,6 @@ PATIENCE_S = 30.0
 """How long a call is repeated, and how long an export waits for jobs to stop moving. A failover takes less time."""
 RETRY_PAUSE_S = 0.25
 _TEMPORARY = (Refusal.NOT_ACCEPTED, Refusal.NOT_PRIMARY, Refusal.LEAVING)
-_EARLIER_RELEASES = ("0.1.", "0.2.")
 
 
 async def request(ask: Ask, call: Call, kind: type[A]) -> A:
@@ -50,13 +48,3 @@ async def request(ask: Ask, call: Call, kind: type[A]) -> A:
         if loop.time() >= until_s:
             raise NotReached(f"the cluster does not answer: {answer.detail}")
         await asyncio.sleep(RETRY_PAUSE_S)
-
-
-async def require_current_release(ask: Ask) -> ClusterStatus:
-    """Return the status of the cluster. Raise `ParamsInvalid` if a member runs an earlier release."""
-    # The members check this too, but the node that receives the first call might be unable to decode it.
-    status = await request(ask, GetStatus(), ClusterStatus)
-    for item in status.members:
-        if item.member.version.startswith(_EARLIER_RELEASES):
-            raise error_from_refusal(old_member_refusal(item.member.name))
-    return status

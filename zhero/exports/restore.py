@@ -13,7 +13,7 @@ from ..core.schema.exports import CommitRestore, ExportPage, FindRestore, Restor
 from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk, JobRecord
-from ..core.schema.requests import ClusterStatus
+from ..core.schema.requests import ClusterStatus, GetStatus
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import Header, JobState, Pause
 from ..core.schema.workflows import WORKFLOW_TASK
@@ -21,7 +21,7 @@ from ..errors import JobNotFound, NotReached, QueueFull
 from ..views.exports import ExportSummary, ImportSummary
 from .contents import Contents, ExportedJob, Origin, Progress, count_unfinished, random_id
 from .from_cluster import read_pages
-from .requests import Ask, request, require_current_release
+from .requests import Ask, request
 
 PART_JOBS_MAX_COUNT = 250
 PART_BYTES = 64 * 1024
@@ -37,9 +37,8 @@ async def restore(ask: Ask, contents: Contents, progress: Progress, *, paused: b
     Raises:
         QueueFull: The owner has no capacity for the jobs.
         NotReached: The cluster did not answer. It has imported all of the export or nothing.
-        ParamsInvalid: A member runs an earlier release.
     """
-    status = await require_current_release(ask)
+    status = await request(ask, GetStatus(), ClusterStatus)
     summary = ImportSummary(ExportSummary(f"{contents.id:032x}"), is_repeated=True)
     try:
         state = await request(ask, FindRestore(contents.id), RestoreState)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from ..core.schema.requests import ListJobs
-from ..core.schema.search import STATES_BY_STAGE, is_selected
-from ..core.schema.values import JobInfo
+from ..core.schema.search import STATES_BY_STAGE
 from ..errors import ParamsInvalid
 
 
@@ -21,8 +19,3 @@ def parse_stage(stage: object) -> str:
     if not (isinstance(stage, str) and stage in STATES_BY_STAGE):
         raise ParamsInvalid(f"stage={stage!r}: expected one of {', '.join(STATES_BY_STAGE)}")
     return stage
-
-
-def has_stage_and_queue(job: JobInfo, call: ListJobs) -> bool:
-    """Return whether a job passes the filters of a listing that a member with zhero 0.2.0 ignores."""
-    return is_selected(call, job.task, job.queue, job.state, job.attempt)

@@ -87,8 +87,7 @@ class WorkflowView:
         enqueued_at: The time at which the workflow was enqueued.
         ended_at: The time at which the workflow finished.
         steps: The steps, ordered by number.
-        is_complete: False if some steps are missing, because they have finished and are not in the history, or because
-            the elected leader runs zhero 0.2.0.
+        is_complete: False if some steps are missing, because they have finished and are not in the history.
         silent: The names of members that did not reply.
     """
 
@@ -141,7 +140,7 @@ async def _combine(root: JobView, flow: JobId, stored: JobList, history: ReadHis
     jobs, silent = await _finished_jobs(root, flow, history)
     expected: set[int] = set() if root.step is None else set(root.step.needs)
     for count, info in enumerate(stored.jobs, 1):
-        if info.step is not None and info.step.number:  # zhero 0.2.0 lists other jobs, without their steps.
+        if info.step is not None and info.step.number:
             job_id = format_job_id(info.job)
             jobs[job_id] = _Job(_stored_step(info, info.step, jobs.get(job_id)), info.step.is_element)
         elif info.step is not None:

@@ -4,7 +4,7 @@ Every node returns the metrics of the whole cluster. A time series about one mem
 when that member leaves. A sum of counters would then drop, so apply `rate` or `increase` before you sum over members.
 
 The job counters come from the node that stores the job (its primary). The run durations come from the node that ran the
-job. A member with an older zhero version omits the metrics that were added after that version.
+job.
 """
 
 from __future__ import annotations
@@ -134,8 +134,6 @@ def _backlog_families(status: ClusterStatus, members: list[MemberStats]) -> Iter
         "zhero_jobs", "gauge", "Jobs by state", [("", {"state": entry}, count) for entry, count in jobs.items()]
     )
     oldest_s = max((age for _, _, age in ages), default=0.0)
-    if any(entry.backlog is None for entry in members):  # 0.2.0 reports one age, which includes paused and limited jobs
-        oldest_s = max(oldest_s, status.waits_ms / 1000)
     yield _format_family(
         "zhero_oldest_ready_seconds",
         "gauge",
