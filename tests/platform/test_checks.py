@@ -47,7 +47,6 @@ def log(message):
 
 
 DECLARED_DEAD = log("! member declared dead node=b node_id=1 cause=silent")
-DECLARED_DEAD_IN_0_2 = log("! died b node=1 how=silent")
 LEFT_BEHIND = log("! node stopped with jobs that will not run node=a jobs=3")
 ONE = {"limit": ["one", 1]}
 EXPIRING = accepted(expect="anything", expires_s=2)
@@ -99,7 +98,6 @@ FAULTY = {
     "server does not exit": ("overdue", event("overdue", 3, instance="web1")),
     "server does not start": ("aborted", event("aborted", 3, reason="web1 exited")),
     "stopped node is declared dead": ("alarm", stop(1, "b") + fault(1, "c") + DECLARED_DEAD),
-    "stopped node is declared dead by 0.2.0": ("alarm", stop(1, "b") + fault(1, "c") + DECLARED_DEAD_IN_0_2),
     "loss is reported without a cause": ("alarm", LEFT_BEHIND),
     "status shows a loss without a cause": ("alarm", state(losses=["b"])),
     "unknown warning": ("alarm", log("! something happened")),
@@ -133,7 +131,6 @@ SOUND = {
     "enqueue waits for a new owner": [{**entry, "task": "delayed"} for entry in SLOW_ENQUEUE] + fault(1, "b"),
     "schedule keeps running": ticks(*range(1, 102)),
     "killed node is declared dead": fault(1, "b") + DECLARED_DEAD,
-    "killed node is declared dead by 0.2.0": fault(1, "b") + DECLARED_DEAD_IN_0_2,
 }
 
 

@@ -19,14 +19,6 @@ ALWAYS_TRUE = (
     # The first and the last node have no backup, and the name of a service has no address before its first pod.
     r"^! jobs under-replicated jobs=",
     r"^! seed \S+ does not resolve",
-    # The wording of 0.2.0, which the upgrade scenario runs, in the same order.
-    r"^! paused paused ",
-    r"event loop (has been blocked|turns again|is late)",
-    r"^! paused span=",
-    r"journal is full or slow",
-    r"^! left out plan .* is not over",
-    r"^! degraded jobs=",
-    r"^! seed \S+ is not known",
 )
 
 
@@ -39,16 +31,15 @@ def false_alarms(history, expectations):
 
 
 def _is_true(event, history, expectations):
-    # Where a pattern has two wordings, the second is that of 0.2.0.
-    if died := re.match(r"! (?:member declared dead node=|died )(\S+)", event.message):
+    if died := re.match(r"! member declared dead node=(\S+)", event.message):
         return history.was_faulted(died[1])
-    if re.match(r"! (job (lost|failed) task=|(lost|failed) )broadcast ", event.message):
+    if re.match(r"! job (lost|failed) task=broadcast ", event.message):
         return event.at > history.time_of("fault")  # one of its targets was declared dead
     if event.message.startswith(REPORTS):
         return expectations.loss
     if "is still running in a thread" in event.message:  # on a busy machine, a thread can outlast the short drain
         return history.was_stopped(event.process)
-    if event.message.startswith(("! rejoining cluster", "! reborn")):
+    if event.message.startswith("! rejoining cluster"):
         return history.was_faulted(event.process)
     return any(re.search(pattern, event.message) for pattern in ALWAYS_TRUE + expectations.warnings)
 

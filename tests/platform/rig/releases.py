@@ -4,7 +4,7 @@ import subprocess
 
 from .cluster import ROOT
 
-PREVIOUS_RELEASE = "5a53405"
+PREVIOUS_RELEASE = "7cc14b53"
 
 
 def unavailable():

@@ -23,9 +23,9 @@ def make_node():
 
 
 def slot_settings():
-    """Return the setting `queues`, unless the instance runs no jobs or its release of zhero has no queues."""
-    from .features.queues import HAS_QUEUES, VIDEO_SLOTS  # The breakages must be applied before tasks are defined.
+    """Return the setting `queues`, unless the instance runs no jobs."""
+    from .features.queues import VIDEO_SLOTS  # The breakages must be applied before tasks are defined.
 
-    if not HAS_QUEUES or "ZHERO_WORKERS" in os.environ:
+    if "ZHERO_WORKERS" in os.environ:
         return {}
     return {"queues": {"*": OTHER_SLOTS, "video": VIDEO_SLOTS}}

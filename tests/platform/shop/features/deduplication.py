@@ -44,9 +44,7 @@ async def repeat_unique(node, key):
 
 @route(every_s=2)
 async def send_newest(node, key):
-    # The previous release, which reports its version as 0.1.0, retries the older job.
-    if all(member.version != "0.1.0" for member in node.members()):
-        await node.enqueue(newest, {"page": key, "key": key})
+    await node.enqueue(newest, {"page": key, "key": key})
 
 
 @route(every_s=1.5)

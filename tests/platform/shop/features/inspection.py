@@ -21,15 +21,13 @@ async def record_state(node, key):
     """Record what the cluster still holds. A job that must not run leaves no other evidence that it exists."""
     stored = [job for task in ("distant", "paused") for job in (await node.all_jobs(task, limit=1000)).values()]
     dead = (await node.failed_jobs(limit=1000)).values()
-    if hasattr(node, "history"):  # The previous release has no history.
-        await record_job_history(node)
+    await record_job_history(node)
     record(
         "state",
         stored=[[job.name, job.params.get("key")] for job in stored],
         dead=[[job.name, job.params.get("key", job.params.get("flow")), str(job.error)] for job in dead],
-        # The previous release reports no losses.
-        losses=[loss.node for loss in getattr(await node.status(), "losses", ())],
-        lost_shards=getattr(await node.stats(), "lost_shards", 0),
+        losses=[loss.node for loss in (await node.status()).losses],
+        lost_shards=(await node.stats()).lost_shards,
     )
     return True
 

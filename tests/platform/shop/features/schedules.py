@@ -10,7 +10,6 @@ from ..routes import route
 from .versions import VERSION
 
 HOUR = timedelta(hours=1)
-CAN_REPEAT_PLAN = hasattr(zhero.Plan, "ended")  # in zhero 0.2.0, new arguments restart the timer
 
 
 @zhero.task(frequency=1000)
@@ -63,8 +62,7 @@ async def start_schedules(node, key):
 @route(every_s=1)
 async def repeat_plans(node, key):
     """Call `plan` on any instance, more often than the schedule is due. It stalls if a call restarts its timer."""
-    if CAN_REPEAT_PLAN:
-        await node.plan("replanned", replanned, {"key": key}, frequency=3000)
+    await node.plan("replanned", replanned, {"key": key}, frequency=3000)
     if VERSION == 2:
         await node.plan("retimed", retimed_plan, {}, frequency=1000)
         record("schedule", task="retimed_plan", pause_s=0)

@@ -1,7 +1,6 @@
 """Flows, and jobs that enqueue other jobs and wait for them."""
 
 import asyncio
-import contextlib
 
 import zhero
 
@@ -49,77 +48,74 @@ async def send_parent(node, key):
         await node.enqueue(parent, {"key": key})
 
 
-# --- cleanup steps, which 0.2.0 starts too early and does not start after a cancellation ---
+# --- cleanup steps ---
 
-if hasattr(zhero, "StepFailure"):
-    LARGE_BYTES = 17 * 2**20  # more than the default limit of a result
+LARGE_BYTES = 17 * 2**20  # more than the default limit of a result
 
-    @zhero.task
-    async def list_pages(key: str) -> list[str]:
-        with running("list_pages", key):
-            return [f"{key}.small", f"{key}.large"]
 
-    @zhero.task
-    async def render(key: str) -> str:
-        with running("render", key):
-            return "x" * LARGE_BYTES if key.endswith(".large") else key
+@zhero.task
+async def list_pages(key: str) -> list[str]:
+    with running("list_pages", key):
+        return [f"{key}.small", f"{key}.large"]
 
-    @zhero.task
-    async def publish(pages: list[str], key: str) -> None:
-        raise ValueError(f"flow {key} continued without the result of a step")
 
-    @zhero.task
-    async def report(pages: list[str | None], failures: list[zhero.StepFailure], key: str) -> None:
-        with running("report", key):
-            failed = [(item.task, item.element, item.kind) for item in failures]
-            if pages != [f"{key}.small", None] or failed != [("render", 1, "ResultUnusable")]:
-                raise ValueError(f"the cleanup step of flow {key} received {pages} and {failed}")
+@zhero.task
+async def render(key: str) -> str:
+    with running("render", key):
+        return "x" * LARGE_BYTES if key.endswith(".large") else key
 
-    @zhero.task
-    async def release(failures: list[zhero.StepFailure], key: str) -> None:
-        with running("release", key):
-            if [item.status for item in failures] != ["cancelled"]:
-                raise ValueError(f"the cleanup step of the cancelled flow {key} received {failures}")
 
-    @zhero.task
-    async def refund(key: str) -> None:
-        raise ValueError(f"the failure step of flow {key} ran, although no step has failed")
+@zhero.task
+async def publish(pages: list[str], key: str) -> None:
+    raise ValueError(f"flow {key} continued without the result of a step")
 
-    @contextlib.contextmanager
-    def unless_upgrading():
-        """Ignore the refusal of new options while a node runs the previous release."""
-        try:
-            yield
-        except zhero.ParamsInvalid as error:
-            if "runs an earlier release" not in str(error):
-                raise
 
-    @route(every_s=4)
-    async def send_failing_flow(node, key):
-        flow = zhero.Flow(f"failing {key}").on(node)
-        pages = flow.map(render, flow.add(list_pages, key))
-        flow.add(publish, pages, key)
-        flow.add(report, flow.partial(pages), flow.failures, key, run_on="failed")
-        with (
-            unless_upgrading(),
-            accepting("report", key),
-            accepting("render", f"{key}.large", expect="anything"),
-            accepting("runFlow", flow.name, expect="anything"),
-        ):
-            await flow.enqueue()
+@zhero.task
+async def report(pages: list[str | None], failures: list[zhero.StepFailure], key: str) -> None:
+    with running("report", key):
+        failed = [(item.task, item.element, item.kind) for item in failures]
+        if pages != [f"{key}.small", None] or failed != [("render", 1, "ResultUnusable")]:
+            raise ValueError(f"the cleanup step of flow {key} received {pages} and {failed}")
 
-    @route(every_s=3)
-    async def send_cancelled_flow(node, key):
-        flow = zhero.Flow(f"cancelled {key}", result_ttl=600).on(node)
-        flow.add(step.options(run_in=3600), f"{key}.never")
-        flow.add(refund, key, run_on="failed")
-        flow.add(release, flow.failures, key, run_on="ended")
-        with unless_upgrading():
-            job = await flow.enqueue()
-            return follow_up(cancel_flow, f"{key},{job.id}", after_s=1)
 
-    @route()
-    async def cancel_flow(node, argument):
-        key, job_id = argument.split(",")
-        with accepting("release", key):
-            await node.cancel(job_id)
+@zhero.task
+async def release(failures: list[zhero.StepFailure], key: str) -> None:
+    with running("release", key):
+        if [item.status for item in failures] != ["cancelled"]:
+            raise ValueError(f"the cleanup step of the cancelled flow {key} received {failures}")
+
+
+@zhero.task
+async def refund(key: str) -> None:
+    raise ValueError(f"the failure step of flow {key} ran, although no step has failed")
+
+
+@route(every_s=4)
+async def send_failing_flow(node, key):
+    flow = zhero.Flow(f"failing {key}").on(node)
+    pages = flow.map(render, flow.add(list_pages, key))
+    flow.add(publish, pages, key)
+    flow.add(report, flow.partial(pages), flow.failures, key, run_on="failed")
+    with (
+        accepting("report", key),
+        accepting("render", f"{key}.large", expect="anything"),
+        accepting("runFlow", flow.name, expect="anything"),
+    ):
+        await flow.enqueue()
+
+
+@route(every_s=3)
+async def send_cancelled_flow(node, key):
+    flow = zhero.Flow(f"cancelled {key}", result_ttl=600).on(node)
+    flow.add(step.options(run_in=3600), f"{key}.never")
+    flow.add(refund, key, run_on="failed")
+    flow.add(release, flow.failures, key, run_on="ended")
+    job = await flow.enqueue()
+    return follow_up(cancel_flow, f"{key},{job.id}", after_s=1)
+
+
+@route()
+async def cancel_flow(node, argument):
+    key, job_id = argument.split(",")
+    with accepting("release", key):
+        await node.cancel(job_id)
