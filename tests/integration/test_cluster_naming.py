@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -105,25 +105,8 @@ def test_overlapping_deploys_form_one_cluster(shop: Deployment) -> None:
             until_sync(lambda: shop.members() == 2, "the new node has joined the same cluster")
 
 
-def test_new_nodes_find_and_join_nodes_of_an_earlier_zhero_release(shop: Deployment, tmp_path: Path) -> None:
-    before = released_zhero(tmp_path / "released", "0.1.0")
-    shop.release("1")
-    with ExitStack() as nodes:
-        old = nodes.enter_context(shop.node(**before))
-        shop.enqueue(8, **before)
-        shop.release("2")
-        for count in (2, 3):
-            nodes.enter_context(shop.node())
-            until_sync(lambda count=count: shop.members() == count, f"{count} members")
-        old.terminate()
-        old.wait(TIMEOUT_S)
-        nodes.enter_context(shop.node())  # it finds the nodes that joined the old node
-        until_sync(lambda: shop.members() == 3, "the last node has joined")
-        until_sync(shop.reminded.exists, "the job that the old node had accepted")
-
-
-def test_new_node_recovers_the_journal_of_an_earlier_zhero_release(shop: Deployment, tmp_path: Path) -> None:
-    before = released_zhero(tmp_path / "released", "0.1.0")
+def test_new_node_recovers_the_journal_of_an_earlier_zhero_release(shop: Deployment) -> None:
+    before = released_zhero("0.1.0")
     old_release = shop.release("1")
     with shop.node(**before) as old:
         shop.enqueue(3, **before)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import zhero
-from tests.support.released import released_zhero
+from tests.support.released import CURRENT, PREVIOUS, released_zhero
 
 TIMEOUT_S = 30.0
 COUNT = 40
@@ -71,9 +71,9 @@ async def check_duplicates() -> None:
         assert error.job_id == job.id
 
 
-@pytest.mark.parametrize("version", ["current", "0.2.0"])
+@pytest.mark.parametrize("version", [CURRENT, PREVIOUS])
 def test_each_caller_gets_its_own_answer(version: str, tmp_path: Path) -> None:
-    environment = os.environ | ({} if version == "current" else released_zhero(tmp_path / "old", version))
+    environment = os.environ | released_zhero(version)
 
     async def scenario() -> None:
         node = zhero.Node([start_time, kept, refused], cluster="concurrent", data_dir="none", drain_timeout=0.5)

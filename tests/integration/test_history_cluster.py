@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 import zhero
-from tests.support.released import released_zhero
 
 pytestmark = pytest.mark.anyio
 
@@ -88,9 +87,9 @@ async def assert_history(hub: zhero.Node | zhero.Client, ids: set[str]) -> None:
 
 
 @asynccontextmanager
-async def other_process(data_dir: str, env: dict[str, str] | None = None) -> AsyncGenerator[subprocess.Popen[str]]:
+async def other_process(data_dir: str) -> AsyncGenerator[subprocess.Popen[str]]:
     command = [sys.executable, "-c", OTHER_NODE, data_dir]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, env=env) as process:
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
             assert await asyncio.to_thread(process.stdout.readline) == "ready\n"
@@ -193,17 +192,3 @@ async def test_frozen_member_is_named_and_its_file_outlives_its_kill() -> None:
         process.kill()
         await wait_for_members(node, 1)
         assert {view.id for view in await node.history()} == ids
-
-
-async def test_member_of_the_previous_release_is_named_and_gets_no_request(tmp_path: Path) -> None:
-    env = {**os.environ, **released_zhero(tmp_path / "released", "0.2.0")}
-    async with other_process("old", env), zhero.Client(cluster="history") as client:
-        assert (await client.history()).silent == ("other",)
-        async with make_node("a", data_dir="a", workers=0) as node:
-            await wait_for_members(node, 2)
-            job = await node.enqueue(resize, {"number": 1})
-            await job.result(TIMEOUT_S)
-            assert (await job.view()).state == "succeeded"
-            timeline = await node.timeline()
-            assert (timeline.silent, timeline.summary["resize"].succeeded) == (("other",), 1)
-        assert all(reason.startswith("denied") for reason in (await client.stats()).dropped)

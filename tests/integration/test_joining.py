@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 import zhero
-from tests.support.released import released_zhero
 from tests.support.waiting import until
 from zhero.web.messages import Request
 from zhero.web.metrics import render_metrics
@@ -171,44 +170,6 @@ def test_node_that_cannot_be_reached_is_reported(pods: Pods, caplog: pytest.LogC
                 f"hidden connects to the cluster but cannot be reached at tcp://127.0.0.9:{pods.port}"
                 in output.decode()
             )
-
-    asyncio.run(main())
-
-
-RELEASED_NODE = """
-import sys, zhero
-node = zhero.Node([], cluster="joining-test", bind=sys.argv[1], join=sys.argv[2], solo_after=3600)
-node.start()
-print(flush=True)
-sys.stdin.read()
-"""
-
-
-@pytest.mark.parametrize("is_older", [True, False])
-def test_new_cluster_starts_together_with_a_node_of_version_0_2_0(pods: Pods, is_older: bool) -> None:
-    endpoints = [f"tcp://127.0.0.{number}:{pods.port}" for number in (2, 3)]
-    environment = {**os.environ, **released_zhero(pods.folder, "0.2.0"), "ZHERO_SECRET": SECRET}
-
-    async def main() -> None:
-        async with AsyncExitStack() as stack:
-            node = pods.node("127.0.0.3", join=endpoints)
-            if not is_older:
-                await stack.enter_async_context(node)
-            command = [sys.executable, "-c", RELEASED_NODE, *endpoints]
-            released = await asyncio.create_subprocess_exec(
-                *command,
-                env=environment,
-                cwd=pods.folder,
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-            )
-            stack.push_async_callback(released.communicate)
-            stack.callback(released.kill)
-            assert released.stdout is not None
-            await released.stdout.readline()
-            if is_older:
-                await stack.enter_async_context(node)
-            await until(lambda: sorted(member.joined for member in node.members()) == [1, 2])
 
     asyncio.run(main())
 

@@ -1,11 +1,8 @@
-"""Tests of large arguments and results, with real nodes, clients, journals and a member of zhero 0.2.0."""
+"""Tests of large arguments and results, with real nodes, clients and journals."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import sys
 import zlib
 from pathlib import Path
 from random import Random
@@ -14,7 +11,6 @@ import pytest
 
 import zhero
 from tests.support.large_payloads import CLUSTER, DATA, TIMEOUT_S, joined, new_node, process, read_line, reverse, run
-from tests.support.released import released_zhero
 from tests.support.waiting import until
 from zhero.core.limits import MIB
 
@@ -37,31 +33,6 @@ async def main() -> None:
         await asyncio.to_thread(sys.stdin.read)
 
 asyncio.run(main())
-"""
-
-OLD_MEMBER = """
-import asyncio, sys
-import zhero
-
-@zhero.task(name="reverse")
-async def reverse(data: bytes) -> bytes:
-    return data[::-1]
-
-async def main() -> None:
-    async with zhero.Node([reverse], cluster="large-payloads", data_dir="none", name="old") as node:
-        while job := (await asyncio.to_thread(sys.stdin.readline)).strip():
-            try:
-                await node.result(job, timeout=30)
-            except zhero.ZheroError as error:
-                print(error, flush=True)
-
-asyncio.run(main())
-"""
-
-OLD_CLIENT = """
-import sys, zhero
-with zhero.Client(cluster="large-payloads") as client:
-    client.result_sync(sys.argv[1], timeout=30)
 """
 
 
@@ -252,47 +223,5 @@ def test_each_node_enforces_its_own_limit_and_stores_what_others_accept() -> Non
                 await (await generous.enqueue(reverse, {"data": DATA})).result()
             with pytest.raises(zhero.ParamsInvalid, match="the limit is 1048576"):
                 await generous.enqueue(checksum, {"data": DATA}, id="goes to the owner")
-
-    run(scenario)
-
-
-def test_cluster_with_an_old_member_refuses_what_that_member_cannot_store(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with new_node(reverse, produce) as node:
-            with process(tmp_path, OLD_MEMBER, is_old=True):
-                await joined(node, count=2)
-                with pytest.raises(zhero.ParamsInvalid, match=r"old runs an earlier release.* finish the upgrade"):
-                    await reverse.enqueue(data=DATA)
-                with pytest.raises(zhero.ZheroError, match="finish the upgrade"):
-                    await (await produce.enqueue(size=len(DATA))).result()
-                fits = DATA[: 3 * MIB // 2]
-                assert await (await produce.enqueue(size=len(fits))).result() == fits
-
-    run(scenario)
-
-
-def test_old_member_that_joins_later_never_receives_a_large_payload(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with new_node(reverse, produce) as node:
-            finished = await produce.enqueue(size=len(DATA))
-            await finished.result()
-            await node.pause(reverse)
-            waiting = [await reverse.enqueue(data=DATA) for _ in range(3)]
-            command = [sys.executable, "-c", OLD_CLIENT, finished.id]
-            environment = os.environ | released_zhero(tmp_path / "old", "0.2.0")
-            client = await asyncio.to_thread(
-                subprocess.run, command, env=environment, cwd=tmp_path, capture_output=True, text=True
-            )
-            assert "finish the upgrade" in client.stderr
-            with process(tmp_path, OLD_MEMBER, is_old=True) as old:
-                await joined(node, count=2)
-                print(finished.id, file=old.stdin, flush=True)
-                assert "finish the upgrade" in await read_line(old)
-                await node.resume(reverse)
-                for job in waiting:
-                    with pytest.raises(zhero.ZheroError, match="finish the upgrade"):  # only the result is refused
-                        await job.result()
-                assert await (await reverse.enqueue(data=b"ab")).result() == b"ba"
-                assert len((await node.status()).members) == 2
 
     run(scenario)

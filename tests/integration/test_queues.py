@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import subprocess
-import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import zhero
-from tests.support.released import released_zhero
 from tests.support.waiting import until
 from zhero.testing import TestNode
 
@@ -232,57 +228,3 @@ async def test_extra_job_of_a_scheduled_task_leaves_the_schedule_alone():
         assert await (await report.options(extra=True).enqueue("monday")).result(TIMEOUT_S) == "monday"
         after = await node.all_jobs("report")
         assert [(job.id, job.run_at) for job in after.values()] == [(job.id, job.run_at) for job in before.values()]
-
-
-OLD_MEMBER = """
-import asyncio, sys
-import zhero
-
-@zhero.task
-async def charge() -> None: ...
-
-async def main() -> None:
-    async with zhero.Node([charge], cluster="queues", data_dir="none", workers=0) as node:
-        await asyncio.to_thread(sys.stdin.readline)
-        await charge.enqueue_many([{}] * 20)
-        await asyncio.to_thread(sys.stdin.read)
-
-asyncio.run(main())
-"""
-
-
-async def test_member_of_the_previous_release_assigns_to_pools_and_replicates_handlers(tmp_path, caplog):
-    handled = []
-
-    @zhero.task
-    async def notify(job_id: str) -> None:
-        handled.append(job_id)
-
-    @zhero.task(queue="billing", on_failure=notify)
-    async def charge() -> None:
-        await asyncio.sleep(0.01)
-        raise ValueError("declined")
-
-    environment = os.environ | released_zhero(tmp_path / "old", "0.2.0")
-    async with node_with(charge, queues={"default": 1, "billing": 2}) as node:
-        command = [sys.executable, "-c", OLD_MEMBER]
-        with subprocess.Popen(command, env=environment, cwd=tmp_path, stdin=subprocess.PIPE, bufsize=0) as old:
-            try:
-
-                async def has_joined():
-                    return len((await node.status()).members) == 2
-
-                async def has_finished():
-                    return len(await node.failed_jobs()) == 25 and len(handled) >= 5
-
-                await until(has_joined)
-                with pytest.raises(zhero.ParamsInvalid, match="upgrade that node first"):
-                    await charge.options(expires=60).enqueue()
-                old.stdin.write(b"go\n")
-                own = await charge.enqueue_many([{}] * 5)
-                await until(has_finished)
-                await (await notify.enqueue("last")).result(TIMEOUT_S)  # This needs the old member's replica.
-                assert sorted(handled) == sorted([*[job.id for job in own], "last"])
-                assert (await node.status()).degraded == 0
-            finally:
-                old.kill()

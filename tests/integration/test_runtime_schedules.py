@@ -16,7 +16,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
-from zhero.errors import JobNotFound, ParamsInvalid, TaskNotFound
+from zhero.errors import JobNotFound, ParamsInvalid, TaskInvalid, TaskNotFound
+from zhero.runtime import cron
 from zhero.testing import TestNode
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -82,6 +83,22 @@ async def test_schedule_runs_in_a_test_that_does_not_set_the_clocks_start_time()
         await node.plan("hourly", sync, {"customer": 7}, frequency=timedelta(hours=1))
         await node.advance(timedelta(hours=3.5))
     assert len(ran) == 3
+
+
+async def test_worker_runs_a_schedule_that_the_owner_cannot_evaluate(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(text: str, after_ms: int) -> int:
+        raise TaskInvalid("cronsim is not installed")
+
+    ran.clear()
+    original = cron.next_occurrence_ms
+    monkeypatch.setattr(cron, "next_occurrence_ms", refuse)
+    async with TestNode([sync], now=NEW_YEAR) as node:
+        monkeypatch.setattr(cron, "next_occurrence_ms", original)  # Only the engine keeps the replacement.
+        await node.plan("twice", sync, {"customer": 7}, cron="0 9 * * *", tz=BERLIN, times=2)
+        await node.advance(3 * DAY)
+        assert ran == [(7, f"twice 2026-01-0{day}T09:00+01:00") for day in (1, 2)]
+        assert not await node.plans()
+        assert not await node.all_jobs()
 
 
 async def test_schedule_ends_when_its_run_count_or_end_time_is_reached(node: TestNode) -> None:

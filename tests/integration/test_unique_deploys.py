@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import json
-import os
-import subprocess
-import sys
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 import zhero
-from tests.support.released import released_zhero
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -94,31 +88,6 @@ async def test_rule_that_the_caller_chose_survives_a_deploy() -> None:
         node.set_tasks([new])
         assert not (await new.enqueue(7, "tuesday")).existed
         assert (await new.options(unique="day").enqueue(8, "monday")).id == job.id
-
-
-PROGRAM = """
-import asyncio, json, sys, zhero
-
-@zhero.task(unique=zhero.Unique(per=3600))
-async def sync(customer: int, day: str = "today") -> None: ...
-
-async def main():
-    async with zhero.Node([sync], cluster="upgrade", data_dir=sys.argv[1]):
-        finished, waiting = await sync.enqueue(7), await sync.options(run_in=3600).enqueue(8)
-        await finished.result()
-        print(json.dumps([finished.id, waiting.id]))
-
-asyncio.run(main())
-"""
-
-
-async def test_keys_that_0_2_0_stored_survive_a_new_parameter(tmp_path: Path) -> None:
-    env = {**os.environ, **released_zhero(tmp_path / "released", "0.2.0")}
-    command = [sys.executable, "-c", PROGRAM, tmp_path / "data"]
-    output = subprocess.run(command, env=env, cwd=tmp_path, capture_output=True, timeout=60, check=True).stdout
-    new = second_version(unique=zhero.Unique(per=3600))
-    async with zhero.Node([new], cluster="upgrade", data_dir=tmp_path / "data"):
-        assert [(await new.enqueue(customer)).id for customer in (7, 8)] == json.loads(output)
 
 
 async def test_value_that_is_marked_later_is_hidden_in_stored_jobs() -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Generator
@@ -13,7 +12,6 @@ from random import Random
 from typing import Any
 
 import zhero
-from tests.support.released import released_zhero
 from tests.support.waiting import until
 from zhero.core.limits import MIB
 
@@ -44,12 +42,9 @@ async def joined(*nodes: zhero.Node, count: int = 0) -> None:
 
 
 @contextlib.contextmanager
-def process(folder: Path, program: str, *args: str, is_old: bool = False) -> Generator[subprocess.Popen[str]]:
-    environment = os.environ | (released_zhero(folder / "old", "0.2.0") if is_old else {})
+def process(folder: Path, program: str, *args: str) -> Generator[subprocess.Popen[str]]:
     command = [sys.executable, "-c", program, *args]
-    with subprocess.Popen(
-        command, env=environment, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as child:
+    with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as child:
         try:
             yield child
         finally:

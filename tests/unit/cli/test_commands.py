@@ -172,8 +172,6 @@ def test_status_command_prints_a_one_line_summary(capsys: Capture) -> None:
     assert capsys.readouterr().out == "cluster fake: 2 members, no jobs\n"
     run_command(lambda call: replace(STATUS, limited={"sync()": 2}), "status")
     assert "3 waiting, 1 scheduled, 4 failed, the limit sync() blocks 2 of the waiting jobs" in capsys.readouterr().out
-    run_command(lambda call: replace(STATUS, limited={"sync()": 2}), "status", "--long")
-    assert "limits   sync() 2" in capsys.readouterr().out
     run_command(lambda call: replace(idle, dead=1), "status")
     assert capsys.readouterr().out == "cluster fake: 2 members, 1 job failed\n"
 

@@ -1,0 +1,43 @@
+"""Programs that were written for a release still run with the current code."""
+
+from __future__ import annotations
+
+import ast
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import zhero
+from tests.support.released import COMMITS, release_folder
+
+EXAMPLES = {
+    ("0.1.0", "hello"): "result: hello Ann",
+    ("0.1.0", "origin_style"): "action: 4",
+    ("0.1.0", "retries"): "retried: bought a lamp",
+    ("0.1.0", "sync_program"): "jobs that will not run: 0",
+    ("0.2.0", "limits"): "cleo 3: after",
+    ("0.2.0", "time_of_day"): "monday: planned at 09:00 +0200",
+    ("0.2.0", "workflow"): "retried: 3 pages sent to ann@example.com",
+    ("0.3.0", "dict_tasks"): "action: 4",
+    ("0.3.0", "workflow"): "retried: 3 pages sent to ann@example.com",
+}
+"""Text that the example prints near its end, by release and name."""
+
+
+@pytest.mark.parametrize(("release", "name"), EXAMPLES)
+def test_example_of_a_release_runs(release: str, name: str, tmp_path: Path) -> None:
+    program = shutil.copy(release_folder(release) / "examples" / f"{name}.py", tmp_path)
+    done = subprocess.run([sys.executable, program], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert EXAMPLES[release, name] in done.stdout
+
+
+@pytest.mark.parametrize("release", COMMITS)
+def test_public_names_of_a_release_still_exist(release: str) -> None:
+    module = ast.parse((release_folder(release) / "zhero" / "__init__.py").read_text())
+    assignments = [statement for statement in module.body if isinstance(statement, ast.Assign)]
+    (names,) = [ast.literal_eval(item.value) for item in assignments if ast.unparse(item.targets[0]) == "__all__"]
+    assert [name for name in names if not hasattr(zhero, name)] == []
