@@ -1,8 +1,11 @@
 # Requires make and Python 3.11 or newer. All other tools are installed into .venv, which is created on demand.
 #
-#   make test                 run `make lint` and the quick tests; do this before each commit
-#   make test-long            run all other tests: simulations, kills, partitions, fuzzing and example applications
-#   make lint                 check formatting, lint, types, import layers and documentation
+#   make test                 check formatting and lint, and run the quick tests; do this before each commit
+#   make test-slow            run the tests that CI adds: servers, the browser, kills, a partition, a deploy, the upgrade
+#   make test-newest          run a short set of tests on another Python, with warnings as errors; NEWEST=python3.15
+#   make test-lowest          run the same set with the lowest allowed versions of pyzmq and msgpack
+#   make test-release         run everything else: all platform scenarios, mutations, searches for seeds and fuzzing
+#   make lint                 check formatting, lint and types
 #   make demo                 run three nodes under load and kill two of them, without losing a job
 #   make sim SEEDS=n          run `make failed`, then n simulations with faults
 #   make failed               run the simulation seeds that have failed in the past
@@ -17,7 +20,6 @@
 #   make steady MINUTES=n     run a cluster for n minutes, kill a node every 20 s, and check for resource leaks
 #   make docs                 build the documentation site in build/site
 #   make bench                run the short version of every benchmark; see bench/README.md
-#   make test-all             run `make test`, then the unit to simulation tests on each other installed Python
 #   make clean                remove everything that these targets create
 #
 # Set PYTHON=python3.12 to use another interpreter.
@@ -29,7 +31,7 @@ ROUNDS ?= 1
 MINUTES ?= 10
 FRAMES ?= 1000000
 TIMES ?= 10
-OTHER_PYTHONS ?= 3.12 3.13
+NEWEST ?= python3
 BENCHES ?=
 ARGS ?=
 
@@ -39,65 +41,63 @@ unexport PYTHONDONTWRITEBYTECODE
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 
-# `make test-long` runs every test folder that is not named here, so a new folder cannot be forgotten.
-PROJECT_TESTS := $(wildcard tests/test_*.py)
-PURE_TESTS := tests/unit tests/conversations tests/property
-SIMULATION_TESTS := tests/simulation
-INTEGRATION_TESTS := tests/integration
-PLATFORM_TESTS := tests/platform
-OTHER_TESTS := $(filter-out $(PURE_TESTS) $(SIMULATION_TESTS) $(INTEGRATION_TESTS) $(PLATFORM_TESTS),$(patsubst %/,%,$(sort $(dir $(wildcard tests/*/test_*.py)))))
+# Many tests wait for a process or a timer, so two workers for each core keep the cores busy.
+WORKERS ?= $(shell $(PYTHON) -c 'import os; print(min(2 * os.cpu_count(), 12))')
+PARALLEL := --numprocesses $(WORKERS) --dist worksteal
+PYTEST := $(BIN)/python -m pytest -q
+PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 
-.PHONY: test test-long test-all lint mypy pyright docs demo bench clean
+# These tests reach every part that depends on the version of Python, Django, pyzmq or msgpack.
+COMPAT_TESTS := tests/unit/codec/test_values.py tests/unit/codec/test_frames.py tests/unit/runtime/network/test_transport.py \
+	$(patsubst %,tests/integration/test_%.py,node client history processes large_payloads django_backend)
+LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
+
+.PHONY: test test-slow test-newest test-lowest test-release slow-parallel slow-alone release-parallel release-alone
+.PHONY: lint ruff mypy pyright docs demo bench clean
 .PHONY: sim failed model properties mutations chaos platform partitions fuzz soak steady
-.PHONY: unit-quick unit-slow unit-all integration-quick integration-slow other-tests platform-tests
 
-# The unit tests use one core and the integration tests mostly wait, so running both at once halves the time.
-test: lint
-	@$(MAKE) --no-print-directory -k -j2 unit-quick integration-quick
+# The markers that select the tests are described in pyproject.toml. Every test belongs to exactly one of these targets.
+test: ruff
+	$(PYTEST) $(PARALLEL) -m "not slow and not release"
 
-# The platform test runs alone, because its load needs more than one core while new pods start.
-test-long: $(INSTALLED)
-	@$(MAKE) --no-print-directory -k -j2 unit-slow integration-slow other-tests; \
-	  code=$$?; $(MAKE) --no-print-directory platform-tests && exit $$code
+slow-parallel: $(INSTALLED)
+	$(PYTEST) $(PARALLEL) -m "slow and not release and not alone"
 
-lint: $(INSTALLED)
+slow-alone: $(INSTALLED)
+	$(PYTEST) -m "slow and not release and alone"
+
+release-parallel: $(INSTALLED)
+	$(PYTEST) $(PARALLEL) -m "release and not alone"
+
+release-alone: $(INSTALLED)
+	$(PYTEST) -m "release and alone"
+
+test-slow: $(INSTALLED)
+	@$(MAKE) --no-print-directory --keep-going --jobs 1 slow-parallel slow-alone
+
+test-release: $(INSTALLED)
+	@$(MAKE) --no-print-directory --keep-going --jobs 1 release-parallel release-alone failed mutations fuzz
+
+# Both environments are created each time, so that they follow new releases and changes of pyproject.toml.
+test-newest: COMPAT_PYTHON = $(NEWEST)
+test-lowest: COMPAT_PYTHON = $(PYTHON)
+test-lowest: COMPAT_REQUIREMENTS = $(LOWEST_REQUIREMENTS)
+test-newest test-lowest: test-%:
+	$(COMPAT_PYTHON) -m venv --clear .venv-$*
+	@.venv-$*/bin/python $(PIP_INSTALL) --upgrade 'pip>=25.1'
+	.venv-$*/bin/python $(PIP_INSTALL) -e '.[standard]' --group compat $(COMPAT_REQUIREMENTS)
+	@.venv-$*/bin/python --version && .venv-$*/bin/python -m pip freeze | grep -iE '^(django|pyzmq|msgpack)=='
+	PYTHONWARNINGS=error .venv-$*/bin/python -m pytest -q $(PARALLEL) -m "not release" $(COMPAT_TESTS)
+
+lint: ruff
+	@$(MAKE) --no-print-directory --jobs 2 mypy pyright
+
+ruff: $(INSTALLED)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	@$(MAKE) --no-print-directory -j2 mypy pyright
-	$(BIN)/python -m pytest -q $(PROJECT_TESTS)
 
 mypy pyright: $(INSTALLED)
 	$(BIN)/$@
-
-# The unit-* targets also run the conversation, property and simulation tests.
-unit-quick: $(INSTALLED)
-	$(BIN)/python -m pytest -m "not slow" $(PURE_TESTS) $(SIMULATION_TESTS)
-
-unit-slow: $(INSTALLED)
-	$(BIN)/python -m pytest -m slow $(PURE_TESTS) $(SIMULATION_TESTS)
-
-# These targets print their output when they finish, so that parallel runs do not interleave.
-integration-quick: PYTEST_ARGS = -m "not slow" $(INTEGRATION_TESTS)
-integration-slow: PYTEST_ARGS = -m slow $(INTEGRATION_TESTS)
-other-tests: PYTEST_ARGS = $(OTHER_TESTS)
-platform-tests: PYTEST_ARGS = $(PLATFORM_TESTS)
-integration-quick integration-slow other-tests platform-tests: $(INSTALLED)
-	@output=$$(mktemp) && { $(BIN)/python -m pytest $(PYTEST_ARGS) >"$$output" 2>&1; \
-	  code=$$?; cat "$$output"; rm -f "$$output"; exit $$code; }
-
-unit-all: $(INSTALLED)
-	$(BIN)/python -m pytest $(PROJECT_TESTS) $(PURE_TESTS) $(SIMULATION_TESTS)
-
-test-all: test
-	@for version in $(OTHER_PYTHONS); do \
-	  found=; \
-	  for candidate in python$$version $$HOME/.pyenv/versions/$$version.*/bin/python; do \
-	    if "$$candidate" -c '' 2>/dev/null; then found=$$candidate; break; fi; \
-	  done; \
-	  if [ -z "$$found" ]; then echo "test-all: Python $$version is not installed, skipping it"; continue; fi; \
-	  echo "test-all: Python $$version ($$found)"; \
-	  $(MAKE) --no-print-directory unit-all VENV=.venv-$$version PYTHON=$$found || exit 1; \
-	done
 
 demo: $(INSTALLED)
 	@$(BIN)/python -m zhero.demo
@@ -109,13 +109,13 @@ failed: $(INSTALLED)
 	@$(BIN)/python -m zhero.sim --failed
 
 properties: $(INSTALLED)
-	ZHERO_TIMES=$(TIMES) $(BIN)/python -m pytest -q tests/property
+	ZHERO_TIMES=$(TIMES) $(PYTEST) tests/property
 
 model: EXAMPLES = 2000
 model: SEED = 1
 model: ARGS = -k behaves
 model: $(INSTALLED)
-	MODEL_EXAMPLES=$(EXAMPLES) MODEL_SEED=$(SEED) $(BIN)/python -m pytest -q tests/property/queue_model \
+	MODEL_EXAMPLES=$(EXAMPLES) MODEL_SEED=$(SEED) $(PYTEST) tests/property/queue_model \
 		$(ARGS) --hypothesis-show-statistics
 
 # A mutation runs only until a simulation detects it. The hardest ones need about 70 seeds.
@@ -124,7 +124,7 @@ mutations: $(INSTALLED)
 	@$(BIN)/python -m tests.mutations --seeds $(SEEDS)
 
 partitions: $(INSTALLED)
-	@ROUNDS=$(ROUNDS) $(BIN)/python -m pytest -q -s tests/partitions
+	@ROUNDS=$(ROUNDS) $(PYTEST) -s tests/partitions
 
 chaos: $(INSTALLED)
 	@$(BIN)/python -m tests.chaos --rounds $(ROUNDS)
@@ -147,7 +147,7 @@ bench: $(INSTALLED)
 
 # llms.txt links to the Markdown sources, so they are copied into the site.
 docs: $(INSTALLED)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group docs
+	@$(BIN)/python $(PIP_INSTALL) --group docs
 	$(BIN)/zensical build --strict
 	cp docs/*.md build/site/
 
@@ -162,6 +162,6 @@ $(INSTALLED): pyproject.toml
 	  exit 1; }
 	@echo "setting up $(VENV)"
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[standard]' --group test
+	@$(BIN)/python $(PIP_INSTALL) --upgrade 'pip>=25.1'
+	@$(BIN)/python $(PIP_INSTALL) -e '.[standard]' --group test
 	@touch $@

@@ -11,7 +11,7 @@ import pytest
 
 from .blackouts import run_blackouts
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize("durability", ["process", "power"])

@@ -8,7 +8,7 @@ import pytest
 
 from . import distribution
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.timeout(240)]
 
 FAST = "fast"
 

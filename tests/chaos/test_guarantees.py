@@ -7,9 +7,10 @@ import pytest
 from . import distribution, guarantees, kills
 from .supervisor import TrialFailed
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
 
-
+@pytest.mark.release
+@pytest.mark.alone
+@pytest.mark.timeout(240)
 def test_command_line_runs_the_named_chaos_scenario_and_prints_a_summary(capsys: pytest.CaptureFixture[str]) -> None:
     assert guarantees.main(["worker", "--size", "1", "--profile", "fast"]) == 0
     output = capsys.readouterr().out.splitlines()

@@ -10,7 +10,7 @@ from .rolling import rotate_secret
 
 STALL_MAX_S = 2.0
 """Maximum time during which no job starts while the secret is rotated."""
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.timeout(240)]
 
 
 def test_rotating_the_secret_does_not_lose_repeat_or_stall_jobs() -> None:

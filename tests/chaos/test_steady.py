@@ -24,7 +24,8 @@ def test_leak_check_ignores_temporary_peaks_but_detects_lasting_growth() -> None
     assert growth([warm, warm, calm, calm, busy, busy])["descriptors"] == (60, 90)
 
 
-@pytest.mark.chaos
+@pytest.mark.release
+@pytest.mark.alone
 @pytest.mark.timeout(240)
 @pytest.mark.skipif(not LINUX, reason="needs Linux to measure other processes")
 def test_periodic_kills_under_steady_load_lose_no_job() -> None:

@@ -9,7 +9,7 @@ import pytest
 from .storm import Storm
 from .supervisor import supervise
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.release, pytest.mark.alone, pytest.mark.timeout(240)]
 
 MILD_FAULTS = ["block", "hold the GIL", "suspend briefly", "join", "leave"]
 

@@ -8,6 +8,8 @@ import pytest
 
 from . import byzantine, decoding, port
 
+pytestmark = pytest.mark.release
+
 CODEC_COUNT = 20_000
 HYPOTHESIS_COUNT = 50
 PORT_COUNT = 1_000

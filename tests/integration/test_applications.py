@@ -20,6 +20,8 @@ import pytest
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = Path(__file__).parents[2] / "examples"
 GUNICORN = ("gunicorn", "--bind", "127.0.0.1:0", "--workers", "3")
 SERVERS = {

@@ -201,12 +201,13 @@ async def enqueue_all_kinds(nodes: list[zhero.Node], count: int) -> tuple[Counte
     return +expected, due_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "count"),
     [
         ("cluster", 2_000),
         ("journals", 2_000),
-        pytest.param("cluster", 100_000, marks=[pytest.mark.slow, pytest.mark.timeout(900)]),
+        pytest.param("cluster", 100_000, marks=[pytest.mark.release, pytest.mark.timeout(900)]),
     ],
 )
 async def test_each_job_runs_once_at_its_time_after_a_restore(source: str, count: int, tmp_path: Path) -> None:

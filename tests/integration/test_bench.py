@@ -13,6 +13,8 @@ import pytest
 
 from bench.dashboard import SCREENS
 
+pytestmark = pytest.mark.release
+
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 100.0
 

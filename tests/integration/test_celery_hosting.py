@@ -36,6 +36,8 @@ def app():
     with Celery("threads", broker="zhero://", backend="cache+memory://") as app:
         app.conf.worker_pool = "threads"
         app.task = functools.partial(app.task, shared=False)
+        for name in [name for name in app.tasks if not name.startswith("celery.")]:
+            app.tasks.unregister(name)  # Celery shares the tasks of earlier tests with every new application.
         app.set_default()
         yield app
 

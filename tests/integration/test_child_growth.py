@@ -15,7 +15,11 @@ import zhero
 from tests.support.waiting import PATIENCE_S, until
 from zhero.runtime.execution.children import growth, pool
 
-pytestmark = [pytest.mark.anyio, pytest.mark.skipif(sys.platform != "linux", reason="children are forked on Linux")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.anyio,
+    pytest.mark.skipif(sys.platform != "linux", reason="children are forked on Linux"),
+]
 
 if folder := os.environ.get("IMPORT_NOTES"):
     Path(folder, "imported").touch()

@@ -157,7 +157,7 @@ async def test_replaced_child_takes_its_subprocesses_along() -> None:
 
 @on_a_node
 async def test_idle_child_exits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "IDLE_PATIENCE_S", 0.05)
+    monkeypatch.setattr(pool, "IDLE_TIMEOUT_S", 0.05)
     child, server, _ = await run(tasks.pids)
     await until(lambda: is_gone(child))
     assert (await run(tasks.pids))[1] == server

@@ -14,7 +14,7 @@ from tests.support.processes import is_gone
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="children are forked only on Linux")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="children are forked only on Linux")]
 
 MAIN = """
 import logging, zhero, jobs

@@ -17,7 +17,7 @@ import zhero
 from tests.support.waiting import PATIENCE_S, until
 from zhero.runtime.execution.children import pool
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")]
 
 JOBS = """
 import os, pathlib, threading, time, zhero
@@ -72,7 +72,7 @@ def test_import_counts_towards_expiry_but_not_towards_the_timeout(jobs: Any, tmp
 
 
 def test_import_that_never_ends_fails_the_job(jobs: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "START_PATIENCE_S", 0.2)
+    monkeypatch.setattr(pool, "START_TIMEOUT_S", 0.2)
 
     async def scenario() -> None:
         async with zhero.Node([jobs], data_dir="none"):

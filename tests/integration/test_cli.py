@@ -23,6 +23,8 @@ from tests.support.waiting import until_sync
 from zhero.cli.main import main
 from zhero.hosting.serving import SIGNAL_MERGE_S
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_S = 20.0
 
 TASKS = """\

@@ -18,6 +18,8 @@ import zhero
 from tests.support.waiting import until_sync
 from zhero.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = "questions"
 
 Cli = Callable[..., str]

@@ -17,6 +17,8 @@ import pytest
 from tests.support.released import released_zhero
 from tests.support.waiting import until_sync
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 30.0
 ZHERO = (sys.executable, "-m", "zhero")
 TASKS = """

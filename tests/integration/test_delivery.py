@@ -16,6 +16,8 @@ import pytest
 import zhero
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 40.0
 CLUSTER = "delivery-test"
 COMMON: dict[str, Any] = {"cluster": CLUSTER, "drain_timeout": 5}

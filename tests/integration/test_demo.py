@@ -27,6 +27,7 @@ from zhero.demo.processes import DemoNodes
 from zhero.demo.run_log import RunLogReader
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only"),
     pytest.mark.timeout(240),
 ]
@@ -152,6 +153,7 @@ def assert_event_order(lines: Sequence[str]) -> None:
     assert re.fullmatch("\n".join(expected), events), events
 
 
+@pytest.mark.release
 def test_demo_displays_node_states_and_progress_in_a_terminal(tmp_path: Path) -> None:
     master_fd, terminal_fd = pty.openpty()
     try:
@@ -192,6 +194,7 @@ def test_demo_displays_node_states_and_progress_in_a_terminal(tmp_path: Path) ->
 # --- interruptions and failures ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @needs_proc
 @pytest.mark.parametrize(
     ("number", "code", "output"),
@@ -231,6 +234,7 @@ def test_nodes_exit_when_the_demo_is_killed(tmp_path: Path) -> None:
         until_sync(lambda: all(map(is_gone, descendants)), "a child process is still running")
 
 
+@pytest.mark.release
 def test_ctrl_c_stops_the_demo_while_it_computes_the_expected_results(tmp_path: Path) -> None:
     with demo(tmp_path / "tmp", "--limit", "200") as running:
         until_sync(
@@ -251,6 +255,7 @@ def test_invalid_arguments_are_rejected_before_any_output(tmp_path: Path, capsys
         assert capsys.readouterr().out == ""
 
 
+@pytest.mark.release
 def test_demo_fails_if_its_results_differ_from_the_reference_results(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

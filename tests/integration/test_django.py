@@ -16,6 +16,8 @@ from tests.support.django_project import (
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip(PACKAGE)
 
 DASHBOARD = """

@@ -9,6 +9,8 @@ from tests.support.django_project import ALONE
 from tests.support.released import COMMITS, CURRENT, PREVIOUS, released_zhero
 from tests.support.web_server import environment
 
+pytestmark = pytest.mark.slow
+
 JOURNAL = {"ZHERO_DATA_DIR": "journal", "ZHERO_DURABILITY": "process"}
 NODE = f"""{ALONE}
 import datetime, django.core.wsgi

@@ -20,6 +20,8 @@ import zhero
 from zhero.cli.main import main
 from zhero.cluster.directory import Directory, NodeEntry, runtime_dir
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_S = 30.0
 CLUSTER = "doctor-test"
 

@@ -28,6 +28,8 @@ from zhero.producer import session
 from zhero.runtime.inbox import reader
 from zhero.testing import TestNode
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 30
 RUNS: list[object] = []
 

@@ -16,6 +16,8 @@ from websockets.sync.client import connect
 from tests.support.waiting import until_sync
 from tests.support.web_server import LISTENING_LINE, TIMEOUT_S, served
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import asyncio, os, shutil, sys, time
 from os import remove
@@ -161,7 +163,6 @@ def test_mounted_sub_application_can_use_the_node(ask: Callable[..., Any], tmp_p
     until_sync(lambda: (tmp_path / "notes").exists() and "mounted" in (tmp_path / "notes").read_text())
 
 
-@pytest.mark.slow
 def test_websocket_route_runs_jobs_while_it_is_open(ask: Callable[..., Any], tmp_path: Path) -> None:
     port = LISTENING_LINE.findall((tmp_path / "log").read_text())[0]
     with connect(f"ws://127.0.0.1:{port}/v2/socket", open_timeout=TIMEOUT_S) as socket:

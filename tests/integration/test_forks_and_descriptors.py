@@ -21,6 +21,8 @@ import zhero
 from tests.support.waiting import until_sync
 from zhero.cluster.directory import parse_endpoint
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 30.0
 
 FORKED = """

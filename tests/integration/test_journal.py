@@ -20,6 +20,8 @@ import pytest
 import zhero
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 60.0
 CLUSTER = "journal-test"
 ROUNDS = int(os.environ.get("ZHERO_CRASHES", "2"))

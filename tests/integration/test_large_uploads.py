@@ -14,7 +14,7 @@ from tests.support.large_payloads import CLUSTER, DATA, joined, new_node, proces
 from zhero.producer.producer import Producer
 from zhero.settings.resolve import resolve
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")]
 
 SERVER = """
 import asyncio, sys

@@ -24,6 +24,8 @@ from zhero.cluster.seeds import REFRESH_INTERVAL_S
 from zhero.core.schema.ids import NodeId
 from zhero.views.events import MemberEventKind
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 30.0
 CLUSTER = "members-test"
 QUICK: dict[str, Any] = {"cluster": CLUSTER, "profile": "fast", "drain_timeout": 5}
@@ -606,6 +608,7 @@ def test_thirty_nodes_that_join_and_leave_leak_no_descriptors() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.release
 def test_killing_a_peer_fifty_times_leaks_no_descriptors_or_threads() -> None:
     """Every second restart happens before the death is detected, so the new process replaces the old member."""
 

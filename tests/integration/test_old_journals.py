@@ -14,6 +14,8 @@ import pytest
 
 from tests.support.released import COMMITS, CURRENT, Deployment, Program
 
+pytestmark = pytest.mark.slow
+
 APPLICATION = """
 import asyncio, random, sys
 from pathlib import Path

@@ -13,6 +13,8 @@ import pytest
 import zhero
 from tests.support.released import COMMITS, release_folder
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = {
     ("0.1.0", "hello"): "result: hello Ann",
     ("0.1.0", "origin_style"): "action: 4",

@@ -26,7 +26,7 @@ from bench.peers.systems import HUEY, REPLICATED, SYSTEMS, ZHERO, other_zhero
 from bench.peers.tables import as_json, format_results
 from bench.peers.workloads import REMOTE, WORKLOADS, Figure, warm_up
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")
+pytestmark = [pytest.mark.release, pytest.mark.skipif(sys.platform != "linux", reason="the benchmark reads /proc")]
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 100.0

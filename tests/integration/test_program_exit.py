@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import asyncio, os, pathlib, threading, time
 import zhero
@@ -63,7 +65,6 @@ def test_job_can_use_executor_pools_after_the_script_has_ended(name, tmp_path):
     assert (tmp_path / "finished").read_text() == "[1, 2, 3, 4]"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SERVERS)
 def test_job_can_use_executor_pools_while_the_web_server_stops(name, tmp_path):
     program = Path(sys.executable).with_name(name)

@@ -24,6 +24,8 @@ from zhero.core.schema.requests import ClusterStatus, GetStatus
 from zhero.runtime.network.gate import UNAUTHENTICATED_MAX_COUNT
 from zhero.runtime.network.sockets import BACKLOG
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = "exhaustion-test"
 TIMEOUT_S = 30.0
 CONNECTION_COUNT = 5_000
@@ -214,6 +216,7 @@ def test_connection_is_closed_if_its_message_never_ends(how: str) -> None:
     run_with_timeout(work())
 
 
+@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes that a connection received")
 @pytest.mark.parametrize("size", [1, 300, 100_000])
 def test_endless_message_from_an_authenticated_peer_cannot_exhaust_memory(size: int) -> None:

@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.released import COMMITS, CURRENT, Deployment, Program
 
+pytestmark = pytest.mark.slow
+
 APPLICATION = """
 from datetime import timedelta
 import zhero

@@ -31,6 +31,8 @@ from zhero.core.schema.requests import ClientRequest, Enqueue, Hello, Leave
 from zhero.errors import NotReached
 from zhero.runtime.network.sockets import new_context
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = "security-test"
 TIMEOUT_S = 20.0
 HALF_OPEN_COUNT = 300

@@ -13,6 +13,8 @@ import pytest
 import zhero
 from zhero.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = "sensitive-test"
 TOKEN = "s3cr3t-t0k3n"
 PATIENCE_S = 30.0

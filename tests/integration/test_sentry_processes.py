@@ -90,6 +90,7 @@ def run(folder, scenario):
     return ran.stdout, [json.loads(line) for line in (folder / "events").read_text().splitlines()]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scenario", ["workers_die", "only_node_dies"])
 def test_job_that_keeps_killing_nodes_is_reported_once(tmp_path, scenario):
     _, events = run(tmp_path, scenario)

@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.released import CURRENT, PREVIOUS, Deployment, Program
 
+pytestmark = pytest.mark.slow
+
 APPLICATION = """
 import asyncio, random, sys
 from contextvars import ContextVar

@@ -15,6 +15,8 @@ import zhero
 from tests.support.waiting import until
 from zhero.errors import NotReached
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = "versions-test"
 TIMEOUT_S = 30.0
 EXTRA_FIELDS_PATCH = """

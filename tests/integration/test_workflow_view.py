@@ -59,6 +59,7 @@ def outline(view: zhero.WorkflowView) -> list[tuple[object, ...]]:
     return [(step.number, step.name, step.state, step.needs) for step in view.steps]
 
 
+@pytest.mark.slow
 async def test_running_workflow_collapses_a_large_map(tmp_path: Path) -> None:
     async with make_node(tmp_path), zhero.Client(CLUSTER) as client:
         job = await site(600, slow=7).enqueue()

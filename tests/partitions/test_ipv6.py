@@ -12,6 +12,8 @@ import pytest
 
 from .lab import Lab, run, why_unavailable
 
+pytestmark = pytest.mark.slow
+
 HOSTS = {"one": "fd77::1", "two": "fd77::2"}
 TIMEOUT_S = 60
 WORKER = """

@@ -1,7 +1,7 @@
 """Five nodes under load in a real network partition: no job is lost, and the cluster recovers by itself.
 
 `make partitions ROUNDS=n` runs each shape n times, with 30 s for the split in halves, and prints the results. Without
-ROUNDS, as in `make test`, each shape runs once and briefly. Random choices come from SEED, which is printed. If the
+ROUNDS, as in CI, each shape runs once and briefly. Random choices come from SEED, which is printed. If the
 machine cannot create network namespaces, the tests are skipped with the reason.
 """
 
@@ -25,6 +25,8 @@ from .cluster import Cluster
 from .lab import Lab, why_unavailable
 from .oracle import check, check_majority, summary, unfinished
 from .shapes import SHAPES, between
+
+pytestmark = [pytest.mark.slow, pytest.mark.alone]
 
 NAMES = ["n1", "n2", "n3", "n4", "n5"]
 PROFILE = os.environ.get("PARTITIONS_PROFILE", "fast")
@@ -96,7 +98,9 @@ async def run_partition(cluster: Cluster, lab: Lab, shape: str, rng: Random, spa
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("number", range(max(1, ROUNDS)))
-@pytest.mark.parametrize("shape", SHAPES)
+@pytest.mark.parametrize(
+    "shape", [pytest.param(shape, marks=() if shape == "halves" else pytest.mark.release) for shape in SHAPES]
+)
 def test_partition_loses_no_jobs_and_cluster_converges(shape: str, number: int, lab: Lab) -> None:
     rng = Random(f"{SEED} {shape} {number}")
     span_s = (SPLIT_S if shape == "halves" else LONG_S) if ROUNDS else SHORT_S
@@ -111,6 +115,7 @@ def test_partition_loses_no_jobs_and_cluster_converges(shape: str, number: int, 
         asyncio.run(main(folder))
 
 
+@pytest.mark.release
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("number", range(max(1, ROUNDS)))
 def test_minority_side_starts_no_jobs_in_majority_mode(number: int, lab: Lab) -> None:
@@ -134,6 +139,7 @@ def test_minority_side_starts_no_jobs_in_majority_mode(number: int, lab: Lab) ->
         asyncio.run(main(folder))
 
 
+@pytest.mark.release
 @pytest.mark.timeout(120)
 def test_enqueue_calls_succeed_soon_after_a_short_network_partition_ends() -> None:
     async def main(folder: Path, lab: Lab) -> None:

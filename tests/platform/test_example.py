@@ -17,7 +17,8 @@ from .runner import TRIAL_S, pods_unavailable
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.chaos
+@pytest.mark.release
+@pytest.mark.alone
 @pytest.mark.timeout(TRIAL_S + 60)
 @pytest.mark.parametrize("manifest", MANIFESTS)
 def test_example_keeps_its_jobs_without_web_pods_and_through_a_crash(manifest, tmp_path):

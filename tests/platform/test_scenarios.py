@@ -1,18 +1,18 @@
-"""The selection of scenarios that CI runs: each server, both platforms, and one run against a broken product."""
+"""Every scenario of the platform test, and one run against a broken product."""
 
 import pytest
 
 from .runner import TRIAL_S, run
+from .scenarios import SCENARIOS
 
-pytestmark = [pytest.mark.slow, pytest.mark.chaos, pytest.mark.timeout(TRIAL_S + 60)]
+pytestmark = [pytest.mark.slow, pytest.mark.alone, pytest.mark.timeout(TRIAL_S + 60)]
+
+
+IN_CI = ("rolling", "upgrade")
 
 
 @pytest.mark.parametrize(
-    "name",
-    [
-        *("rolling", "single", "blue-green", "autoscale", "versions", "frozen", "recreate", "lose-two"),
-        *("reload", "restart", "upgrade", "django", "celery-acks-late"),
-    ],
+    "name", [*IN_CI, *(pytest.param(name, marks=pytest.mark.release) for name in SCENARIOS if name not in IN_CI)]
 )
 def test_scenario_violates_no_guarantee(name):
     verdict = run(name)
@@ -21,6 +21,7 @@ def test_scenario_violates_no_guarantee(name):
     assert not verdict.findings, str(verdict)
 
 
+@pytest.mark.release
 def test_checker_finds_bugs_that_were_deliberately_injected_into_zhero(tmp_path):
     breakages = "SHOP_BREAK=lose_jobs,ignore_ids,ignore_limits,skip_drain"
     verdict = run("blue-green", platform="host", variables=[breakages], keep=tmp_path)

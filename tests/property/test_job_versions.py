@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import permutations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -80,6 +81,7 @@ def contents(log: ShardLog) -> dict[JobId, tuple[object, ...]]:
     return found
 
 
+@pytest.mark.slow
 @given(changes, changes, changes)
 @search_settings(150)
 def test_merge_is_commutative_associative_and_idempotent(a_steps, b_steps, c_steps) -> None:

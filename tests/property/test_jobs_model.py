@@ -7,10 +7,14 @@ waits while there is capacity. After each step, a replica built from the entries
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.examples import search_settings
 from tests.support.job_machine import (
     JobMachine,
 )
+
+pytestmark = pytest.mark.slow
 
 TestJobs = JobMachine.TestCase
 TestJobs.settings = search_settings(150, 40)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -42,6 +43,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(steps)
 @search_settings(15)
 def test_jobs_run_once_and_follow_the_last_deploy(steps: list[tuple[str, int, TaskSpec, int]]) -> None:

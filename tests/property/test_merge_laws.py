@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 from typing import get_args
 
+import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
@@ -87,6 +88,7 @@ def contents(log: ShardLog) -> tuple[object, ...]:
     return info.params, b"" if record is None else record.checkpoint, info.tries
 
 
+@pytest.mark.slow
 @given(histories, histories, histories)
 @search_settings(200)
 def test_concurrent_copies_merge_to_the_same_job_in_any_order(a_history, b_history, c_history) -> None:
@@ -103,6 +105,7 @@ def test_concurrent_copies_merge_to_the_same_job_in_any_order(a_history, b_histo
     assert contents(merged("repeated", a, b, a, c, b)) == expected
 
 
+@pytest.mark.slow
 @given(histories, histories)
 @search_settings(400)
 def test_older_copy_never_changes_a_newer_copy(earlier, later) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, multiple, precondition, rule
@@ -29,6 +30,8 @@ from zhero.sim.scenario import Scenario
 from zhero.sim.simulation import Simulation
 from zhero.sim.tasks import ENQUEUED_TASKS, PERIODIC_TASKS
 from zhero.sim.trace import InvariantViolation
+
+pytestmark = pytest.mark.slow
 
 TASK_NAMES = [kind.spec.name for kind in ENQUEUED_TASKS]
 PERIODIC_NAMES = [kind.spec.name for kind in PERIODIC_TASKS]

@@ -12,6 +12,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Any
 
+import pytest
 from hypothesis.stateful import rule
 
 from tests.support.examples import search_settings
@@ -22,6 +23,8 @@ from zhero.core.replication.log import ShardLog
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.validation import is_valid_chunk
+
+pytestmark = pytest.mark.slow
 
 CHUNK_BYTES = 60
 """A chunk size that fits one or two jobs."""

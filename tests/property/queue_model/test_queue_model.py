@@ -51,6 +51,7 @@ def search(base: settings, number: int | None = None) -> None:
     run_state_machine_as_test(machine, settings=options)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(0 if EXAMPLES or TIMES else 120)
 def test_node_behaves_like_the_model() -> None:
     base = search_settings(80, STEP_COUNT)

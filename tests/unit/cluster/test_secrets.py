@@ -110,6 +110,7 @@ def test_key_file_is_created_once_with_private_permissions(tmp_path: Path) -> No
     assert os.listdir(tmp_path) == [KEY_FILE]
 
 
+@pytest.mark.slow
 def test_concurrent_processes_agree_on_one_key(tmp_path: Path) -> None:
     code = "import sys; from pathlib import Path; from zhero.cluster.secrets import own_secret\n"
     code += "sys.stdin.read(); print(own_secret(Path(sys.argv[1])).texts[0])"

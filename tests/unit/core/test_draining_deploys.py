@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from tests.support.engine_cluster import TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
+from tests.support.seeds import seeds_by_tier
 from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.draining import Draining
 from zhero.core.schema.ids import JobId
@@ -66,7 +67,7 @@ class Deploy:
 
 
 @pytest.mark.parametrize("disks", [False, True])
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(30), quick=1, slow=3))
 def test_rolling_deploy_runs_every_job_exactly_once(seed: int, disks: bool) -> None:
     deploy = Deploy(seed, disks=disks)
     new_nodes = []
@@ -94,7 +95,7 @@ def test_rolling_deploy_runs_every_job_exactly_once(seed: int, disks: bool) -> N
     assert not deploy.cluster.repeated_jobs(deploy.finished + deploy.jobs + deploy.delayed)
 
 
-@pytest.mark.parametrize("seed", [*range(30), 155])
+@pytest.mark.parametrize("seed", seeds_by_tier([155, *range(30)], quick=2, slow=4))
 def test_simultaneous_shutdown_reports_the_lost_jobs(seed: int) -> None:
     deploy = Deploy(seed, disks=False)
     for peer in deploy.old:
@@ -107,7 +108,7 @@ def test_simultaneous_shutdown_reports_the_lost_jobs(seed: int) -> None:
     assert deploy.lost == len(jobs) - len(deploy.cluster.runs_of(jobs)) + len(interrupted)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(10), quick=1, slow=3))
 def test_stopping_nodes_wait_for_a_new_node_to_take_over_their_jobs(seed: int) -> None:
     """This is what `kill -HUP` does to gunicorn. There is no journal, so a node with delayed jobs must wait."""
     deploy = Deploy(seed, disks=False)
@@ -125,7 +126,7 @@ def test_stopping_nodes_wait_for_a_new_node_to_take_over_their_jobs(seed: int) -
     assert not deploy.cluster.repeated_jobs(jobs)
 
 
-@pytest.mark.parametrize("seed", [*range(30), 47])
+@pytest.mark.parametrize("seed", seeds_by_tier([47, *range(30)], quick=2, slow=4))
 def test_new_nodes_recover_the_journals_of_a_stopped_cluster(seed: int) -> None:
     deploy = Deploy(seed, disks=True)
     for peer in deploy.old:

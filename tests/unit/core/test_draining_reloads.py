@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from tests.support.local_server import LocalServer
+from tests.support.seeds import seeds_by_tier
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.events import PeerDied
 from zhero.core.schema.requests import AwaitResult, JobResult, Refused
@@ -89,7 +90,10 @@ def reload_under_load(seed, max_gap_ms):
 @pytest.mark.parametrize(
     ("seed", "max_gap_ms"),
     # With the shorter gap, jobs are still waiting when the last old worker stops.
-    [*[(seed, 500) for seed in (0, 1, 2, 23, 42, 51, 71, 90, 97, 98)], *[(seed, 120) for seed in (1009, 1039, 1051)]],
+    [
+        *seeds_by_tier((0, 1, 2, 23, 42, 51, 71, 90, 97, 98), 500, quick=1, slow=3),
+        *seeds_by_tier((1009, 1039, 1051), 120, slow=1),
+    ],
 )
 def test_reload_keeps_all_guarantees(seed, max_gap_ms):
     server, requests = reload_under_load(seed, max_gap_ms)

@@ -135,6 +135,7 @@ def test_fencing_token_increases_across_crashes() -> None:
     assert {item.run.job for item in cluster.started_runs} == {job}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["a", "abc"])
 def test_daily_task_runs_despite_daily_restarts(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=5, disks=True, specs=(DAILY,))
@@ -242,6 +243,7 @@ def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     assert all(not peer.events_of(TakeoverCompleted) for peer in peers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "gaps_ms", [(0, 0), (0, 1), (1, 0), (1, 1), (1, 30), (30, 1), (2, 2), (30, 30), (100, 2), (2, 100)]
 )
@@ -387,6 +389,7 @@ def test_primary_with_truncated_journal_recovers_from_the_longer_replica(togethe
     assert sum(peer.is_owner for peer in peers) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies_after_ms", [None, 1, 2, 3, 5, 20])
 def test_all_jobs_succeed_after_a_partition_gives_one_shard_two_primaries(
     dies_after_ms: int | None,

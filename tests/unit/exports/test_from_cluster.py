@@ -99,6 +99,7 @@ def test_export_starts_again_if_too_many_jobs_are_enqueued_before_the_check(monk
     assert len(checks) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call_number", range(1, 12))
 @pytest.mark.parametrize("leaver", ["owner", "member"])
 def test_member_that_leaves_during_the_export_costs_no_job(leaver: str, call_number: int) -> None:

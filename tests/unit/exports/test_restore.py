@@ -132,6 +132,7 @@ def test_interrupted_import_has_no_effect_and_can_be_repeated(contents: Contents
     assert stored_count(cluster) == COUNT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", range(1, 11))
 @pytest.mark.parametrize("fault", ["dies", "leaves"])
 def test_import_outlasts_the_loss_of_the_owner(contents: Contents, fault: str, step: int) -> None:

@@ -150,6 +150,7 @@ def explain_difference(library: str, expression: str, zone: str, at: datetime, *
     return ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("zone", "day"), [(zone, day) for zone, days in CHANGES.items() for day in days])
 def test_run_times_match_a_reference_cron_implementation_when_daylight_saving_time_changes(zone: str, day: str) -> None:
     since, until = window(zone, day)

@@ -102,6 +102,7 @@ def test_werkzeug_auto_reload_process_is_detected_from_the_imported_modules(monk
     assert not asyncio.run(wait_for_reloader())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["-m pytest -qs test_it.py", "-m unittest test_it", "manage.py test"])
 def test_subprocess_of_a_test_runner_gets_the_same_cluster_name_as_the_runner(command: str, tmp_path: Path) -> None:
     show = "from zhero.settings.resolve import resolve; print('cluster', resolve().cluster, flush=True)"

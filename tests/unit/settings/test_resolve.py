@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -22,6 +23,8 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Use an empty project as the working directory, with no settings in the environment."""
     for name in [variable for variable in os.environ if variable.startswith("ZHERO_")]:
         monkeypatch.delenv(name)
+    # A worker of pytest-xdist has no main file, so its project would count as a guess.
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", pytest.__file__, raising=False)
     folder = tmp_path / "shop"
     folder.mkdir()
     monkeypatch.chdir(folder)

@@ -130,6 +130,7 @@ def run_python(*command: str | Path, cwd: Path) -> str:
     ).stdout.strip()
 
 
+@pytest.mark.slow
 def test_function_name_does_not_depend_on_how_python_started(tmp_path: Path) -> None:
     """The module is run as a script, run with `-m`, and imported."""
     names: set[str] = set()

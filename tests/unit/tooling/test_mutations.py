@@ -37,6 +37,7 @@ def test_outdated_mutation_raises_an_error(mutation: LineMutation) -> None:
         mutated_source(mutation)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("jobs", ["1", "2"])
 def test_simulator_detects_bugs_injected_by_changing_a_line_or_replacing_a_method(
     jobs: str, capsys: pytest.CaptureFixture[str]
@@ -52,6 +53,7 @@ def test_simulator_detects_bugs_injected_by_changing_a_line_or_replacing_a_metho
     assert summary == "2 of 2 caught"
 
 
+@pytest.mark.release
 def test_mutation_that_only_slows_recovery_is_caught() -> None:
     assert main(["--seeds", "5", "the ranking of owners is reversed"]) == 0
 

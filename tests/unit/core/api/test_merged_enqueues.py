@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from tests.support.seeds import seeds_by_tier
 from zhero.core.api import routing
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import UniqueRule
@@ -70,7 +71,7 @@ def run_groups(groups: Sequence[Sequence[Enqueue]], caller_name: str, *, merged:
     return answers, [(info.job, info.key, info.state, info.params, info.run_at_ms) for info in infos]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(30), quick=10, slow=20))
 def test_merged_calls_have_the_same_results_as_separate_calls(seed: int) -> None:
     rng, groups, new_ids = Random(seed), list[list[Enqueue]](), iter(range(100, 1_000))
     for _ in range(4):

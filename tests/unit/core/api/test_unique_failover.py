@@ -12,6 +12,7 @@ from random import Random
 import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
+from tests.support.seeds import seeds_by_tier
 from zhero.codec.values import decode, encode
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.requests import Accepted, Enqueue, Leave
@@ -70,7 +71,7 @@ def run_scenario(rng: Random) -> tuple[Cluster, list[EnqueueCall], dict[str, int
     return cluster, calls, stopped_at_ms
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(4), quick=1, slow=3))
 def test_deduplication_policies_work_correctly_during_repeated_failovers(seed: int) -> None:
     cluster, calls, stopped_at_ms = run_scenario(Random(seed))
     runs = [

@@ -198,6 +198,7 @@ def test_nodes_whose_journals_have_failed_report_their_jobs_as_lost() -> None:
 # --- restarts of the whole deployment ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("web_has_journal", [False, True])
 @pytest.mark.parametrize("gap_ms", [0, 3, 1_000])
 @pytest.mark.parametrize("order", [(*WEB, *DISKS), (*DISKS, *WEB)], ids=["web first", "disks first"])

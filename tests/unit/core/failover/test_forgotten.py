@@ -31,6 +31,7 @@ def churn(cluster: Cluster, peer: Peer) -> Peer:
     return peer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
 @pytest.mark.parametrize(("returning", "remembered_moves"), [("a", 1), ("a", 100), ("c", 1)])
 def test_jobs_of_a_forgotten_shard_are_held_until_an_operator_decides(

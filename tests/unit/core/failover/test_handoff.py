@@ -424,6 +424,7 @@ def test_primary_that_rejoins_requeues_jobs_whose_assignments_were_never_sent(na
     assert [item.run.attempt for item in cluster.runs_of(jobs)] == [1] * 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("works_ms", [20, 2_000])
 def test_cluster_has_one_leader_and_finishes_all_jobs_after_a_long_stall(name: str, works_ms: int) -> None:
@@ -551,6 +552,7 @@ def test_stalled_leader_is_replaced_but_not_declared_dead() -> None:
 # --- network partitions -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abcd"])
 def test_cluster_has_one_leader_and_one_schedule_after_a_partition_heals(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=30, specs=(TICK,))
@@ -954,6 +956,7 @@ def test_jobs_of_two_leaving_nodes_run_promptly_on_the_remaining_node(slots: int
 # --- large shards -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", ["none", "source", "successor"])
 @pytest.mark.parametrize("has_replica", [True, False])
 def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(

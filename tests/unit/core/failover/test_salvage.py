@@ -146,6 +146,7 @@ def test_takeover_from_a_stale_replica_loses_no_job_of_the_current_backup(is_pri
     assert [sum(peer.engine.shards.find_job(job) is not None for peer in live) for job in jobs] == [1, 1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("delay_ms", [0, 600_000], ids=["local queue", "delayed queue"])
 @pytest.mark.parametrize("is_primary_dead", [True, False])
 def test_backup_that_rejoins_keeps_the_only_copy(is_primary_dead: bool, delay_ms: int) -> None:

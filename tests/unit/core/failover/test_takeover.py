@@ -45,6 +45,7 @@ def is_drained(cluster: Cluster) -> bool:
     return not any(peer.engine.shards.jobs_count for peer in survivors(cluster))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", [1, 3, 5, 20, 60, 200])
 @pytest.mark.parametrize("primary", ["a", "b"])
 def test_killing_a_primary_repeats_only_the_jobs_that_were_running_on_it(primary: str, after_ms: int) -> None:
@@ -490,6 +491,7 @@ TINY = Limits(at_once_count=5, chunk_bytes=300)
 """Limits under which a few jobs count as a large shard."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interruption", ["primary returns", "successor dies", "no second event"])
 def test_no_job_is_lost_when_the_takeover_of_a_large_shard_is_interrupted(interruption: str) -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=30, limits=replace(TINY, backups=2))

@@ -31,6 +31,7 @@ def lose_zone_a(cluster: Cluster) -> None:
     cluster.run(40_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", range(0, 60, 6))
 def test_zone_is_lost_while_one_of_its_nodes_leaves(after_ms: int) -> None:
     cluster = cluster_with_jobs()
@@ -40,6 +41,7 @@ def test_zone_is_lost_while_one_of_its_nodes_leaves(after_ms: int) -> None:
     assert job_count(cluster) == 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", range(0, 60, 6))
 def test_zone_is_lost_while_its_durable_node_becomes_the_owner(after_ms: int) -> None:
     cluster = cluster_with_jobs()

@@ -256,6 +256,7 @@ def test_retry_counts_against_the_rate_limit() -> None:
     assert node.now_ms >= 1_000_000 + 2_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("starts", "per_ms"), [(20, 1_000), (1, 3_000), (3, 15_000)])
 @pytest.mark.parametrize("leaves", [False, True])
 def test_rate_limit_is_respected_when_the_leader_changes(starts: int, per_ms: int, leaves: bool) -> None:

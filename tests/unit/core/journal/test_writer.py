@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.support.journal_contents import HEADER, A, shard_with_jobs
+from tests.support.seeds import seeds_by_tier
 from zhero.core.journal.compaction import Compaction
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard
@@ -122,7 +123,7 @@ def test_ready_jobs_are_left_in_an_explicitly_configured_journal_at_shutdown(is_
     assert all(item.at_ms >= ended_ms for item in cluster.runs_of(later))
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds_by_tier(range(20), quick=2, slow=6))
 def test_journal_is_complete_after_random_disk_faults(seed: int) -> None:
     rng = random.Random(seed)
     cluster, node = single_node()

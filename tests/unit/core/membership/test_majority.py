@@ -40,6 +40,7 @@ def count_started_on(cluster: Cluster, names: Sequence[str], since_ms: int) -> i
     return sum(started.peer in names and started.at_ms > since_ms for started in cluster.started_runs)
 
 
+@pytest.mark.slow
 def test_minority_stops_and_majority_takes_over_its_jobs() -> None:
     cluster = form_cluster(*NAMES, run_duration_ms=100, limits=MAJORITY, specs=(TICK,))
     jobs = [job for peer in cluster.peers.values() for job in peer.put("t", 30)]
@@ -75,6 +76,7 @@ def test_minority_stops_and_majority_takes_over_its_jobs() -> None:
     assert sum(peer.is_owner for peer in cluster.peers.values()) == 1
 
 
+@pytest.mark.slow
 def test_job_that_runs_again_after_a_partition_gets_a_higher_attempt_number() -> None:
     """Every job runs. One that the minority had not started is started by the majority."""
     cluster = form_cluster(*NAMES, run_duration_ms=40, limits=MAJORITY)

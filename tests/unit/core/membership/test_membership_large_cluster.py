@@ -38,6 +38,7 @@ def test_number_of_heartbeats_received_per_interval_is_bounded(members: int, tim
     assert (members - 1) / times <= HEARTBEATS_PER_INTERVAL_COUNT
 
 
+@pytest.mark.slow
 def test_large_cluster_detects_a_killed_node_quickly_despite_less_frequent_heartbeats() -> None:
     cluster, peers = large_cluster(30)
     assert {len(peer.member_names) for peer in peers} == {30}
@@ -52,6 +53,7 @@ def test_large_cluster_detects_a_killed_node_quickly_despite_less_frequent_heart
     assert {len(peer.events_of(PeerDied)) for peer in peers if peer.running} == {1}
 
 
+@pytest.mark.slow
 def test_members_of_a_large_cluster_rarely_exchange_identical_task_lists() -> None:
     cluster, peers = large_cluster(40, TaskSpec("hello"))
     for peer in peers:
@@ -60,6 +62,7 @@ def test_members_of_a_large_cluster_rarely_exchange_identical_task_lists() -> No
     assert len(cluster.sent(TaskTable)) < 2 * LARGE_CLUSTER_COUNT * len(peers)  # far fewer than one per pair of members
 
 
+@pytest.mark.slow
 def test_large_cluster_requests_the_unknown_task_table_of_a_new_member() -> None:
     cluster, peers = large_cluster(40, TaskSpec("hello"))
     odd = cluster.start("odd", "n0", has_older_local_node=True)
