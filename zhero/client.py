@@ -36,12 +36,10 @@ from .cluster.directory import connectable_endpoint
 from .cluster.identity import new_id
 from .cluster.secrets import PLAIN, Keyring
 from .codec import frames as wire
-from .core.api.flows import check_releases
 from .core.lazy_dataclass import dataclass
-from .core.schema.history import AskHistory, HistoryReplies
 from .core.schema.members import Incarnation
 from .core.schema.messages import Frame, Message, Rejected
-from .core.schema.old_releases import is_old_release
+from .core.schema.releases import UNSUPPORTED_RELEASE, is_supported
 from .core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -170,7 +168,7 @@ def _not_open_error() -> NotRunning:
 
 
 def _batch_key(call: Enqueue) -> Hashable | None:
-    # The node may run zhero 0.2.0, which cannot give each job of a call its own id, delay and answer.
+    # The client sends a batch as one plain call, whose jobs cannot have their own ids, delays and answers.
     return None if has_owner_options(call) else batch_key(call)
 
 
@@ -489,7 +487,9 @@ class Client(Hub):
         def handle_frame(frame: Frame) -> None:
             nonlocal is_leaving
             for message in frame.messages:
-                if isinstance(message, Welcome) and not welcomed.done():
+                if isinstance(message, Welcome) and not is_supported(message.member):
+                    reject(f"the node runs {UNSUPPORTED_RELEASE}")
+                elif isinstance(message, Welcome) and not welcomed.done():
                     welcomed.set_result((frame.sender, message))
                 elif isinstance(message, ClientResponse):
                     is_leaving = is_leaving or message.ref == NOTIFICATION_REF
@@ -520,7 +520,6 @@ class Client(Hub):
         except BaseException:
             connection.close(0)
             raise
-        connection.is_old_peer = is_old_release(welcome.member)
         connection.open(self._handle_frame, lambda why: None, lambda: self._on_disconnect(connection, welcome))
         if is_leaving:
             self._suspect_connection = connection  # use a stopping node only if no other node replies
@@ -666,10 +665,6 @@ class Client(Hub):
                     problem = f"node {self._welcome.member.name} is gone, and no other node answers"
                     raise NotReached(problem) if may_have_run else NotSent(problem)
                 continue
-            if type(call) is Enqueue and call.steps and (refused := check_releases(call, [self._welcome.member])):
-                return refused  # An older node would drop the workflow's options without an error.
-            if type(call) is AskHistory and self._welcome.member.version.startswith(("0.1.", "0.2.")):
-                return HistoryReplies([], [self._welcome.member.name])  # That node could not decode the call.
             try:
                 answer = await self._ask(connection, call)
             except NotReached as error:

@@ -4,7 +4,7 @@
     | b"zp" | version | msgpack array: the fields of Packet |
     +-------+---------+-------------------------------------+
 
-zhero 0.2.0 cannot decode a packet. Decoding raises only `WireError`, whatever the input.
+Decoding raises only `WireError`, whatever the input.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The encoding of runtime schedules, as the arguments of a job of `SCHEDULE_TASK`.
 
-zhero 0.2.0 reads the argument `order`, ignores the fields that it does not know, and drops them when it stores the
-schedule again. It ignores a job that has no `order`, so an ended or removed schedule is stored under another name.
+An active schedule is stored in the argument `order`, and an ended or removed schedule in the argument `ended`.
 Fields that have their default value are left out.
 """
 
@@ -34,17 +33,13 @@ from .zones import load_zone
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TIME_MAX_MS = 1 << 47
 """The largest timestamp or duration that is accepted. A `datetime` can represent it."""
-_NO_RUN_YET = "(no run yet)"
-"""The value of `last` in the row of a paused schedule that has never run. See `schedule_rules._apply_whole_record`."""
 
 
 def request_call(request: ScheduleRequest, job: JobId) -> Enqueue:
     """Return the call that sends a request to the owner. `job` is a new job id.
 
-    The owner replies with a `JobList` that contains the resulting row, or no row if there is no such schedule. An owner
-    that runs zhero 0.2.0 changes nothing and replies `ALREADY_QUEUED`, because no row has the id in `follows`.
+    The owner replies with a `JobList` that contains the resulting row, or no row if there is no such schedule.
     """
-    # The request has the form of an enqueue call, so that a member that runs zhero 0.2.0 can forward it.
     data = encode({"order": {**_to_fields(request.record), "action": request.action}}, "params")
     return Enqueue(SCHEDULE_TASK, [(job, data)], key=request.record.name, replaces=True, follows=job)
 
@@ -64,9 +59,9 @@ def _to_fields(record: ScheduleRecord) -> dict[str, object]:
         "times": timing.times,
         "done": cursor.done,
         "at_ms": cursor.next_ms,
-        "last": cursor.last or (_NO_RUN_YET if pause.is_paused else ""),
+        "last": cursor.last,
         "paused": pause.is_paused,
-        # zhero 0.2.0 does not know the following fields.
+        # A row that zhero 0.2.0 has stored lacks the following fields.
         "duration_ms": timing.duration_ms,
         "options": dict(definition.options),
         "pause_version": pause.version,

@@ -1,7 +1,7 @@
 """Conversion of the states of workflow steps to and from their form on the wire and in the journal.
 
 The format dates from zhero 0.2.0, which has neither the states WAITING and COMPLETED nor the entry `StepCompleted`.
-Members that run that release must be able to decode every message, so the encoding is as follows:
+Journals and the members of later releases use it too. The encoding is as follows:
 
 | in the core     | encoded as                                                          |
 |-----------------|---------------------------------------------------------------------|
@@ -51,7 +51,7 @@ def records_from_wire(records: list[JobRecord]) -> list[JobRecord]:
 
 
 def infos_to_wire(infos: list[JobInfo]) -> list[JobInfo]:
-    # Only the listing of a workflow contains completed steps, and zhero 0.2.0 neither asks for it nor forwards it.
+    # Completed steps, which only the listing of a workflow contains, keep their state on the wire.
     return [replace(info, state=JobState.DELAYED) if info.state is JobState.WAITING else info for info in infos]
 
 

@@ -42,7 +42,6 @@ from .replication.roles import Role
 from .schema.effects import Caller, Outbox
 from .schema.entries import Orphaned
 from .schema.events import AwaitingSuccessor, JobsLeftBehind
-from .schema.gossip import PLACEMENT_PROTOCOL
 from .schema.members import Incarnation, ShardId
 from .schema.messages import NO_REPLICA, ReplicaAck
 from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResult, Refusal, Refused
@@ -333,7 +332,6 @@ class Draining:
         """
         local = self._member_list.local
         members = [member for member in self._member_list.peers if member.incarnation not in self._handoffs.refused_by]
-        members = [member for member in members if not any(log.oversize.excludes(member) for log in self._shards)]
         successor = min(
             members,
             key=lambda member: (
@@ -401,8 +399,7 @@ class Draining:
         if self._has_vanishing_journal:
             return self._expects_successor_until_ms is not None and self._shards.jobs_count > 0
         return self._member_list.local.info.durable_disk and any(
-            member.is_leaving and not member.info.durable_disk and (member.protocol or 0) >= PLACEMENT_PROTOCOL
-            for member in self._member_list.peers
+            member.is_leaving and not member.info.durable_disk for member in self._member_list.peers
         )
 
     def _has_work(self) -> bool:

@@ -49,7 +49,6 @@ from .membership.pauses import never_matches as matches_never
 from .message_router import MessageRouter
 from .replication.backup import Replicas
 from .replication.log import LocalShards
-from .replication.oversize import find_old_member
 from .replication.roles import Role
 from .replication.summaries import summarize
 from .schema.definitions import parse_definition
@@ -234,11 +233,6 @@ class Engine:
     def moves(self) -> ShardMoves:
         """The moves of shards that this node knows about; exposed for the simulator and the tests."""
         return self._assignments.moves
-
-    @property
-    def has_old_members(self) -> bool:
-        """Whether a member runs a release that can receive only the payloads that fit into one frame."""
-        return find_old_member(self._member_list) is not None
 
     def is_coordinated(self, task: str) -> bool:
         """Return whether all jobs of a task are stored in the delayed shard."""

@@ -231,7 +231,7 @@ LARGE_BYTES = MIB
 UNPACKED_BYTES = 64 * 1024
 """The size above which a shard stores a job's arguments as they are, instead of copying them into a packed form."""
 INLINE_MAX_BYTES = FRAME_MAX_BYTES - 64 * 1024
-"""The size of the largest payload that fits into a frame. zhero 0.2.0 cannot receive a larger one."""
+"""The size of the largest payload that fits into a frame."""
 MESSAGES_MAX_COUNT = 10_000
 """The maximum number of messages in one frame."""
 CLIENTS_MAX_COUNT = 1_024

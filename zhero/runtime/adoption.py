@@ -31,7 +31,7 @@ from ..cluster.addresses import is_loopback
 from ..cluster.directory import parse_endpoint
 from ..cluster.seeds import scan_interval_s
 from ..core.limits import NAME_MAX_LENGTH
-from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken
+from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerOutdated
 from ..core.schema.ids import NodeId
 from ..core.schema.members import MemberState
 from ..core.schema.queues import ANY_QUEUE
@@ -354,7 +354,8 @@ class _RecoveryNode:
         return not self._is_open or self._driver.is_settled
 
     def _handle_event(self, event: EngineEvent) -> None:
-        if isinstance(event, DiskFailed | IdentityTaken) and self._is_open:
+        is_fatal = isinstance(event, DiskFailed | IdentityTaken) or (isinstance(event, PeerOutdated) and event.is_fatal)
+        if is_fatal and self._is_open:
             self._driver.leave(0)
 
     async def hand_off(self, alive: Collection[NodeId]) -> bool:

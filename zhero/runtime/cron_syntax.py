@@ -1,7 +1,7 @@
 """The spellings of cron expressions that other schedulers accept, and their translation to the syntax of `cronsim`.
 
 A term that `cronsim` accepts is never rewritten, so an expression keeps its text from one release to the next. The
-result is plain `cronsim` syntax, which a member that runs zhero 0.2.0 can evaluate too.
+result is plain `cronsim` syntax.
 """
 
 from __future__ import annotations

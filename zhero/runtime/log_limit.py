@@ -29,6 +29,7 @@ from ..core.schema.events import (
     PeerLagging,
     PeerLeft,
     PeerMisbehaved,
+    PeerOutdated,
     PeerSuspected,
     ProcessPaused,
     QueueUnserved,
@@ -71,6 +72,7 @@ RATE_LIMITED_EVENTS = (
     *(
         PeerLeft,
         PeerMisbehaved,
+        PeerOutdated,
         SuspicionCleared,
         PeerSuspected,
         Rejoined,

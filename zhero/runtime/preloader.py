@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,7 +19,6 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import LARGE_BYTES
 from ..core.schema.effects import Preload
 from ..core.schema.members import ShardName
-from ..core.schema.old_releases import without_oversize_result
 from ..core.schema.requests import Call, Enqueue, Leave
 from ..core.schema.values import RunReport
 from .blocking import in_thread
@@ -149,7 +147,7 @@ class Preloader:
         self._release_calls()
         reports, self._reports = self._reports, {}
         if reports:
-            self._report([*map(self._deliverable, reports.values())])
+            self._report([*reports.values()])
 
     # --- results ------------------------------------------------------------------------------------------------------
 
@@ -164,20 +162,16 @@ class Preloader:
         large = [report for report in reports if len(report.outcome.result) > LARGE_BYTES]
         self._network.exchange.expect_large()
         if self._is_leaving:
-            return [*map(self._deliverable, reports)]
-        for report in map(self._deliverable, large):
+            return reports
+        for report in large:
             self._reports[id(report)] = report
             self._spawn(self._preload_result(report))
         return [report for report in reports if len(report.outcome.result) <= LARGE_BYTES]
 
-    def _deliverable(self, report: RunReport) -> RunReport:
-        is_limited = self._engine.has_old_members
-        return replace(report, outcome=without_oversize_result(report.outcome)) if is_limited else report
-
     async def _preload_result(self, report: RunReport) -> None:
         shard_id, value = self._engine.shard_of_run(report.job), report.outcome.result
         try:
-            if shard_id is None or len(value) <= LARGE_BYTES:
+            if shard_id is None:
                 return
             if shard_id.primary == self._engine.me.incarnation:
                 await self.store(value, shard_id.name, "")

@@ -92,7 +92,7 @@ class MemberEvent:
             - "recovered": The member's event loop is no longer delayed.
             - "unresponsive": The member sends heartbeats but answers no requests.
             - "responsive": The member answers requests again.
-            - "outdated": The member runs a zhero version that is too old for this cluster. `detail` is that version.
+            - "outdated": A node was refused because its zhero version is too old. `detail` is that version.
             - "owner_changed": The member became the elected leader (the owner), which manages the delayed queue.
         name: The member's name.
         id: The member's node id, as 32 hexadecimal digits. It changes each time the node starts.

@@ -63,6 +63,7 @@ from ..core.schema.events import (
 from ..core.schema.ids import display_id, format_job_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
+from ..core.schema.releases import UNSUPPORTED_RELEASE
 from ..core.schema.values import Failure, Outcome, Status
 from ..diagnostics.logger import indented, printable
 from ..runtime.cron import format_timestamp, split_zone
@@ -230,10 +231,10 @@ def _format_unescaped(event: EngineEvent) -> tuple[int, str] | None:
             )
         case ReportIgnored(job, attempt):
             return logging.DEBUG, f"· stale result ignored id={format_job_id(job)} attempt={attempt}"
-        case PeerOutdated(member):
-            return logging.WARNING, (
-                f"! member version is not supported {_member_fields(member)} version={member.version}: "
-                "jobs can be lost; upgrade that node now"
+        case PeerOutdated(member, is_fatal):
+            return logging.ERROR, (
+                f"! {'cannot join the cluster' if is_fatal else 'peer refused'} {_member_fields(member)} "
+                f"endpoint={member.endpoint}: that node runs {UNSUPPORTED_RELEASE}"
             )
         case PeerMisbehaved(peer, reason):
             return logging.WARNING, f"! peer message rejected node_id={peer.node.hex()[:8]}: {reason}"

@@ -17,7 +17,7 @@ class LossView:
         node: The name of the dead node.
         shard: "own" for the jobs that the node had accepted, or "delayed" for the cluster's delayed queue.
         jobs: The number of unfinished jobs, failed jobs and dynamic schedules at the node's last heartbeat. None if the
-            node ran zhero 0.2.0.
+            number is unknown.
         at: The time at which the loss was detected.
         awaits_journal: Whether the jobs are on a durable disk, and continue when a node starts with that disk.
     """

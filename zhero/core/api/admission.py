@@ -24,7 +24,6 @@ from ..limits import (
     CARRIED_MAX_BYTES,
     DURATION_MAX_MS,
     FULL_PERCENT,
-    INLINE_MAX_BYTES,
     KEY_MAX_LENGTH,
     PRIORITY_MAX,
     Limits,
@@ -33,14 +32,12 @@ from ..membership.lifecycle import Stage
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
-from ..replication.oversize import find_old_member
 from ..schema.constraints import UniqueRule
 from ..schema.definitions import Definition, parse_definition
 from ..schema.effects import Outbox
 from ..schema.entries import DeadLetterRemoved, Put
 from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId
-from ..schema.old_releases import OLD_RELEASE_ADVICE
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
@@ -161,17 +158,7 @@ class Admission:
             size = len(params)
             if size > max_bytes:
                 return Refused(Refusal.TOO_LARGE, f"the arguments are {size} bytes; the limit is {max_bytes}")
-            if size > INLINE_MAX_BYTES and (refused := self._check_oversize(call, size)):
-                return refused
-        return self._check_oversize(call, max([len(step.params) for step in call.steps])) if call.steps else None
-
-    def _check_oversize(self, call: Enqueue, size: int) -> Refused | None:
-        """Return a refusal if a member could not receive the call's arguments, which have `size` bytes."""
-        member = find_old_member(self._member_list) if size > INLINE_MAX_BYTES else None
-        if member is None or not self._new_jobs(call.jobs):
-            return None
-        text = f"the arguments are {size} bytes, but {member.info.name} runs an earlier release"
-        return Refused(Refusal.TOO_LARGE, f"{text}; {OLD_RELEASE_ADVICE}")
+        return None
 
     def check_client(self, call: Enqueue) -> Refused | None:
         """Return a refusal if this node is shutting down and a client's enqueue call has new jobs. Otherwise return

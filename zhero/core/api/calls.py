@@ -47,7 +47,7 @@ from ..schema.timestamps import earliest
 from .admission import Admission
 from .cluster_calls import ClusterCalls
 from .enqueue_calls import EnqueueCalls
-from .exports import Exports, refuse_old_members
+from .exports import Exports
 from .gather import CLUSTER_QUERIES, EXPORT_QUERIES, Gather
 from .history_calls import HistoryCalls
 from .inspection import Inspection
@@ -170,7 +170,7 @@ class Calls:
             PauseJobs: cluster.pause,
             AskHistory: self.history.ask,
             **dict.fromkeys(CLUSTER_QUERIES, cluster.query),
-            **dict.fromkeys(EXPORT_QUERIES, cluster.query_export),
+            **dict.fromkeys(EXPORT_QUERIES, cluster.query),
             **dict.fromkeys(_RESTORE_CALLS, self._route_restore),
         }
         # The second step, on the member that is the owner or the job's primary.
@@ -205,11 +205,7 @@ class Calls:
         return None if refused is None or self._must_defer(call) else refused
 
     def _route_restore(self, caller: Caller, call: Call, now_ms: int) -> None:
-        refused = refuse_old_members(self._member_list)
-        if refused is None:
-            self.routing.route(caller, call, now_ms, to_owner=True)
-        else:
-            self._replies.send(caller, refused)
+        self.routing.route(caller, call, now_ms, to_owner=True)
 
     def _must_defer(self, call: Call) -> bool:
         """Return whether the call must be postponed, because this node is still joining or its shard is suspended."""

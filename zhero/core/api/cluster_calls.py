@@ -40,10 +40,9 @@ from ..schema.requests import (
 )
 from ..schema.validation import is_valid_pause
 from ..schema.values import Pause
-from .exports import Exports, refuse_old_members
+from .exports import Exports
 from .gather import Gather
 from .inspection import Inspection
-from .job_options import refuse_in_mixed_cluster
 from .listing import PagedAnswers, Pages, paginate
 from .queues import NamedQueues
 from .replies import Replies
@@ -136,14 +135,6 @@ class ClusterCalls:
         else:
             self._replies.send(caller, own)
 
-    def query_export(self, caller: Caller, call: Call, now_ms: int) -> None:
-        """Send a call of an export to the members, unless one of them could not decode it."""
-        refused = refuse_old_members(self._member_list)
-        if refused is None:
-            self.query(caller, call, now_ms)
-        else:
-            self._replies.send(caller, refused)
-
     def _list(self, caller: Caller, call: ListJobs, now_ms: int) -> None:
         ref: int | None = None
 
@@ -177,10 +168,7 @@ class ClusterCalls:
         is_valid_name = len(call.task) <= NAME_MAX_LENGTH
         # Any job can name a new queue, so a queue can be paused before the cluster knows it.
         is_queue = call.task.startswith(QUEUE_PAUSE_PREFIX) and is_queue_name(call.task[len(QUEUE_PAUSE_PREFIX) :])
-        members = [member.info for member in self._member_list if is_queue and not call.is_lifted]
-        if refused := refuse_in_mixed_cluster("pausing a queue", members):
-            self._replies.send(caller, refused)
-        elif not (is_known or is_queue or (is_valid_name and self._member_list.awaits_task_tables)):
+        if not (is_known or is_queue or (is_valid_name and self._member_list.awaits_task_tables)):
             self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, call.task[:NAME_MAX_LENGTH]))
         elif not is_valid_pause(update) or not 0 <= call.for_ms <= DURATION_MAX_MS:
             self._replies.send(
@@ -224,11 +212,7 @@ class ClusterCalls:
             self._membership.send_task_table(member.incarnation)
 
     def _may_have_paused_limits(self, task: str) -> bool:
-        owner = None if self._ownership.owner is None else self._member_list.get(self._ownership.owner)
-        can_resume = (
-            owner is None or owner is self._member_list.local or owner.protocol != 2
-        )  # zhero 0.2.0 refuses the call
-        return can_resume and task in self._shards.policies and bool(self._shards.policies[task].limits)
+        return task in self._shards.policies and bool(self._shards.policies[task].limits)
 
     def resume_limits(self, caller: Caller, call: PauseJobs, now_ms: int) -> None:
         """Lift the pauses that `TooMany` has caused for a task. Call this method only on the elected leader."""

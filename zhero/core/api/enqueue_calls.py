@@ -10,23 +10,19 @@ many callers to the owner, which gives each job the answer that it would have go
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from ..dispatch.scheduler import Scheduler
 from ..dispatch.waiters import Waiters
 from ..failover.owner import Ownership
 from ..limits import LARGE_BYTES, MIB, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
-from ..replication.oversize import find_old_member
 from ..schema.effects import Caller
 from ..schema.merged_enqueues import check_merged, single_call, split_by_delay
 from ..schema.payloads import NO_PARAMS
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
-from .flows import check_releases, has_at_most_once_job, total_params_bytes
-from .job_options import refuse_in_mixed_cluster
+from .flows import has_at_most_once_job, total_params_bytes
 from .replies import Replies
 from .routing import Routing
 from .runtime_schedule_calls import RuntimeScheduleCalls
@@ -72,14 +68,9 @@ class EnqueueCalls:
         refused = (call.merged and check_merged(call)) or self._admission.validate(call)
         if refused is None and type(caller) is tuple:
             refused = self._admission.check_client(call)
-        if refused is None and call.steps and self._admission.is_new(call):
-            refused = check_releases(call, [member.info for member in self._member_list])
-        if refused is None and (call.expires_ms or call.is_extra) and self._admission.is_new(call):
-            option = "extra" if call.is_extra else "expires"
-            refused = refuse_in_mixed_cluster(f"the option `{option}`", [member.info for member in self._member_list])
         spec = self._member_list.specs.get(call.task)
         if refused is not None and refused.reason is Refusal.UNKNOWN_TASK and self._may_not_know_all_tasks():
-            self._route_to_owner(caller, call, now_ms)
+            self._routing.route(caller, call, now_ms, to_owner=True)
         elif refused is not None:
             self._replies.send(caller, refused)
         elif (
@@ -102,24 +93,13 @@ class EnqueueCalls:
                 )
                 self._replies.send(caller, Refused(Refusal.TOO_LARGE, text))
             else:
-                self._route_to_owner(caller, call, now_ms)
+                self._routing.route(caller, call, now_ms, to_owner=True)
         elif self._admission.is_draining and self._can_relay(call):
             # In this node's shard, each job would need a handoff of its own.
-            self._route_to_owner(caller, call, now_ms)
+            self._routing.route(caller, call, now_ms, to_owner=True)
         else:
             answer, log = self._store(self._shards.own, call, now_ms)
             self._replies.accept(log, caller, answer, self._backups_for(call), now_ms)
-
-    def _route_to_owner(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        # Any member can become the owner, and zhero 0.2.0 has only one answer for all jobs of a call.
-        if call.merged is not None and find_old_member(self._member_list) is not None:
-            spec = self._member_list.specs.get(call.task)
-            if call.keyed or call.delay_ms or call.unique is not None or spec is None or spec.unique is not None:
-                text = "a member runs an earlier release, so these jobs must be enqueued one by one"
-                self._replies.send(caller, Refused(Refusal.PARAMS_INVALID, text))
-                return
-            call = replace(call, merged=None)
-        self._routing.route(caller, call, now_ms, to_owner=True)
 
     def foresee_refusal(self, call: Enqueue) -> Refused | None:
         """Return the refusal that `enqueue` would send now for one new job, or None if none is certain.
@@ -143,7 +123,7 @@ class EnqueueCalls:
         """Return how many bytes of the call would be forwarded in chunks, so that they take no space in its frame."""
         sizes = [len(params) for _, params in call.jobs] + [len(step.params) for step in call.steps]
         total = sum([size for size in sizes if size > LARGE_BYTES])
-        return total if 0 < total <= RELAYED_CHUNKED_MAX_BYTES and find_old_member(self._member_list) is None else 0
+        return total if 0 < total <= RELAYED_CHUNKED_MAX_BYTES else 0
 
     def _may_not_know_all_tasks(self) -> bool:
         """Return whether this node has just joined, so that the owner knows better which tasks the cluster has."""

@@ -23,7 +23,6 @@ from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.entries import Entry, Imported
 from ..schema.exports import (
-    EXPORT_PROTOCOL,
     BeginExport,
     CheckExport,
     ExportPage,
@@ -34,7 +33,6 @@ from ..schema.exports import (
 from ..schema.ids import JobId
 from ..schema.members import ShardName
 from ..schema.records import Chunk
-from ..schema.requests import Refusal, Refused
 
 PAGE_BYTES = 64 * 1024
 """The approximate size of one page. Building and encoding it takes a few milliseconds."""
@@ -43,22 +41,6 @@ IDLE_MS = 60_000
 """How long a member keeps a snapshot that the caller does not read."""
 EXPORTS_MAX_COUNT = 4
 """How many snapshots a member keeps. A further snapshot replaces the one that has been idle longest."""
-
-
-def refuse_old_members(member_list: MemberList) -> Refused | None:
-    """Return a refusal if a member may be unable to decode the calls of an export or a restore, or else None."""
-    for member in member_list:
-        if member.protocol is None:
-            return Refused(Refusal.NOT_ACCEPTED, f"{member.info.name} has only just joined")
-        if member.protocol < EXPORT_PROTOCOL:
-            return old_member_refusal(member.info.name)
-    return None
-
-
-def old_member_refusal(name: str) -> Refused:
-    """Return the refusal for a cluster in which the member `name` runs an earlier release."""
-    text = f"export and import need zhero 0.3 on every node, but {name} runs an earlier release"
-    return Refused(Refusal.PARAMS_INVALID, f"{text}: upgrade that node first, or export from the data directories")
 
 
 class _ShardSnapshot(Snapshot):

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, STEPS_MAX_COUNT
 from ..schema.definitions import parse_definition
 from ..schema.entries import Put
 from ..schema.ids import step_id
-from ..schema.members import MemberInfo
 from ..schema.payloads import carried_size
 from ..schema.requests import Enqueue, NewStep, Refusal, Refused
 from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_step
 from ..schema.values import Header, TaskSpec
 from ..schema.workflows import NEVER_MS, PROVISIONAL, WORKFLOW_TASK, StepInput, StepSpec
-from .job_options import check_job_options, refuse_in_mixed_cluster
+from .job_options import check_job_options
 
 
 def validate_flow(call: Enqueue, specs: Mapping[str, TaskSpec], payload_max_bytes: int) -> Refused | None:
@@ -87,19 +86,6 @@ def _ambiguous_option(new_step: NewStep, spec: TaskSpec) -> str | None:
     given = {*definition.called_with(new_step.params).required, *[item.name for item in step.inputs]}
     options = {"retries": step.retries is not None, "run_on": step.is_cleanup}
     return next((name for name in definition.optional if options.get(name) and name not in given), None)
-
-
-def check_releases(call: Enqueue, members: Iterable[MemberInfo]) -> Refused | None:
-    """Return a refusal if a workflow has an option that one of the members would ignore, or else None."""
-    steps = [item.step for item in call.steps]
-    options = {
-        "result_ttl": call.result_ttl_ms is not None,
-        "expires": any(item.expires_ms for item in call.steps),
-        'run_on="failed"': any(step.needs_failure for step in steps),
-        **{f"flow.{item.kind}": True for step in steps for item in step.inputs if item.kind != "result"},
-    }
-    option = next((name for name, is_used in options.items() if is_used), None)
-    return None if option is None else refuse_in_mixed_cluster(f"a workflow with {option}", members)
 
 
 def total_params_bytes(call: Enqueue) -> int:

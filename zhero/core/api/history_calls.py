@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from ..lazy_dataclass import dataclass
 from ..limits import Profile
-from ..membership.member_list import Member, MemberList
+from ..membership.member_list import MemberList
 from ..schema.effects import Caller, Outbox, PeerCaller
-from ..schema.gossip import HISTORY_PROTOCOL
 from ..schema.history import AskHistory, HistoryHooks, HistoryReplies, HistoryReply
 from ..schema.members import Incarnation
 from ..schema.requests import PeerRequest, PeerResponse
@@ -19,8 +18,6 @@ from .routing import FIRST_REF
 
 HISTORY_QUERIES_MAX_COUNT = 1_000
 """The maximum number of history requests in progress on a node. A further request reports all members as silent."""
-PROTOCOL_POLL_MS = 20
-"""The interval at which a request checks whether the first heartbeat of a new member has shown its protocol level."""
 _FIRST_REF = FIRST_REF // 2
 """The start of the request ids. They lie above those of other queries, and below those of forwarded calls."""
 
@@ -28,10 +25,8 @@ _FIRST_REF = FIRST_REF // 2
 @dataclass(slots=True)
 class _Query:
     caller: Caller
-    request: bytes
     until_ms: int
     awaiting: dict[Incarnation, str]  # the names of the members that have not replied yet
-    unsent: set[Incarnation]
     answer: HistoryReplies
 
 
@@ -50,7 +45,6 @@ class HistoryCalls:
         self.hooks: HistoryHooks | None = None
         self.queries: dict[int, _Query] = {}
         self._ref = _FIRST_REF
-        self._poll_at_ms: int | None = None
 
     def ask(self, caller: Caller, call: AskHistory, now_ms: int) -> None:
         """Start a request. A request that another member has forwarded goes only to the local history."""
@@ -64,7 +58,9 @@ class HistoryCalls:
         # A request to one member is a search, which can take longer than a reply from memory.
         timeout_ms = self._profile.answer_ms * (1 if target is None else 2)
         self._ref += 1
-        self.queries[self._ref] = _Query(caller, call.request, now_ms + timeout_ms, names, {*names}, HistoryReplies([]))
+        query = self.queries[self._ref] = _Query(caller, now_ms + timeout_ms, names, HistoryReplies([]))
+        for incarnation in list(names):
+            self._send(self._ref, query, incarnation, call.request)
         self.process_pending(now_ms)
 
     def handle_local_reply(self, ticket: int, data: bytes) -> None:
@@ -87,44 +83,30 @@ class HistoryCalls:
             query.answer.unreachable.append(name)
 
     def process_pending(self, now_ms: int) -> None:
-        """Send the unsent requests, and answer the queries that are complete or have timed out."""
-        self._poll_at_ms = None
+        """Answer the queries that are complete or have timed out."""
         for ref, query in list(self.queries.items()):
             for incarnation in list(query.awaiting):
-                member = self._member_list.get(incarnation)
-                if member is None or now_ms >= query.until_ms or self._is_too_old(member):
+                if incarnation not in self._member_list or now_ms >= query.until_ms:
                     query.answer.unreachable.append(query.awaiting.pop(incarnation))
-                elif incarnation in query.unsent:
-                    self._send(ref, query, member, now_ms)
             if not query.awaiting:
                 del self.queries[ref]
                 self._replies.send(query.caller, query.answer)
 
-    def _is_too_old(self, member: Member) -> bool:
-        """Return whether the member could not decode the request."""
-        is_local = member is self._member_list.local
-        return not is_local and member.protocol is not None and member.protocol < HISTORY_PROTOCOL
-
-    def _send(self, ref: int, query: _Query, member: Member, now_ms: int) -> None:
-        if member is not self._member_list.local:
-            if member.protocol is None:
-                self._poll_at_ms = now_ms + PROTOCOL_POLL_MS
-                return
-            request = PeerRequest(ref, AskHistory(query.request, member.incarnation))
-            self._outbox.send_reliable(member.incarnation, request, 100 + len(query.request))
+    def _send(self, ref: int, query: _Query, to: Incarnation, request: bytes) -> None:
+        if to != self._member_list.local.incarnation:
+            self._outbox.send_reliable(to, PeerRequest(ref, AskHistory(request, to)), 100 + len(request))
         elif self.hooks is None:
-            del query.awaiting[member.incarnation]
+            del query.awaiting[to]
         else:
-            self.hooks.serve(ref, query.request)
-        query.unsent.remove(member.incarnation)
+            self.hooks.serve(ref, request)
 
     def deadline_ms(self) -> int | None:
-        return earliest(self._poll_at_ms, *[query.until_ms for query in self.queries.values()])
+        return earliest(*[query.until_ms for query in self.queries.values()])
 
     @property
     def has_successor(self) -> bool:
         """Whether a member that stays could take this node's history."""
-        return any(not (member.is_leaving or self._is_too_old(member)) for member in self._member_list.others)
+        return any(not member.is_leaving for member in self._member_list.others)
 
     def delays_leaving(self) -> bool:
         """Return whether this stopping node must first hand its history over."""

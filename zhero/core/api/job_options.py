@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import replace
 
 from ..limits import DURATION_MAX_MS
-from ..schema.members import MemberInfo
 from ..schema.queues import is_queue_name
-from ..schema.requests import Enqueue, NewStep, Refusal, Refused
+from ..schema.requests import Enqueue, NewStep
 from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.values import Header, TaskSpec
-
-_RELEASES_WITHOUT_NEW_OPTIONS = ("0.1.", "0.2.")
 
 
 def check_job_options(call: Enqueue | NewStep, spec: TaskSpec | None) -> str | None:
@@ -38,12 +34,3 @@ def with_job_options(header: Header, call: Enqueue, wall_ms: int) -> Header:
         expires_ms=expires_ms,
         due_after_ms=call.delay_ms - late_ms if expires_ms else 0,
     )
-
-
-def refuse_in_mixed_cluster(feature: str, members: Iterable[MemberInfo]) -> Refused | None:
-    """Return a refusal if a member runs a release that would ignore `feature`, or else None."""
-    for member in members:
-        if member.version.startswith(_RELEASES_WITHOUT_NEW_OPTIONS):
-            text = f"{feature} needs zhero 0.3 on every node, but {member.name} runs an earlier release"
-            return Refused(Refusal.PARAMS_INVALID, f"{text}: upgrade that node first")
-    return None

@@ -40,7 +40,6 @@ from ..schema.validation import is_valid_restore_part
 from ..schema.values import Header, Pause
 from ..schema.workflows import NEVER_MS
 from .admission import Admission
-from .exports import refuse_old_members
 from .replies import Replies
 
 STAGED_TTL_MS = 60_000
@@ -84,7 +83,7 @@ class Restores:
         log = self._shards.delayed
         assert log is not None
         table = log.shard.restores
-        refused = refuse_old_members(self._member_list)
+        refused = None
         if not self._has_all_jobs():  # The rows of an upload may be in the part of a replica that is not merged yet.
             refused = Refused(Refusal.NOT_ACCEPTED, "a failover is in progress")
         if refused is None and not isinstance(call, FindRestore) and not table.upload_of(call.export):

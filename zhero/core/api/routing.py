@@ -24,7 +24,6 @@ from ..schema.exports import StageRestore
 from ..schema.ids import JobId, parse_job_id
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.merged_enqueues import not_accepted, results_fit, shorten_delay
-from ..schema.old_releases import is_old_release
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import (
     IN_DOUBT,
@@ -178,7 +177,7 @@ class Routing:
         primary = None if request.is_direct else self._known_primary(call)
         request.is_direct = primary is not None
         if request.to_owner:
-            request.awaiting = [] if is_held else self._owner_for(call)
+            request.awaiting = [] if is_held else self._remote_owner()
         elif primary is not None:
             request.awaiting = [primary]
         else:
@@ -214,15 +213,12 @@ class Routing:
         member = None if shard_id is None else self._member_list.get(shard_id.primary)
         return None if member is None or member is self._member_list.local or member.is_lagging else member.incarnation
 
-    def _owner_for(self, call: Call) -> list[Incarnation]:
-        """Return the owner if it is another member that can handle the call, and otherwise an empty list."""
+    def _remote_owner(self) -> list[Incarnation]:
+        """Return the owner if it is another member, and otherwise an empty list."""
         owner = self._owner()
         member = None if owner is None else self._member_list.get(owner)
         # This node may still count as the owner while it hands the shard off. Another owner follows soon.
         if member is None or member is self._member_list.local:
-            return []
-        # Calls are not merged beside zhero 0.2.0, but such a member may have joined and taken over since the call.
-        if isinstance(call, Enqueue) and call.merged is not None and is_old_release(member.info):
             return []
         return [member.incarnation]
 

@@ -35,7 +35,7 @@ class RuntimeScheduleCalls:
             answer = Refused(Refusal.PARAMS_INVALID, "the call does not contain a valid schedule")
         else:
             try:
-                if request.action is None and call.follows:
+                if request.action is None:
                     answer = self._store_successor(log, call, request.record, now_ms)
                 else:
                     answer = self._apply(log, call, request, now_ms)
@@ -57,22 +57,22 @@ class RuntimeScheduleCalls:
             if refused is not None and (is_growing or refused.reason not in _NO_SPACE):
                 return refused
             self._scheduler.store(log, record, now_ms, row=job)
-        if request.action is None:
-            return Accepted([job])
         rows = [] if record is None else [log.shard.info(row.job) for row in index.rows(call.key)]
         return JobList([info for info in rows if info is not None], len(rows))
 
     def _store_successor(self, log: ShardLog, call: Enqueue, successor: ScheduleRecord, now_ms: int) -> Answer:
         """Store the record that a worker has computed by running the row `call.follows`.
 
-        A worker runs a row if the previous owner, which had zhero 0.2.0, has assigned it.
+        A worker runs a row if an owner could not evaluate its cron expression, or if a journal of zhero 0.2.0 has
+        it as assigned.
         """
         row = log.shard.record(call.follows)
         if row is None or row.cancel_requested or (row.header.task, row.header.key) != (SCHEDULE_TASK, call.key):
             return Refused(Refusal.ALREADY_QUEUED, call.key)  # the schedule has changed in the meantime
         log.shard.runtime_schedules.add(row)  # a row that was a dead letter is not in the index
         record = self._scheduler.load(log, call.key, now_ms, successor) or successor
-        if record.cursor.timing == successor.cursor.timing:  # zhero 0.2.0 drops the fields that rank the cursor
+        # A row in the format of zhero 0.2.0 lacks the fields that rank the cursor.
+        if record.cursor.timing == successor.cursor.timing:
             cursor = successor.cursor._replace(generation=record.cursor.generation, handled_ms=record.cursor.next_ms)
             record = record._replace(cursor=cursor)
         self._scheduler.store(log, record, now_ms)

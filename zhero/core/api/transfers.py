@@ -39,8 +39,6 @@ from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk
 from ..schema.values import JobState
 
-TRANSFER_PROTOCOL = 3
-"""The protocol version that all members need for a transfer. Any of them can be a backup of the source."""
 BATCH_COUNT = 200
 BATCH_BYTES = 128 * 1024
 """The approximate size at which a batch is complete. A batch has at most `BATCH_COUNT` jobs."""
@@ -110,15 +108,11 @@ class Transfers:
         self._now_ms, log = now_ms, self._shards.own
         while self._recent and self._recent[0][0] <= now_ms:
             self._recent.popleft()
-        protocols = {member.protocol for member in self._member_list}
-        has_old_member = any(protocol is not None and protocol < TRANSFER_PROTOCOL for protocol in protocols)
-        # An upgrade can take days. Until it is complete, each node applies the limits to its own jobs.
-        log.shard.set_keeps_jobs(has_old_member)
-        is_possible = log.role is Role.SERVING and not has_old_member
+        is_possible = log.role is Role.SERVING
         if self._batch is not None and not (is_possible and self._batch.log is log):
             self._batch = None
         last_index, batch = log.last_index, self._batch
-        if batch is None and is_possible and None not in protocols:
+        if batch is None and is_possible:
             batch = self._start_batch(log, now_ms)
         is_due = batch is not None and batch.send_at_ms is not None and batch.send_at_ms <= now_ms
         if batch is not None and is_due:

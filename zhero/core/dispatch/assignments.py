@@ -23,7 +23,6 @@ from ..membership.slot_pools import SlotPool
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox
-from ..schema.gossip import PROTOCOL, REPEATED_STARTS_PROTOCOL
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import (
@@ -146,7 +145,7 @@ class Assignments:
         return [assignment.run for assignment in self._in_flight.values()]
 
     def flow_of(self, pool: str) -> FlowControl:
-        """Return the flow control of the slot pool that a primary has named. zhero 0.2.0 names none."""
+        """Return the flow control of the slot pool that a primary has named, or of the pool that serves it."""
         return self._flows.get(pool) or self._flows[self._member_list.local.pool_for(pool).name]
 
     def free_capacity(self, pool: SlotPool) -> int:
@@ -215,8 +214,7 @@ class Assignments:
             primary = self._member_list.get(shard_id.primary)
             if primary is self._member_list.local:
                 local.append(report)
-            # The protocol of a new member is unknown until its first heartbeat has arrived.
-            elif primary is not None and (primary.protocol or PROTOCOL) >= REPEATED_STARTS_PROTOCOL:
+            elif primary is not None:
                 size = 60 + 30 * len(report.jobs) + sum([60 + 4 * len(update.text) for update in report.progress])
                 self._outbox.send_reliable(shard_id.primary, report, size)
         return local

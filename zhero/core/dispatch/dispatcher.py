@@ -42,7 +42,6 @@ from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.events import FunctionMissing
-from ..schema.gossip import OMITTED_PARAMS_PROTOCOL, PROTOCOL
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
@@ -439,9 +438,6 @@ class Dispatcher:
         return assigned_count
 
     def _assign_from_shard(self, log: ShardLog, pool: SlotPool, count: int, now_ms: int) -> int:
-        member = self._member_list.members[pool.incarnation]
-        if member.protocol != PROTOCOL and log.oversize.excludes_worker(member):
-            return 0
         shard, runnable = log.shard, pool.eligible_work
         if shard.host_limits and (limited := {work for work in shard.waiting_work() if work[0] in shard.host_limits}):
             runnable = self.host_limits.runnable_work(pool)
@@ -465,8 +461,7 @@ class Dispatcher:
         for job in jobs:
             worker = self.reruns.place(log.shard, records[job], pool, now_ms) if job in records else pool
             if worker is not None:
-                is_excluded = log.oversize.excludes_worker(self._member_list.members[worker.incarnation])
-                self._assign_jobs(log, pool if is_excluded else worker, [job], now_ms)
+                self._assign_jobs(log, worker, [job], now_ms)
 
     def _assign_jobs(self, log: ShardLog, pool: SlotPool, jobs: list[JobId], now_ms: int) -> None:
         shard, key = log.shard, pool.key
@@ -577,9 +572,8 @@ class Dispatcher:
         self._outbox.send_reliable(worker, message, size)
 
     def _has_replica(self, log: ShardLog, worker: Incarnation) -> bool:
-        backup, member = log.backups.get(worker), self._member_list.get(worker)
-        is_in_sync = backup is not None and backup.acked_index >= 0
-        return is_in_sync and member is not None and (member.protocol or 0) >= OMITTED_PARAMS_PROTOCOL
+        backup = log.backups.get(worker)
+        return backup is not None and backup.acked_index >= 0 and worker in self._member_list
 
     def _send_assignments(self, waiting: set[WorkKey]) -> None:
         outgoing, self._outgoing = self._outgoing, {}

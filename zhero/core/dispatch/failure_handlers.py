@@ -4,7 +4,7 @@ The failure and the new job form one atomic batch in the log, so no replica and 
 
 1. A `Put` with `more=True` opens the batch. Its job does not exist yet.
 2. The `DeadLettered` or `Done` entry records the failure, and adds the job of the open batch (`Shard.apply`).
-3. An empty `Put` closes the batch for a backup that runs zhero 0.2.0, which ends a batch only with a `Put`.
+3. An empty `Put` closes the batch, because in the log format every batch ends with a `Put`.
 """
 
 from __future__ import annotations

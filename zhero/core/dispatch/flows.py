@@ -30,7 +30,6 @@ from ..jobs.batches import split_batch
 from ..limits import STEPS_MAX_COUNT, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
-from ..replication.oversize import payload_limit
 from ..replication.roles import Role
 from ..schema.entries import (
     Adopted,
@@ -129,12 +128,8 @@ class WorkflowRunner:
         self.resume_at_ms: int | None = None  # when to continue with deferred work; None if there is none
 
     @property
-    def _max_bytes(self) -> int:
-        return payload_limit(self._member_list, self._limits)
-
-    @property
     def _inputs(self) -> StepInputs:
-        return StepInputs(self._codec, self._max_bytes)
+        return StepInputs(self._codec, self._limits.payload_max_bytes)
 
     @property
     def has_changes(self) -> bool:
@@ -234,7 +229,7 @@ class WorkflowRunner:
         return True
 
     def _withdraw_result(self, log: ShardLog, graph: WorkflowGraph, number: int, now_ms: int) -> None:
-        """Take back the None that zhero 0.2.0 has passed on in place of the unusable result of step `number`."""
+        """Take back the None that zhero 0.2.0 has stored in place of the unusable result of step `number`."""
         if graph.jobs.get(number) in log.shard.steps.completed:  # a mapped step, whose list contains the None
             self._reject_step(log, graph, number, "the result of one of the step's jobs is unusable", now_ms)
         for consumer in graph.consumers[number]:
@@ -313,7 +308,7 @@ class WorkflowRunner:
         except InputTooLarge as error:
             reason = (
                 f"the step's arguments, including the results of earlier steps, are at least {error.size_bytes} bytes, "
-                f"more than the {self._max_bytes} allowed {_ADVICE}"
+                f"more than the {self._limits.payload_max_bytes} allowed {_ADVICE}"
             )
             self._reject_step(log, graph, number, reason, now_ms)
             return
@@ -331,7 +326,7 @@ class WorkflowRunner:
         self, log: ShardLog, graph: WorkflowGraph, step: StepSpec, params: bytes, now_ms: int
     ) -> None:
         """Start a step that runs once for each element of a list. `params` are the arguments that all jobs share."""
-        elements, max_bytes = self._inputs.elements(graph, step), self._max_bytes
+        elements, max_bytes = self._inputs.elements(graph, step), self._limits.payload_max_bytes
         if elements is None:
             problem = "is not a list"
         elif len(elements) > STEPS_MAX_COUNT:
@@ -389,7 +384,7 @@ class WorkflowRunner:
         except InputTooLarge as error:
             reason = (
                 f"the results of the step's jobs total at least {error.size_bytes} bytes, more than the "
-                f"{self._max_bytes} allowed {_ADVICE}"
+                f"{self._limits.payload_max_bytes} allowed {_ADVICE}"
             )
             if consumers != {0}:
                 self._reject_step(log, graph, number, reason, now_ms)

@@ -62,7 +62,7 @@ class LimitPauses:
         """Pause the limits of a job that has raised `TooMany`. A longer pause that is already in effect is kept.
 
         Returns:
-            The pauses in the form that zhero 0.2.0 understands, for the job's `RetryAt` entry.
+            The pauses in the form in which the job's `RetryAt` entry stores them.
         """
         header, shard = record.header, log.shard
         limits = limits_of(header, shard.policies) if log is self._shards.delayed else ()
@@ -130,7 +130,7 @@ def _next_version(log: ShardLog) -> Version:
 
 
 def _store(log: ShardLog, changes: list[LimitHistory]) -> None:
-    # A backup that runs zhero 0.2.0 can decode this entry, whereas it would reject a new type of entry.
+    # The log format has no entry type for pauses, so they are stored as an import.
     if changes:
         log.append(Imported(log.id, Chunk(limit_histories=changes)))
 

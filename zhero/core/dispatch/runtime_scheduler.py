@@ -139,7 +139,7 @@ class RuntimeScheduler:
     def check_rows(self, log: ShardLog, now_ms: int) -> None:
         """Give some of the unchecked schedules a single row that is due at the right time.
 
-        This merges the copies that another owner has handed over, and takes over the rows that zhero 0.2.0 was running.
+        This merges the copies that another owner has handed over, and takes over the rows that were assigned to a worker.
         """
         index = log.shard.runtime_schedules
         for _ in range(min(SCHEDULES_PER_ITERATION, len(index.unchecked))):
@@ -164,8 +164,7 @@ class RuntimeScheduler:
             if record is not None:
                 self._run(log, record, now_ms, may_run=may_run)
         except TaskInvalid:
-            # This node cannot evaluate the cron expression. The row then becomes ready and a worker runs it, as it
-            # would under an owner that runs zhero 0.2.0.
+            # This node cannot evaluate the cron expression. The row then becomes ready and a worker runs it.
             return
 
     def _run(self, log: ShardLog, record: ScheduleRecord, now_ms: int, *, may_run: bool) -> None:

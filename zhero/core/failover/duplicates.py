@@ -14,7 +14,6 @@ from ..jobs.lineage import log_id_of
 from ..membership.lifecycle import Stage
 from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.gossip import LINEAGE_PROTOCOL
 from ..schema.members import Incarnation
 from ..schema.messages import KnownLogs
 from .context import FailoverContext
@@ -59,8 +58,7 @@ class Duplicates:
                 self._send_list(sender)
 
     def _send_list(self, to: Incarnation) -> None:
-        member, own = self._members.members[to], self._context.shards.own
-        if (member.protocol or 0) >= LINEAGE_PROTOCOL:
-            logs = list(own.shard.lineage.known)
-            self._context.outbox.send_reliable(to, KnownLogs(own.id, logs), 100 + 9 * len(logs))
-            self._sent_to.add(to)
+        own = self._context.shards.own
+        logs = list(own.shard.lineage.known)
+        self._context.outbox.send_reliable(to, KnownLogs(own.id, logs), 100 + 9 * len(logs))
+        self._sent_to.add(to)

@@ -16,7 +16,6 @@ from ..membership.lifecycle import Stage
 from ..membership.member_list import Member
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
-from ..schema.gossip import PLACEMENT_PROTOCOL
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import RequestHandoff
 from .context import FailoverContext
@@ -85,7 +84,7 @@ class DurableOwner:
         if shard_id is None or not self._members.local.info.durable_disk or not self._is_running:
             return None
         owner = self._members.get(shard_id.primary)
-        if owner is None or owner.info.durable_disk or (owner.protocol or 0) < PLACEMENT_PROTOCOL:
+        if owner is None or owner.info.durable_disk:
             return None
         return shard_id
 

@@ -54,9 +54,6 @@ class Handoffs:
         If the handoff fails, the role becomes VERIFYING, and `rejoin.py` decides what happens next.
         """
         self._imports.finish(now_ms)
-        member = self._context.members.get(successor)
-        if log.role is Role.SERVING and member is not None and log.oversize.excludes(member):
-            return  # The transfer could never complete, and would block all later messages to that member.
         self._context.dispatcher.return_unsent(log, now_ms)
         log.become(Role.HANDING_OFF)
         self._offer(log, successor, now_ms)

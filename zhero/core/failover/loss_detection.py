@@ -25,7 +25,6 @@ from ..lazy_dataclass import dataclass
 from ..membership.lifecycle import Stage
 from ..membership.member_list import DepartedMember, Member
 from ..schema.events import ShardLost
-from ..schema.gossip import LINEAGE_PROTOCOL
 from ..schema.ids import NodeId
 from ..schema.losses import ShardLoss
 from ..schema.members import Incarnation, MemberState, ShardId, ShardSummary
@@ -39,8 +38,6 @@ SETTLE_MS = 2_000
 """How long the cluster must be calm before the oldest member reports a loss."""
 TURN_MS = 5_000
 """How much longer each member waits than the next older one."""
-OLD_MEMBER_MS = 15_000
-"""The additional wait while a member runs zhero 0.2.0, whose heartbeats do not show a takeover in progress."""
 CALM_WAIT_MAX_MS = 60_000
 """How long after a death this node waits for the cluster to become calm, before it decides anyway."""
 
@@ -100,8 +97,7 @@ class LossDetection:
             # A shard that is still waiting for its first backup accepts no jobs.
             if summary.jobs or summary.backups or not needs_backup:
                 self._watches[summary.shard_id] = _Watch(departed, summary.jobs, summary.backups, now_ms)
-        is_old_release = departed.protocol is not None and departed.protocol < LINEAGE_PROTOCOL
-        if is_old_release or (not departed.shards and self._is_only_witness(departed)):
+        if not departed.shards and self._is_only_witness(departed):
             incarnation = departed.info.incarnation
             self._watches[ShardId("own", incarnation, 1)] = _Watch(departed, None, (), now_ms)
             if delayed is not None and delayed.primary == incarnation:
@@ -150,7 +146,7 @@ class LossDetection:
         if shard_id in self._losses or self._members.get_by_node(watch.departed.info.incarnation.node) is not None:
             return True
         moves = self._context.moves
-        if watch.jobs is None:  # The heartbeats of zhero 0.2.0 do not show the term of a shard.
+        if watch.jobs is None:  # No heartbeat has shown the term of the shard.
             shard_id = max([shard_id, *[source for source in moves.destinations if source[:2] == shard_id[:2]]])
         current = moves.resolve(shard_id)
         successor = self._members.get_by_node(current.primary.node)
@@ -177,9 +173,8 @@ class LossDetection:
 
     def _wait_ms(self) -> int:
         local, peers = self._members.local, self._members.peers
-        current = [member for member in peers if (member.protocol or 0) >= LINEAGE_PROTOCOL]
-        older = sum((item.join_number, item.incarnation) < (local.join_number, local.incarnation) for item in current)
-        return SETTLE_MS + older * TURN_MS + (OLD_MEMBER_MS if len(current) < len(peers) else 0)
+        older = sum((item.join_number, item.incarnation) < (local.join_number, local.incarnation) for item in peers)
+        return SETTLE_MS + older * TURN_MS
 
     def _decide(self, shard_id: ShardId, query: RecoveryQuery, now_ms: int) -> None:
         watch, members = self._watches.pop(shard_id), self._members

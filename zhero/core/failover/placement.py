@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from ..jobs.lineage import log_id_of
 from ..membership.lifecycle import Stage
 from ..membership.member_list import DepartedMember, Member
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
-from ..schema.gossip import LINEAGE_PROTOCOL
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState
 from ..schema.messages import (
@@ -195,10 +193,7 @@ class Placement:
             self.takeover.handle_shard_moved(shard_id, message.into, now_ms)
         current, own = moves.resolve(shard_id), self._shards.own
         if current != shard_id and current == own.id != moves.resolve(message.into):
-            # Both nodes have merged the shard. An older member reports that with this message instead of `KnownLogs`.
-            if (self._members.members[sender].protocol or 0) < LINEAGE_PROTOCOL and sender == message.into.primary:
-                self._duplicates.handle_known_logs(sender, KnownLogs(message.into, [log_id_of(shard_id)]), now_ms)
-            return
+            return  # Both nodes have merged the shard. `duplicates.py` resolves that.
         served = self._shards.get_active(shard_id)
         self._context.assignments.handle_shard_moved(message)
         if not message.more:

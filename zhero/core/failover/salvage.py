@@ -18,7 +18,6 @@ from ..replication.backup import Replica
 from ..replication.roles import BackupRole, Role
 from ..schema.entries import Imported
 from ..schema.events import AtMostOnceJobsHeld, TakeoverCompleted
-from ..schema.gossip import LINEAGE_PROTOCOL
 from ..schema.ids import NO_JOB, JobId
 from ..schema.members import ShardId
 from ..schema.messages import QueryAssignments
@@ -58,14 +57,13 @@ class Salvage:
 
     def process_pending(self, now_ms: int) -> None:
         """Ask the members about each superseded replica."""
-        protocols = [member.protocol for member in self._members]
         for shard_id, replica in self._superseded():
             logs = sorted({origin >> INDEX_BITS for origin in set(replica.shard.lineage.origins.values())})
             if _changed_schedules(replica.shard) and log_id_of(shard_id) not in logs:
                 logs.append(log_id_of(shard_id))
-            if not logs or any(protocol is not None and protocol < LINEAGE_PROTOCOL for protocol in protocols):
-                self._context.replicas.drop(shard_id)  # An older member could not tell which jobs it has had.
-            elif None not in protocols and self._can_import(shard_id):
+            if not logs:
+                self._context.replicas.drop(shard_id)
+            elif self._can_import(shard_id):
                 self._ask(shard_id, replica, logs, [], now_ms)
 
     def _can_import(self, shard_id: ShardId) -> bool:

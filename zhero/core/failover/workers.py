@@ -254,7 +254,7 @@ def _delay_suspect(log: ShardLog, record: JobRecord, now_ms: int) -> JobRetried:
     """Postpone a job that has just been requeued, and return the event that reports this."""
     job, header, outcome = record.job, record.header, suspect_outcome(record)
     delay_ms = rerun_delay_ms(record, log.shard.limits.crash_delay_ms)
-    # A backup that runs zhero 0.2.0 counts a death only with `Orphaned`, and delays only a job that is assigned.
+    # Only `Orphaned` counts a death, and it requeues the job. `RetryAt` delays only a job that is assigned.
     log.append(Adopted([job], [record.attempt], log.shard.primary))
     log.append(RetryAt(job, outcome, deadline_after(now_ms, delay_ms), uses_retry=False))
     return JobRetried(job, header.task, header.announce, record.attempt, delay_ms, False, outcome.failure, header.key)

@@ -6,7 +6,7 @@
 | 2 | It becomes a *suspect*. It waits for `crash_delay`, and then runs apart from all other suspects. |
 | 3 | It becomes a dead letter, if it was the only suspect on its worker. Otherwise it waits again, twice as long. |
 
-A suspect waits like a job that has snoozed, so it uses no retry, and every node since zhero 0.2.0 can continue it.
+A suspect waits like a job that has snoozed, so it uses no retry.
 `failover/workers.py` counts the deaths, and `dispatch/reruns.py` decides when and where the jobs run.
 """
 

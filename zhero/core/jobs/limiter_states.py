@@ -24,7 +24,7 @@ class LimiterStates:
 
     Attributes:
         until_ms: The time until which each pool was used up, according to the rate at that time.
-        histories: The last start and the last pause of each pool. zhero 0.2.0 stores only `until_ms`.
+        histories: The last start and the last pause of each pool. A journal of zhero 0.2.0 has none.
     """
 
     def __init__(self) -> None:

@@ -618,13 +618,6 @@ class JobQueue(JobStore):
         record = self._records.get(job)
         return record is not None and record.is_transferring and record.state is not JobState.DOUBTFUL
 
-    def set_keeps_jobs(self, keeps_jobs: bool) -> None:
-        """Set whether this own shard dispatches the jobs that need the owner, because they cannot be transferred."""
-        if keeps_jobs != self._keeps_jobs:
-            self._keeps_jobs = keeps_jobs
-            self._requeue(self.coordinated_tasks)
-            self._find_misplaced_retries()
-
     def misplaced_jobs(self, max_count: int, max_bytes: int) -> list[JobId]:
         """Return the oldest misplaced jobs, up to a number and an approximate total size."""
         jobs: list[JobId] = []

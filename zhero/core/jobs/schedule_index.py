@@ -1,9 +1,8 @@
 """The index of a shard's runtime schedules.
 
 The record of a runtime schedule is stored in a *row* of the job table: a delayed job of `SCHEDULE_TASK` whose key is
-the schedule's name, whose arguments are the encoded record, and which is due when the schedule is. This is the form in
-which zhero 0.2.0 keeps a schedule, so a member of that version can replicate a row, hand it on, and run it as the
-owner. An owner of this version never runs a row.
+the schedule's name, whose arguments are the encoded record, and which is due when the schedule is. A worker runs a row
+only if the owner cannot evaluate its cron expression.
 
 A row never changes: the owner adds a new row and then removes the old one. After two shards have been merged, a name
 can have several rows, and the schedule is the merge of their records.

@@ -68,8 +68,6 @@ def apply_request(
     action, wanted = request
     if action == "set":
         return _upsert(stored, wanted, now_ms)
-    if action is None:
-        return _apply_whole_record(stored, wanted, now_ms, next_cron_time)
     if stored is None or stored.is_removed:
         return None
     if action == "remove":
@@ -119,27 +117,6 @@ def _set_paused(stored: ScheduleRecord, is_paused: bool, now_ms: int, next_cron_
         return stored
     record = stored._replace(pause=SchedulePause(_next_version(stored, now_ms), is_paused))
     return record if is_paused else advance(record, now_ms, next_cron_time)
-
-
-def _apply_whole_record(
-    stored: ScheduleRecord | None, written: ScheduleRecord, now_ms: int, next_cron_time: NextCronTime
-) -> ScheduleRecord:
-    """Apply a call from zhero 0.2.0, which looks a schedule up, changes its own copy, and sends the whole copy."""
-    definition, cursor = written.definition, written.cursor
-    if stored is not None:  # keep what the caller's version does not know
-        timing = stored.definition.timing
-        if cursor.end_ms == stored.cursor.end_ms:
-            timing = definition.timing._replace(until_ms=timing.until_ms, duration_ms=timing.duration_ms)
-            definition, cursor = definition._replace(timing=timing), cursor._replace(timing=timing)
-        if definition.task == stored.definition.task:
-            definition = definition._replace(options=stored.definition.options)
-    record = _upsert(stored, ScheduleRecord(written.name, definition, cursor=cursor), now_ms)
-    # The lookup can miss the schedule while nodes are joining, and such a call must not resume it. The caller copies
-    # `last`, which is never empty in a paused row, only from a schedule that it has found.
-    was_found = stored is not None and written.cursor.last == stored.cursor.last
-    if record.is_active and (was_found or written.pause.is_paused):
-        return _set_paused(record, written.pause.is_paused, now_ms, next_cron_time)
-    return record
 
 
 # --- runs -------------------------------------------------------------------------------------------------------------

@@ -75,7 +75,7 @@ class Departures:
                 unstarted += self._undelivered_jobs(sender)
             if unstarted:
                 self._unstarted[incarnation] = now_ms + UNSTARTED_KEEP_MS, unstarted
-            if message.notified:  # A leave message of zhero 0.2.0 does not name its receivers.
+            if message.notified:  # Empty in a correction, and in the withdrawal of a join request.
                 self._relay(message, incarnation, unstarted[:UNSTARTED_MAX_COUNT])
         self._swim.apply_updates(sender, message.updates, now_ms)
 

@@ -91,6 +91,7 @@ class Joining:
         self._contacted_seeds: dict[str, None] = {}  # seeds that were sent a join request
         self._starting_nodes: dict[str, None] = {}  # the endpoints of other nodes that are searching for a cluster
         self._is_searching = False
+        self._has_given_up = False
         self._notice_at_ms: int | None = None
         self._retry_at_ms: int | None = None
         self._absent_retry_at_ms: int | None = None
@@ -128,7 +129,7 @@ class Joining:
         """Replace the seed addresses, and contact the newly added addresses at once."""
         old_seeds = self._seeds
         self._set_seeds(seeds)
-        if any(seed not in old_seeds for seed in self._seeds):
+        if not self._has_given_up and any(seed not in old_seeds for seed in self._seeds):
             self._retry_at_ms = now_ms
 
     def _set_seeds(self, seeds: Sequence[str]) -> None:
@@ -217,6 +218,19 @@ class Joining:
             if seed.rpartition(":")[0] not in hosts:
                 self._send_to_endpoint(seed, self._make_sync(wants_reply=True))
 
+    def give_up(self, endpoints: Sequence[str]) -> None:
+        """Stop searching for a cluster, and never join or found one.
+
+        Args:
+            endpoints: The nodes that may count this node as a member. `withdraw` notifies them.
+        """
+        self._has_given_up, self._is_searching = True, False
+        self._retry_at_ms = self._notice_at_ms = None
+        own_endpoint = self._member_list.local.info.endpoint
+        for endpoint in endpoints:
+            if endpoint != own_endpoint and len(self._contacted_seeds) < MEMBERS_MAX_COUNT:
+                self._contacted_seeds[endpoint] = None
+
     def withdraw(self) -> None:
         """Cancel this node's unanswered join requests by sending a leave message to their seed addresses.
 
@@ -266,6 +280,8 @@ class Joining:
 
         The first entry of the message describes the sender.
         """
+        if self._has_given_up:
+            return
         if message.updates and not is_valid_member_update(message.updates[0]):
             self._outbox.emit(PeerMisbehaved(sender, "the peer's own entry in its member list is invalid"))
             return
@@ -300,7 +316,7 @@ class Joining:
 
         Call this if the other node treats this node as a member, but is missing from this node's member list.
         """
-        if not self._swim.has_left:
+        if not (self._swim.has_left or self._has_given_up):
             self._send_to_endpoint(info.endpoint, self._make_sync(wants_reply=True))
 
     def _handle_duplicate_identity(self, sender: Incarnation, message: SyncMembers) -> None:
@@ -358,7 +374,7 @@ class Joining:
     def _handle_starting_node(self, other: MemberInfo, message: SyncMembers, now_ms: int) -> None:
         """Handle a message from a node that is searching for a cluster, as this node is."""
         # A seed address can differ from the endpoint of the node that listens there, so an answer names the address.
-        # Version 0.2.0 does not name it.
+        # A request does not name it.
         self.founding.record_starting_seed(message.answered_seed or other.endpoint)
         if self.founding.needs_every_seed and len(self._starting_nodes) < MEMBERS_MAX_COUNT:
             self._starting_nodes[other.endpoint] = None

@@ -19,7 +19,6 @@ from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT
 from ..schema.definitions import Definition, parse_definition
-from ..schema.gossip import PROTOCOL
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
 from ..schema.queues import ANY_QUEUE, PoolSlots
@@ -77,7 +76,6 @@ class Member:
         loop_lag_ms: How long the member's event loop had been blocked at its last heartbeat.
         full_percent: How much of its job storage the member used at its last heartbeat.
         is_leaving: Whether the member has announced in a replication ack that it is about to leave.
-        protocol: The member's `PROTOCOL` level, or None before its first heartbeat.
         clock_offset_ms: The local clock minus the member's clock, or None if not measured yet.
         clock_measured_at_ms: When that offset was last updated.
         shards: The member's shards at its last heartbeat.
@@ -109,7 +107,6 @@ class Member:
     loop_lag_ms: int = 0
     full_percent: int = 0
     is_leaving: bool = False
-    protocol: int | None = None
     # This converts the timestamps of a shard that is taken over. The offset includes the transit time of a heartbeat,
     # so a converted time may be slightly late but is never early.
     clock_offset_ms: int | None = None
@@ -169,7 +166,6 @@ class DepartedMember:
     clock_offset_ms: int | None = None
     is_confirmed: bool = False
     shards: tuple[ShardSummary, ...] = ()
-    protocol: int | None = None
 
     @property
     def as_update(self) -> MemberUpdate:
@@ -199,9 +195,7 @@ class MemberList:
         self.losses = LossList()
         self.lifecycle = Lifecycle()
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
-        self.local = Member(
-            local_info, local_info.incarnation, tasks_hash=hash_task_table({}), heartbeat_count=1, protocol=PROTOCOL
-        )
+        self.local = Member(local_info, local_info.incarnation, tasks_hash=hash_task_table({}), heartbeat_count=1)
         self.local.set_pools(pools)
         self.departed: dict[Incarnation, DepartedMember] = {}
         self.specs: dict[str, TaskSpec] = {}
@@ -505,7 +499,7 @@ class MemberList:
         departed = DepartedMember(
             member.info, state, member.refute_count, member.join_number, now_ms, member.clock_offset_ms, is_confirmed
         )
-        departed.shards, departed.protocol = member.shards, member.protocol
+        departed.shards = member.shards
         self.new_departures.append(departed)
         self.add_tombstone(departed)
 

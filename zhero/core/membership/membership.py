@@ -8,6 +8,8 @@ A frame that is addressed to another incarnation is dropped. The handling of oth
 - Any other sender may send only client requests, join requests, its own leave message, reports of a duplicate node id,
   and reports about this node's state.
 
+`ReleaseGate` first removes what comes from, or is about, a process with an unsupported release of zhero.
+
 Messages that are not about membership are returned to the engine.
 
 A process can run for some time after its node has left. The members no longer send it replies or leave messages, so the
@@ -24,9 +26,8 @@ from typing import Any
 
 from ..limits import TASKS_MAX_COUNT, Limits, Profile
 from ..schema.effects import Outbox
-from ..schema.events import IdentityTaken, PeerMisbehaved, PeerOutdated
+from ..schema.events import IdentityTaken, PeerMisbehaved
 from ..schema.gossip import (
-    OLDEST_PROTOCOL,
     PROTOCOL,
     GetTaskTable,
     Heartbeat,
@@ -63,6 +64,7 @@ from .link import Link
 from .majority import Majority
 from .member_list import Member, MemberList
 from .reachability import Reachability
+from .release_gate import ReleaseGate
 from .responsiveness import Responsiveness
 from .swim import Swim
 
@@ -115,6 +117,7 @@ class Membership:
         self._responsiveness = Responsiveness(member_list, self.link, profile, outbox)
         self.reachability = Reachability(member_list.local.incarnation.node, profile, outbox)
         self._joining = Joining(member_list, self._swim, self.detector, profile, outbox, rng, on_joined, limits)
+        self._release_gate = ReleaseGate(self._joining, outbox)
         self.departures = Departures(member_list, self._swim, self.link, outbox)
         self.founding = self._joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
@@ -171,9 +174,11 @@ class Membership:
                     self._apply_heartbeat(member, heartbeat, now_ms)
                     return []
             return self._receive_from_member(member, frame, now_ms)
+        messages = self._release_gate.screen(sender, frame.messages)
         departed = self._member_list.departed.get(sender)
-        if departed is None and all(isinstance(message, CLIENT_MESSAGES) for message in frame.messages):
-            return frame.messages
+        if departed is None and all(isinstance(message, CLIENT_MESSAGES) for message in messages):
+            return messages
+        frame = replace(frame, messages=messages)
         self._pending_work.cluster = True
         if departed is not None:
             self._handle_updates_about_self(frame, now_ms)  # both nodes may have declared each other dead
@@ -189,7 +194,7 @@ class Membership:
         messages = frame.messages + self.link.receive(frame, now_ms)
         if self._swim.disputed_deaths or not self._gossip_types.isdisjoint(map(type, messages)):
             self._check_reachability(member.info, frame, now_ms)
-            return self._handle_gossip(member, messages, now_ms)
+            return self._handle_gossip(member, self._release_gate.screen(member.incarnation, messages), now_ms)
         self.detector.record_contact(member, now_ms)
         return messages
 
@@ -350,10 +355,6 @@ class Membership:
         if not is_valid_heartbeat(heartbeat):
             self._outbox.emit(PeerMisbehaved(member.incarnation, "the peer sent a heartbeat with out-of-range values"))
             return
-        if heartbeat.protocol != member.protocol:
-            member.protocol, self._pending_work.cluster = heartbeat.protocol, True
-            if heartbeat.protocol < OLDEST_PROTOCOL:
-                self._outbox.emit(PeerOutdated(member.info))
         member.shards, member.is_taking_over = heartbeat.shards, heartbeat.is_taking_over
         self.detector.handle_heartbeat(member, heartbeat, now_ms)
         if not self._swim.has_left:
@@ -513,7 +514,6 @@ class Membership:
         This checks whether a majority is still reachable, and deletes the state of members that have died or left.
         """
         self.majority.update_lease(now_ms)
-        self._swim.introduce_placement()
         self.detector.process_pending()
         self._joining.process_pending()
         self._responsiveness.forget_departed()

@@ -39,7 +39,7 @@ from ..schema.events import (
     PeerSuspected,
     SuspicionCleared,
 )
-from ..schema.gossip import PLACEMENT_PROTOCOL, PROTOCOL, MemberUpdates
+from ..schema.gossip import MemberUpdates
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_member_update
@@ -98,7 +98,6 @@ class Swim:
         self._lateness = 0  # late ticks of the local event loop, minus punctual ones
         self._forwarded_at_ms: dict[Incarnation, int] = {}  # when each member was last notified that others suspect it
         self._self_reported: set[Incarnation] = set()  # the members that have sent their own zone and kind of disk
-        self._unintroduced: list[Incarnation] = []  # a whole member list is merged first, to know the cluster's size
         self._sweep_at_ms: int | None = None
         self.has_left = False
         # Reported dead but seen recently; the failure detector probes them.
@@ -222,7 +221,7 @@ class Swim:
         """Update the zone and the kind of disk of a member. Its own report overrides what other members relay."""
         if sender == member.incarnation:
             self._self_reported.add(sender)
-        # zhero 0.2.0 drops both fields, and other members may not know yet that the member's journal has failed.
+        # Other members may lack both fields, or may not know yet that the member's journal has failed.
         elif member.incarnation in self._self_reported or not (info.zone or info.durable_disk):
             return
         member.info = replace(member.info, zone=info.zone, durable_disk=info.durable_disk)
@@ -305,22 +304,7 @@ class Swim:
         self._outbox.add_effect(Connect(info))
         self._link.open(info.incarnation)
         self._outbox.emit(PeerJoined(info, member.join_number))
-        self._unintroduced.append(member.incarnation)
         return member
-
-    def introduce_placement(self) -> None:
-        """Send this node's zone and kind of disk to new members, which may have learned of this node from 0.2.0."""
-        if not self._unintroduced:
-            return
-        members, local = self._member_list, self._member_list.local
-        new, self._unintroduced = self._unintroduced, []
-        if self.has_left or not (local.info.zone or local.info.durable_disk):
-            return
-        # A large cluster avoids a message between each pair of members, unless it is known to need one.
-        if not members.is_large or any((other.protocol or PROTOCOL) < PLACEMENT_PROTOCOL for other in members.others):
-            for incarnation in new:
-                if incarnation in members:
-                    self._outbox.send_reliable(incarnation, MemberUpdates([local.as_update]))
 
     def suspect(self, member: Member, reporter: Incarnation, now_ms: int) -> None:
         """Record that `reporter`, which may be this node, suspects the member of being dead."""

@@ -26,7 +26,6 @@ from ..schema.payloads import params_bytes
 from ..schema.policies import Policies
 from ..schema.records import Chunk
 from ..schema.values import RunReport
-from .oversize import OversizeJobs
 from .roles import Role, checked_transition
 
 MERGED_MAX_COUNT = 1_000
@@ -109,7 +108,6 @@ class ShardLog:
         "journaled_index",
         "name",
         "on_append",
-        "oversize",
         "peer_count",
         "role",
         "shard",
@@ -126,7 +124,6 @@ class ShardLog:
         self._log_id = log_id_of(self.id)
         self.backups: dict[Incarnation, BackupState] = {}
         self.peer_count = 0  # number of members that could be backups
-        self.oversize = OversizeJobs(shard)
         self.has_chosen_backups = True  # false while a backup is silent, or is being added or replaced
         self.chosen_replica_counts: set[int] = set()  # the replica counts requested when backups were last chosen
         self.buffered_reports: dict[JobId, tuple[Incarnation, RunReport | None]] = {}
@@ -199,8 +196,6 @@ class ShardLog:
         if self._open_put is not None and type(entry) is Put and self._merge_put(self._open_put, entry):
             return
         self.shard.apply(entry)
-        if self.oversize.is_tracking:
-            self.oversize.track(entry)
         is_replicated = bool(self.peer_count or self.backups)
         if is_replicated:
             self.unsent_entries.append(entry)

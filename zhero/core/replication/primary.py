@@ -39,7 +39,6 @@ from ..schema.payloads import params_bytes
 from ..schema.records import Chunk
 from ..schema.timestamps import earliest
 from .log import BackupState, LocalShards, ShardLog, SnapshotTransfer
-from .oversize import find_old_member
 from .ranking import SILENT_MS, STALLED_MS, BackupChoice, BackupRanking, Closeness, closeness
 
 DEGRADED_REPORT_MS = 30_000
@@ -155,13 +154,12 @@ class Replicator:
         """Add the backups that the ranking has chosen, and remove the others as soon as that is safe."""
         log.chosen_replica_counts = set(log.shard.requested_replica_counts)
         backups = log.backups
-        self._drop_old_backups(log)
         gone = [incarnation for incarnation in backups if incarnation not in self._member_list]
         for incarnation in gone:
             del backups[incarnation]
         if gone:
             self._send_backup_list(log)
-        peers = [member for member in self._member_list.peers if not log.oversize.excludes(member)]
+        peers = self._member_list.peers
         log.peer_count = len(peers)
         wanted = min(self._wanted_count(log), log.peer_count)
         choice = self._ranking.choose(log, peers, wanted, now_ms)
@@ -176,16 +174,6 @@ class Replicator:
             self._release_leaving(log, incarnation, choice)
         is_chosen = backups.keys() == {member.incarnation for member in choice.members}
         log.has_chosen_backups = is_chosen and not (choice.silent or choice.stalled)
-
-    def _drop_old_backups(self, log: ShardLog) -> None:
-        """Remove the backups that cannot receive one of the shard's payloads."""
-        if find_old_member(self._member_list) is None:
-            log.oversize.stop_tracking()
-        for incarnation in self._backups_where(log, log.oversize.excludes):
-            del log.backups[incarnation]
-            self._outbox.send_reliable(incarnation, DropReplica(log.id))
-            self._outbox.pending_work.cluster = True
-            self._send_backup_list(log)
 
     def _wanted_count(self, log: ShardLog) -> int:
         return max([self._limits.backups, *log.shard.requested_replica_counts])
@@ -368,8 +356,6 @@ class Replicator:
         if not log.unsent_entries:
             return
         entries, log.unsent_entries = log.unsent_entries, []
-        if log.oversize.is_tracking:
-            self._drop_old_backups(log)
         if not log.backups:
             return
         first_index = log.shard.last_index - len(entries) + 1
@@ -474,8 +460,6 @@ class Replicator:
             for state in backups.values()
         ):
             return False
-        if log.peer_count < len(self._member_list.peers):
-            return False  # An old member can become a backup as soon as the shard's oversize payloads are gone.
         is_under_replicated = bool(self._member_list.others) and len(backups) < self._limits.backups
         if is_under_replicated or self._ranking.is_misplaced(log):
             return False

@@ -36,8 +36,7 @@ class LimitSpec:
         in_order: Whether jobs run in strict FIFO order, so that a job that waits for a retry blocks later jobs.
         starts: The maximum number of jobs that start within `per_ms`; 0 means unlimited.
         burst: How many jobs may start at the same moment under the rate limit.
-        per: "host" or "node" if `running` applies to each host or node separately, and otherwise empty. zhero 0.2.0
-            ignores this field, and so applies `running` to the whole cluster.
+        per: "host" or "node" if `running` applies to each host or node separately, and otherwise empty.
     """
 
     # Do not rename the fields: members compare their task definitions by a hash that includes the field names.

@@ -62,7 +62,7 @@ class Definition(NamedTuple):
             return self.digest == other.digest or self.file == other.file or "" in (self.file, other.file)
         if not (self.function and other.function):
             return True
-        # zhero 0.2.0 sends only the function's name. Its package path depends on how the file was imported.
+        # A job that zhero 0.2.0 stored has only the function's name, whose package depends on how it was imported.
         return _without_package(self.function) == _without_package(other.function)
 
     def accepts(self, job: Definition) -> bool:

@@ -29,7 +29,7 @@ class Put:
         keyed: Whether the jobs have custom ids, which the shard remembers after the jobs finish.
         more: Whether more log entries of the same batch follow. A batch is atomic: it takes effect with its last entry.
         log_id: The id of the log to which this entry was first appended. `ShardLog.append` sets this field. It is 0 in
-            entries from zhero 0.2.0.
+            entries that zhero 0.2.0 wrote.
         index: The index of this entry in that log, or 0. It is read only from a damaged journal, in which the entries
             cannot be counted.
     """
@@ -122,7 +122,6 @@ class Done:
     jobs: list[JobId]
     outcomes: list[Outcome]
     at_ms: int
-    # This is not an entry type of its own, because a backup that runs zhero 0.2.0 could not decode that.
     successors: tuple[tuple[JobId, JobId], ...] = ()
 
 
@@ -303,7 +302,6 @@ class Moved:
     """
 
     jobs: list[JobId]
-    # This is a field and not an entry type of its own, because a backup that runs zhero 0.2.0 can ignore only a field.
     evicted_results: list[JobId] = field(default_factory=list[JobId])
 
 

@@ -264,9 +264,14 @@ class PeerLeft:
 
 @dataclass(slots=True)
 class PeerOutdated:
-    """A member runs a zhero version that is too old to share a cluster with this node."""
+    """An event: this node has refused a node whose zhero version is too old to share a cluster with it.
+
+    Attributes:
+        is_fatal: Whether this node has not joined yet, and must stop so that it founds no second cluster.
+    """
 
     member: MemberInfo
+    is_fatal: bool = False
 
 
 @dataclass(slots=True)

@@ -15,8 +15,6 @@ from .members import Incarnation, ShardName
 from .records import Chunk
 from .values import Pause
 
-EXPORT_PROTOCOL = 3
-"""The protocol version that all members need for an export or a restore."""
 RESTORE_TASK = "zhero restore"
 """The task name of the rows in which the delayed shard stores the parts of a restore. No worker runs such a row."""
 

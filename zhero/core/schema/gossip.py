@@ -22,22 +22,10 @@ Each protocol version adds message fields and log entries that earlier releases 
 
 Version 1 added `HandoffChunk.replica_index`, `Enqueue.replaces`, `Enqueue.steps`, `Replaced` and `CheckpointSaved`.
 Version 2 added `AssignJobs.after_index`.
-Version 3 added the types that a node sends only to members with at least this version.
-"""
-LINEAGE_PROTOCOL = 3
-"""The first protocol version in which members report which logs their shards include."""
-PLACEMENT_PROTOCOL = 3
-"""The first protocol version in which members hand shards off to members with durable disks."""
-OMITTED_PARAMS_PROTOCOL = 3
-"""The first protocol version that understands `AssignJobs.omits_params`."""
-REPEATED_STARTS_PROTOCOL = 3
-"""The first protocol version that understands `RunsStarted.elapsed_ms`."""
-HISTORY_PROTOCOL = 3
-"""The first protocol version in which members keep a job history."""
-OLDEST_PROTOCOL = 2
-"""The oldest protocol version that this node supports, which is the version of the previous release.
+Version 3 added lineage, placement, chunked payloads, transfers, exports and the history.
 
-If a member uses an older version, the node logs a warning with that member's name.
+All members have this version; see `releases.py`. Heartbeats must state it, because zhero 0.3.0 uses the features of
+version 3 only with a member that does.
 """
 
 
@@ -58,7 +46,7 @@ class Heartbeat:
         at_ms: The sender's clock when the heartbeat was made, or slightly earlier; 0 if not given.
         full_percent: How much of the sender's job storage is used, by its own jobs and by replicas.
         protocol: The sender's protocol version; see `PROTOCOL`.
-        shards: The shards whose primary is the sender. Empty in heartbeats from zhero 0.2.0.
+        shards: The shards whose primary is the sender.
         is_taking_over: Whether the sender has a replica that has lost its primary and is waiting for a takeover.
         pools: How `slots` is divided between named queues.
     """

@@ -13,7 +13,7 @@ class ShardLoss:
     Attributes:
         member: The member that has died.
         name: The name of that member.
-        jobs: The number of jobs in the shard at the member's last heartbeat. None if the member ran zhero 0.2.0.
+        jobs: The number of jobs in the shard at the member's last heartbeat. None if no heartbeat has shown it.
         at_ms: When the loss was detected, in ms since the epoch.
         awaits_journal: Whether a dead member has the shard on a durable disk, so that the jobs are expected to return.
         is_recovered: Whether the shard has returned since.

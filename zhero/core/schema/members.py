@@ -60,7 +60,6 @@ class MemberInfo:
     # not prove that the member's process has exited.
     is_advertised: bool = False
     secret_id: str = ""
-    # zhero 0.2.0 sends neither of these fields, and drops them when it relays gossip about another member.
     zone: str = ""
     durable_disk: bool = False
 

@@ -160,7 +160,7 @@ class AssignJobs:
         after_index: If 0, the worker can start the jobs immediately. Otherwise the worker is also a backup of the
             shard, and must first store the log entry with this index.
         pool: The worker's slot pool for these jobs. Flow control is separate for each pool, so the other messages that
-            state or request a window also name their pool. Messages from zhero 0.2.0 name none.
+            state or request a window also name their pool.
         is_steady: Whether the worker may delay its reports for a few milliseconds (see `pacing.py`).
         omits_params: Whether the worker must read empty arguments from its replica of the shard.
     """
@@ -324,8 +324,7 @@ class QueryAssignments:
     died or has a blocked event loop. A primary sends it after coming back to the cluster.
 
     Attributes:
-        next_index: The index of the first log entry that the sender lacks. Backups that run older zhero versions send
-            0.
+        next_index: The index of the first log entry that the sender lacks.
         logs: The logs for which the reply must state how many entries the member includes.
         jobs: The jobs for which the reply must state whether the member has them.
     """

@@ -13,7 +13,7 @@ DEFAULT_QUEUE = "default"
 ANY_QUEUE = ""
 """As the name of a pool: the pool for all queues that have no pool of their own. As a job's queue: any pool will do."""
 QUEUE_PAUSE_PREFIX = "(queue) "
-"""The prefix of `Pause.task` in a rule that pauses a queue. zhero 0.2.0 stores and forwards such a rule unchanged."""
+"""The prefix of `Pause.task` in a rule that pauses a queue."""
 QUEUE_NAME_MAX_LENGTH = NAME_MAX_LENGTH - len(QUEUE_PAUSE_PREFIX)
 QUEUES_MAX_COUNT = 64
 """The maximum number of queues that one node lists."""

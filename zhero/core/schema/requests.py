@@ -89,7 +89,7 @@ class Enqueue:
         typed: Arguments from a command line, as unparsed text, by parameter name. The receiving node parses the text
             according to the task's type annotations.
         replaces: Whether the call is a request about the runtime schedule named `key` (see `codec/schedules.py`).
-        follows: A condition for `replaces`: zhero 0.2.0 replaces the schedule's row only if the row has this id.
+        follows: With `replaces`, the row of the schedule that a worker has run to compute the next record.
         carried: Name-value headers that are stored with each job, such as a trace context.
         unique: Overrides the task's deduplication rule, unless None.
         steps: If the call enqueues a workflow, the steps of the workflow.
@@ -106,7 +106,7 @@ class Enqueue:
         is_extra: Whether to enqueue ordinary jobs of a periodic task, and leave its schedule as it is.
         overdue_ms: How long the jobs have been due while the call waited in an inbox. It counts toward their expiry.
         merged: Set if the jobs come from separate calls (see `merged_enqueues.py`). The owner then decides about each
-            job separately, and answers with `EnqueueResults`. zhero 0.2.0 would ignore this field.
+            job separately, and answers with `EnqueueResults`.
         is_in_doubt: Whether a node that may still be running has received this call and has not answered. The owner
             then refuses an at-most-once job that it does not know, because that node could start the job too.
     """
@@ -659,7 +659,7 @@ class Hello:
     """The first message from a client. The node replies with `Welcome`.
 
     Attributes:
-        can_fetch_payloads: Whether the client can receive payloads in chunks. False for zhero 0.2.0.
+        can_fetch_payloads: Whether the client can receive payloads in chunks. A node refuses a client that cannot.
     """
 
     can_fetch_payloads: bool = False

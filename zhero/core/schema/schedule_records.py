@@ -16,7 +16,7 @@ from ..lazy_dataclass import dataclass
 from .payloads import NO_PARAMS
 
 UNKNOWN_DURATION = -1
-"""The value of `Timing.duration_ms` for a schedule from zhero 0.2.0, which stores only the resulting end time."""
+"""The value of `Timing.duration_ms` for a row in the format of zhero 0.2.0, which has only the end time."""
 
 
 class Timing(NamedTuple):
@@ -112,7 +112,7 @@ class ScheduleRequest(NamedTuple):
     """A request to the owner about one runtime schedule.
 
     Attributes:
-        action: The operation. None means that the caller has computed the new record itself, as zhero 0.2.0 does.
+        action: The operation. None for a stored record, and for the next record from a worker that has run a row.
         record: For "set", the schedule as it would be if it were new. The other actions use only its name.
     """
 
@@ -127,7 +127,7 @@ class ScheduleCodec:
     Attributes:
         encode: Returns the stored form of a record.
         decode: Parses a stored record or a request, and returns None if the bytes are neither. The second argument is
-            the version to use if the bytes come from zhero 0.2.0, which stores no versions.
+            the version to use if the bytes have the format of zhero 0.2.0, which has no versions.
         run_key: Returns the custom id of the job that a schedule enqueues for a due time.
     """
 

@@ -1,6 +1,6 @@
 """The times that a scheduled run carries in its job's headers.
 
-The header stays with the job through retries, dead letters and members that run zhero 0.2.0.
+The header stays with the job through retries and dead letters.
 """
 
 from __future__ import annotations

@@ -149,8 +149,7 @@ class TaskSpec:
         max_late_ms: How long after its scheduled time a run can still start. A later run is skipped. 0 means no limit.
         limits: The concurrency limits and rate limits of the task's jobs.
         unique: The deduplication rule, or None.
-        definition: The version of the task's code and parameters (`Definition.text`). Empty if the member runs zhero
-            0.2.0 or earlier.
+        definition: The version of the task's code and parameters (`Definition.text`).
         queue: The name of the queue of the task's jobs.
         expires_ms: How long after its due time a job may still start; 0 means no limit.
         on_failure: The task that is enqueued when a job has failed for good, or None.
@@ -261,7 +260,7 @@ class Outcome:
 
 
 JOB_EXPIRED = "JobExpired"
-"""The `Failure.kind` of an expired job. Its status is SKIPPED, because zhero 0.2.0 cannot decode a new status."""
+"""The `Failure.kind` of an expired job. Its status is SKIPPED, because the format has no status for expiry."""
 
 
 def expired_outcome(previous: Outcome | None = None) -> Outcome:

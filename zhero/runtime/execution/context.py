@@ -201,7 +201,7 @@ class Context:
         """
         if (times := scheduled_run_of(self._running.run.header.carried)) is not None:
             return in_zone(times.planned_at_ms, times.zone)
-        at_ms = scheduled_at_ms(self.number)  # zhero 0.2.0 has created the run, or it is not a cron run
+        at_ms = scheduled_at_ms(self.number)  # zhero 0.2.0 has stored the run, or it is not a cron run
         return in_zone(at_ms, self._running.zone or "UTC") if at_ms else None
 
     @property

@@ -53,7 +53,6 @@ class ClientConnection:
 
     Attributes:
         peer: The node's incarnation. While it is None, frames from any node at the endpoint are accepted.
-        is_old_peer: Whether the node runs a release that cannot fetch payloads.
         has_exited: Whether the node's process is known to have ended.
 
     Raises:
@@ -70,7 +69,6 @@ class ClientConnection:
         key: str = "",
     ) -> None:
         self.peer: Incarnation | None = None
-        self.is_old_peer = False
         self.has_exited = False
         self.endpoint = endpoint
         self._local = local
@@ -148,7 +146,7 @@ class ClientConnection:
         """
         if self._batch:
             self._send_batch()
-        for data in self._exchange.encode(Frame(self._local, self.peer, messages), is_old_peer=self.is_old_peer):
+        for data in self._exchange.encode(Frame(self._local, self.peer, messages)):
             self._send_encoded(data)
 
     def _send_encoded(self, data: bytes) -> None:
@@ -165,7 +163,7 @@ class ClientConnection:
             answer: The future of the call. The upload ends early if this future is done.
         """
         values, task = large_params(call), call.task
-        if self.peer is None or self.is_old_peer or not (values or task in self._uploads):
+        if self.peer is None or not (values or task in self._uploads):
             return
         self._upload_counts[task] += 1
         try:

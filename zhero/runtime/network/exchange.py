@@ -27,7 +27,7 @@ from ...core.schema.messages import Frame
 from ..payload_registry import EXPECTED_S, USED_S, PayloadRegistry
 from .downloads import CHUNK_BYTES, DOWNLOADS_MAX_COUNT, RECEIVING_MAX_BYTES, WINDOW_BYTES, Download, Downloads
 from .held_frames import HeldFrame, HeldFrames
-from .old_peers import substitute_for
+from .substitutes import substitute_for
 
 TICK_S = 0.5
 PRELOAD_SILENT_TICKS_MAX = 3
@@ -118,41 +118,36 @@ class PayloadExchange:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def encode(self, frame: Frame, *, is_old_peer: bool) -> Sequence[bytes]:
-        """Encode a frame, with references in place of its large values unless the receiver runs zhero 0.2.0.
+    def encode(self, frame: Frame) -> Sequence[bytes]:
+        """Encode a frame, with references in place of its large values.
 
         Raises:
             WireInvalid: The frame is too large even so.
         """
         self.local = frame.sender
-        if is_old_peer or not self._expects_large:
-            try:
+        if not self._expects_large:
+            with contextlib.suppress(wire.WireInvalid):
                 data = wire.encode(frame, self._tag)
-            except wire.WireInvalid:
-                if is_old_peer:
-                    raise
-            else:
-                if is_old_peer or len(data) <= LARGE_BYTES:
+                if len(data) <= LARGE_BYTES:
                     return (data,)
         data = self._encode_by_reference(frame, LARGE_BYTES)
         if len(frame.messages) > 1 and not frame.reliable and data.startswith(packets.HEADER):
             return [self._encode_by_reference(single, LARGE_BYTES) for single in _split(frame)]  # so that none waits
         return (data,)
 
-    def encode_separately(self, frame: Frame, *, is_old_peer: bool) -> Iterator[bytes]:
+    def encode_separately(self, frame: Frame) -> Iterator[bytes]:
         """Encode each message of a frame that is too large for `encode` as a frame of its own."""
         for single in _split(frame):
             try:
-                yield from self._encode_single(single, is_old_peer=is_old_peer)
+                yield from self._encode_single(single)
             except wire.WireInvalid:
                 self._drop("can't be sent")
 
-    def _encode_single(self, frame: Frame, *, is_old_peer: bool) -> Sequence[bytes]:
+    def _encode_single(self, frame: Frame) -> Sequence[bytes]:
         with contextlib.suppress(wire.WireInvalid):
-            return self.encode(frame, is_old_peer=is_old_peer)
-        if not is_old_peer:
-            with contextlib.suppress(wire.WireInvalid):
-                return (self._encode_by_reference(frame, _MEDIUM_BYTES),)
+            return self.encode(frame)
+        with contextlib.suppress(wire.WireInvalid):
+            return (self._encode_by_reference(frame, _MEDIUM_BYTES),)
         messages, reliable = [*map(substitute_for, frame.messages)], [*map(substitute_for, frame.reliable)]
         return (wire.encode(replace(frame, messages=messages, reliable=reliable), self._tag),)
 

@@ -28,8 +28,6 @@ from ...codec import packets
 from ...core.limits import CLIENTS_MAX_COUNT
 from ...core.schema.members import Incarnation, MemberInfo
 from ...core.schema.messages import Frame, Rejected
-from ...core.schema.old_releases import is_old_release
-from ...core.schema.requests import Hello
 from ...diagnostics.logger import LOG
 from ...errors import BindFailed
 from ..payload_registry import PayloadRegistry
@@ -88,7 +86,6 @@ class Transport:
         self.gate: Gate  # set by `open`; the caller runs it, and closes it before `term`
         self._drop = DropCounter()
         self._routing_ids: dict[Incarnation, bytes] = {}  # by client, least recently active first
-        self._old_peers: set[Incarnation] = set()  # the members and clients that cannot fetch payloads
         self._is_open = False
 
     @property
@@ -200,8 +197,6 @@ class Transport:
         """
         if self._is_open:
             self._routing_ids.pop(member.incarnation, None)
-            if is_old_release(member):
-                self._old_peers.add(member.incarnation)
             key = self._keyring.mark_of(member.incarnation.node, member.secret_id)
             if key not in self._keyring.marks and self._keyring.is_per_node:
                 self._drop("not allowed")
@@ -214,7 +209,6 @@ class Transport:
         """Close the connections to a member."""
         if self._is_open:
             self._peers.disconnect(incarnation)
-            self._old_peers.discard(incarnation)
             self.exchange.forget(incarnation)
             for subscriber in self._subscribers.values():
                 subscriber.disconnect(incarnation)
@@ -222,27 +216,25 @@ class Transport:
     def send_to_endpoint(self, endpoint: str, frame: Frame) -> None:
         """Send a frame to any node that listens at the endpoint."""
         if self._is_open:
-            try:
-                frames = [*self.exchange.encode(frame, is_old_peer=True)]
-            except wire.WireInvalid:
-                frames = [*self.exchange.encode_separately(frame, is_old_peer=True)]
-            self._peers.send_to_endpoint(endpoint, frames)
+            self._peers.send_to_endpoint(endpoint, [*self._encode(frame)])
 
     def send(self, to: Incarnation, frame: Frame) -> None:
         """Send a frame to a connected member, or to a client from which a frame has arrived."""
         if not self._is_open:
             return
-        frames: Iterable[bytes]
-        try:
-            frames = self.exchange.encode(frame, is_old_peer=to in self._old_peers)
-        except wire.WireInvalid:
-            frames = self.exchange.encode_separately(frame, is_old_peer=to in self._old_peers)
+        frames = self._encode(frame)
         if not self._peers.send(to, frames):
             self._send_to_client(to, frames)
 
+    def _encode(self, frame: Frame) -> Iterable[bytes]:
+        try:
+            return self.exchange.encode(frame)
+        except wire.WireInvalid:
+            return self.exchange.encode_separately(frame)
+
     async def preload(self, to: Incarnation, value: bytes, shard: str) -> None:
-        """Make a member fetch a payload, if it can. See `PayloadExchange.preload`."""
-        if self._is_open and to in self._peers and to not in self._old_peers:
+        """Make a member fetch a payload. See `PayloadExchange.preload`."""
+        if self._is_open and to in self._peers:
             await self.exchange.preload(to, value, shard)
 
     def _send_packet(self, to: Incarnation, data: bytes) -> None:
@@ -268,7 +260,6 @@ class Transport:
 
     def _forget_client(self, client: Incarnation) -> None:
         if self._routing_ids.pop(client, None) is not None:
-            self._old_peers.discard(client)
             self.exchange.forget(client)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
@@ -293,18 +284,16 @@ class Transport:
             self._drop(WRONG_IDENTITY)
             return
         if item.sender not in self._peers:
-            self._remember_client(item, routing_id)
+            self._remember_client(item.sender, routing_id)
         if type(item) is not Frame:
             assert isinstance(item, packets.Packet)
             self.exchange.handle(item)
         elif (frame := self.exchange.admit(item, len(data))) is not None:
             self._on_frame(frame, self._inbox.has_more())
 
-    def _remember_client(self, item: Frame | packets.Packet, routing_id: bytes) -> None:
-        self._routing_ids.pop(item.sender, None)
-        self._routing_ids[item.sender] = routing_id
-        if isinstance(item, Frame) and item.messages == [Hello(can_fetch_payloads=False)]:
-            self._old_peers.add(item.sender)
+    def _remember_client(self, client: Incarnation, routing_id: bytes) -> None:
+        self._routing_ids.pop(client, None)
+        self._routing_ids[client] = routing_id
         if len(self._routing_ids) > CLIENTS_MAX_COUNT:
             self._forget_client(next(iter(self._routing_ids)))
 

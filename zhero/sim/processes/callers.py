@@ -199,7 +199,7 @@ class SimClient:
         if not self._has_vanished:
             self._disconnect()
             self._channel = self._network.open(self, self._endpoint, self._forget_peer, self.receive)
-            self._send([Hello()])
+            self._send([Hello(can_fetch_payloads=True)])
 
     def _disconnect(self) -> None:
         """Close the connection, and forget the identity of the node at the other end."""

@@ -1,0 +1,77 @@
+"""The refusal of nodes and clients that run zhero 0.2.0 or earlier, which are called *outdated*.
+
+All membership messages, and all messages from non-members, pass this gate first. An outdated node therefore never
+becomes a member, and the rest of the core deals with one protocol version.
+
+- An outdated client or node that contacts this node gets `Rejected`, with the upgrade path as the reason.
+- Gossip about a live outdated node, which a member with zhero 0.3.0 can admit, is reported and ignored.
+- If this node learns of a live outdated node before it has joined, it gives up joining, and the runtime stops it.
+
+A starting node stops because it could only found a second cluster, which would run every schedule again. It has
+accepted no job yet, and its journal keeps the earlier ones. A member continues, because one outdated process must not
+stop a running cluster.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ..limits import MEMBERS_MAX_COUNT
+from ..schema.effects import Outbox
+from ..schema.events import PeerMisbehaved, PeerOutdated
+from ..schema.gossip import MemberUpdates, SyncMembers
+from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate
+from ..schema.messages import Message, Rejected
+from ..schema.releases import UNSUPPORTED_RELEASE, is_supported
+from ..schema.requests import Hello
+from ..schema.validation import is_valid_member_update
+from .joining import Joining
+
+
+class ReleaseGate:
+    """Keeps the messages from and about outdated processes away from the rest of the core."""
+
+    def __init__(self, joining: Joining, outbox: Outbox) -> None:
+        self._joining = joining
+        self._outbox = outbox
+        self._outdated: dict[Incarnation, None] = {}  # the nodes that have been reported, oldest first
+
+    def screen(self, sender: Incarnation, messages: list[Message]) -> list[Message]:
+        """Return the messages of one frame that this node may handle, without the updates about outdated nodes."""
+        passed: list[Message] = []
+        for message in messages:
+            if isinstance(message, Hello) and not message.can_fetch_payloads:
+                self._outbox.emit(PeerMisbehaved(sender, f"the client runs {UNSUPPORTED_RELEASE}"))
+                self._outbox.send(sender, Rejected(f"the client runs {UNSUPPORTED_RELEASE}"))
+                return []
+            if isinstance(message, SyncMembers | MemberUpdates) and any(map(_is_live_and_outdated, message.updates)):
+                passed.append(replace(message, updates=self._refuse_outdated(message.updates)))
+            else:
+                passed.append(message)
+        if sender in self._outdated:
+            if any(isinstance(message, SyncMembers) for message in messages):
+                self._outbox.send(sender, Rejected(f"your node runs {UNSUPPORTED_RELEASE}"))
+            return []
+        return passed
+
+    def _refuse_outdated(self, updates: list[MemberUpdate]) -> list[MemberUpdate]:
+        """Report the live outdated nodes in `updates`, and return the other updates."""
+        if not self._joining.is_member:
+            self._joining.give_up([update.member.endpoint for update in updates if is_valid_member_update(update)])
+        for update in filter(_is_live_and_outdated, updates):
+            self._report(update.member)
+        return [update for update in updates if not _is_live_and_outdated(update)]
+
+    def _report(self, member: MemberInfo) -> None:
+        if member.incarnation not in self._outdated:
+            self._outdated[member.incarnation] = None
+            if len(self._outdated) > MEMBERS_MAX_COUNT:
+                del self._outdated[next(iter(self._outdated))]
+            self._outbox.emit(PeerOutdated(member, is_fatal=not self._joining.is_member))
+
+
+def _is_live_and_outdated(update: MemberUpdate) -> bool:
+    # A node that has died or left is history, which a cluster remembers for some time after its upgrade to 0.3.0.
+    is_live = update.state in (MemberState.ALIVE, MemberState.SUSPECT)
+    # An invalid update passes, because its handler rejects and reports it.
+    return is_live and not is_supported(update.member) and is_valid_member_update(update)

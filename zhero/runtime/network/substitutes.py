@@ -1,0 +1,39 @@
+"""What a process sends in place of a message that is too large even with references to its payloads.
+
+Without a substitute, a caller would wait forever, and a reliable message would block all messages behind it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ...core.limits import INLINE_MAX_BYTES
+from ...core.schema.messages import ActiveAssignments, Message, RunsFinished
+from ...core.schema.payloads import ENCODED_NONE
+from ...core.schema.requests import ClientResponse, PeerResponse, Refusal, Refused
+from ...core.schema.values import Failure, Outcome, RunReport
+
+
+def substitute_for(message: Message) -> Message:
+    """Return a message that reports an error in place of the large data in `message`, or else `message` itself."""
+    match message:
+        case ClientResponse() | PeerResponse():
+            return replace(message, answer=Refused(Refusal.TOO_LARGE, "the answer is too large to send"), more=False)
+        case RunsFinished():
+            return replace(message, reports=[*map(_without_large_result, message.reports)])
+        case ActiveAssignments():
+            assignments = [
+                item if item.report is None else replace(item, report=_without_large_result(item.report))
+                for item in message.assignments
+            ]
+            return replace(message, assignments=assignments)
+        case _:
+            return message
+
+
+def _without_large_result(report: RunReport) -> RunReport:
+    size = len(report.outcome.result)
+    if size <= INLINE_MAX_BYTES:
+        return report
+    failure = Failure("ResultTooLarge", f"the result has {size} bytes, and too many large results were sent at once")
+    return replace(report, outcome=Outcome(report.outcome.status, ENCODED_NONE, failure))
