@@ -26,7 +26,8 @@ from typing import Any, Self, TypeVar, cast
 from ._version import __version__
 from .cluster.secrets import permissions_warning
 from .core.limits import BOUNDS, PROFILES
-from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft
+from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
+from .core.schema.releases import UNSUPPORTED_RELEASE
 from .core.schema.requests import Answer, Call, Enqueue, Refusal
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import TaskSpec
@@ -712,6 +713,8 @@ class Node(Hub):
             self._lifecycle.fail("another process has taken the node's identity (its node id)")
         elif isinstance(engine_event, DiskFailed):
             self._lifecycle.fail("the node's journal cannot be written")
+        elif isinstance(engine_event, PeerOutdated) and engine_event.is_fatal:
+            self._lifecycle.fail(f"node {engine_event.member.name} runs {UNSUPPORTED_RELEASE}")
         elif isinstance(engine_event, PeerDied | PeerLeft) and self._adoption is not None:
             self._adoption.scan_soon()
 
