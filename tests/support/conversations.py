@@ -461,7 +461,7 @@ class Conversation:
         self._call(Leave(int(words[0])))
 
     def on_hello(self, words: list[str]) -> None:
-        self.node.send_from_client(self._client, Hello())
+        self.node.send_from_client(self._client, Hello(can_fetch_payloads=True))
 
     def on_give_up(self, words: list[str]) -> None:
         """`give_up COMMAND`: stop waiting for the answer to an earlier command."""

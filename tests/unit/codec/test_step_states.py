@@ -1,4 +1,4 @@
-"""Tests that the states of workflow steps are sent and stored in the form that zhero 0.2.0 can decode."""
+"""Tests that the states of workflow steps are sent and stored in the format that all releases use."""
 
 from __future__ import annotations
 

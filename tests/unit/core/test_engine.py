@@ -444,7 +444,9 @@ def test_run_that_never_started_has_zero_duration() -> None:
 def test_replies_to_requests_from_one_frame_are_sent_in_one_frame() -> None:
     node = Node(MAIL, capacity=1)
     calls: list[Call] = [mail(A), AwaitResult(A), CountJobs(), CancelJob(JobId(99))]
-    node.send_from_client("cli", Hello(), *(ClientRequest(ref, call) for ref, call in enumerate(calls)))
+    node.send_from_client(
+        "cli", Hello(can_fetch_payloads=True), *(ClientRequest(ref, call) for ref, call in enumerate(calls))
+    )
     (send,) = [effect for effect in node.effects if isinstance(effect, Send)]
     assert send.to == node.clients["cli"]
     assert send.frame.messages == [

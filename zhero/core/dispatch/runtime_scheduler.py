@@ -139,7 +139,7 @@ class RuntimeScheduler:
     def check_rows(self, log: ShardLog, now_ms: int) -> None:
         """Give some of the unchecked schedules a single row that is due at the right time.
 
-        This merges the copies that another owner has handed over, and takes over the rows that were assigned to a worker.
+        This merges the copies that another owner has handed over, and takes back the rows that are assigned.
         """
         index = log.shard.runtime_schedules
         for _ in range(min(SCHEDULES_PER_ITERATION, len(index.unchecked))):

@@ -10,7 +10,6 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from tests.support.seeds import seeds_by_tier
-from zhero.core.api import routing
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.events import JobFinished, JobQueued
@@ -25,7 +24,6 @@ from zhero.core.schema.requests import (
     JobList,
     JobOverrides,
     Leave,
-    PeerRequest,
     PeerResponse,
     Refusal,
     Refused,
@@ -173,18 +171,3 @@ def test_events_name_the_custom_id_of_each_job() -> None:
     expected = [(job, f"key-{job}") for job in range(1, 9)]
     assert [(event.job, event.key) for event in owner.events_of(JobQueued)] == expected
     assert sorted((event.job, event.key) for event in owner.events_of(JobFinished)) == expected
-
-
-def test_merged_call_is_not_resent_to_an_owner_of_an_earlier_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = form_cluster("a", "b", "c")
-    caller, calls = cluster.peers["c"], [call(1, delay_ms=10), call(2, delay_ms=60_000)]
-    cluster.peers["a"].stopped = True
-    ref = ask_merged(caller, calls)
-    cluster.run(10)
-    sent = {request.ref for request in cluster.sent(PeerRequest)}
-    monkeypatch.setattr(routing, "is_old_release", lambda member: True)
-    cluster.kill("a")
-    answers = answers_of(cluster, caller, ref, calls)
-    assert cluster.peers["b"].is_owner
-    assert {request.ref for request in cluster.sent(PeerRequest)} == sent
-    assert [answer.reason for answer in answers] == [Refusal.NOT_ACCEPTED] * 2

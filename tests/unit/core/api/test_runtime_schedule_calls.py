@@ -1,4 +1,4 @@
-"""Tests of runtime schedules in a cluster of engines: requests, runs, merges, and the calls of zhero 0.2.0."""
+"""Tests of runtime schedules in a cluster of engines: requests, runs, merges, and rows that a worker runs."""
 
 from __future__ import annotations
 
@@ -250,13 +250,13 @@ def test_invalid_schedule_is_refused(order: object) -> None:
     assert peer.ask_and_wait(call) == Refused(Refusal.PARAMS_INVALID, "the call does not contain a valid schedule")
 
 
-# --- callers that run zhero 0.2.0 -------------------------------------------------------------------------------------
+# --- rows that a worker runs ------------------------------------------------------------------------------------------
 
 OLD_DEFAULTS = {"cron": "", "every_ms": 0, "until_ms": 0, "times": 0, "done": 0, "last": "", "paused": False}
 
 
-def old_write(peer: Peer, fields: dict[str, Any], follows: JobId = NO_JOB) -> Answer:
-    """Send a schedule as zhero 0.2.0 does, without the fields that it does not know."""
+def write_record(peer: Peer, fields: dict[str, Any], follows: JobId = NO_JOB) -> Answer:
+    """Send a whole record, with only the fields that a row from zhero 0.2.0 has."""
     order = OLD_DEFAULTS | {
         name: fields[name] for name in (*OLD_DEFAULTS, "name", "task", "params", "at_ms") if name in fields
     }
@@ -264,37 +264,33 @@ def old_write(peer: Peer, fields: dict[str, Any], follows: JobId = NO_JOB) -> An
     return peer.ask_and_wait(Enqueue(SCHEDULE_TASK, jobs, delay_ms=1, key="it", replaces=True, follows=follows))
 
 
-def old_lookup(peer: Peer) -> tuple[JobId, dict[str, Any]]:
+def find_row(peer: Peer) -> tuple[JobId, dict[str, Any]]:
     answer = peer.ask_and_wait(FindJob(NO_JOB, "it"))
     assert isinstance(answer, JobList)
     (row,) = answer.jobs
     return row.job, decode(row.params)["order"]
 
 
-def test_old_caller_that_missed_the_schedule_resets_nothing() -> None:
+def test_whole_record_that_follows_no_row_is_refused() -> None:
     peer = form_cluster("a", specs=SPECS).peers["a"]
     require(peer, "set")
     paused = require(peer, "pause")
     blind = {"name": "it", "task": T.name, "params": {}, "every_ms": HOURLY.every_ms, "at_ms": 99_000_000}
-    assert isinstance(old_write(peer, blind), Accepted)
+    assert write_record(peer, blind) == Refused(Refusal.ALREADY_QUEUED, "it")
     assert require(peer, "find") == paused
 
 
-def test_old_caller_pauses_resumes_and_removes() -> None:
+def test_cancelling_the_row_removes_the_schedule() -> None:
     peer = form_cluster("a", specs=SPECS).peers["a"]
-    created = require(peer, "set", HOURLY._replace(duration_ms=86_400_000))
-    for is_paused in (True, False):
-        assert isinstance(old_write(peer, old_lookup(peer)[1] | {"paused": is_paused}), Accepted)
-        record = require(peer, "find")
-        assert (record.pause.is_paused, record.definition) == (is_paused, created.definition)
-    assert peer.ask_and_wait(CancelJob(old_lookup(peer)[0])) == ActionResult(True)
+    require(peer, "set")
+    assert peer.ask_and_wait(CancelJob(find_row(peer)[0])) == ActionResult(True)
     assert (ask(peer, "find"), rows(peer)) == (None, [])
 
 
-def test_old_worker_advances_only_the_current_row() -> None:
+def test_worker_advances_only_the_current_row() -> None:
     peer = form_cluster("a", specs=SPECS).peers["a"]
     next_ms = require(peer, "set").cursor.next_ms + HOURLY.every_ms
-    row, fields = old_lookup(peer)
-    assert isinstance(old_write(peer, fields | {"at_ms": next_ms}, row), Accepted)
-    assert old_write(peer, fields | {"at_ms": 2 * next_ms}, row) == Refused(Refusal.ALREADY_QUEUED, "it")
+    row, fields = find_row(peer)
+    assert isinstance(write_record(peer, fields | {"at_ms": next_ms}, row), Accepted)
+    assert write_record(peer, fields | {"at_ms": 2 * next_ms}, row) == Refused(Refusal.ALREADY_QUEUED, "it")
     assert require(peer, "find").cursor.next_ms == next_ms

@@ -188,18 +188,3 @@ def test_each_job_runs_once_if_all_nodes_restart_during_a_transfer(message: type
     peer.ask_and_wait(PauseJobs("call", is_lifted=True))
     assert peer.outcomes(jobs) == {"succeeded": 20}
     assert sorted(started(cluster, jobs)) == jobs
-
-
-def test_each_node_limits_its_own_jobs_while_a_member_is_too_old(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = paused_cluster()
-    jobs = cluster.peers["c"].put("call", 30)
-    with monkeypatch.context() as patch:
-        patch.setattr(transfers, "TRANSFER_PROTOCOL", 99)
-        deploy(cluster, ONE)
-        resume(cluster.peers["a"])
-        cluster.until(lambda: len(cluster.runs_of(jobs)) == 5)
-        assert max_concurrency(cluster.runs_of(jobs)) == 1
-        assert cluster.sent(TransferJobs) == []
-    assert cluster.peers["a"].outcomes(jobs) == {"succeeded": 30}
-    assert cluster.sent(TransferJobs)
-    assert not cluster.repeated_jobs(jobs)

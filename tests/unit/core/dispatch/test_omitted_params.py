@@ -9,7 +9,6 @@ import pytest
 from tests.support.engine_cluster import form_cluster
 from zhero.codec.values import encode
 from zhero.core.limits import Limits
-from zhero.core.schema.gossip import OLDEST_PROTOCOL
 from zhero.core.schema.messages import AssignJobs
 
 LARGE, SMALL = encode({"data": "x" * 20_000}, "params"), encode({"data": "x"}, "params")
@@ -41,13 +40,6 @@ def test_backup_reads_large_arguments_from_its_replica(params, sent, count):
 def test_worker_without_a_replica_gets_the_arguments():
     cluster, primary, _ = primary_and_worker(Limits(backups=0))
     assert primary.outcomes(primary.put("t", params=LARGE)) == {"succeeded": 1}
-    assert sent_params(cluster) == [LARGE]
-
-
-def test_backup_of_the_previous_release_gets_the_arguments():
-    cluster, primary, worker = primary_and_worker()
-    primary.engine._member_list.members[worker.incarnation].protocol = OLDEST_PROTOCOL
-    primary.put("t", params=LARGE)
     assert sent_params(cluster) == [LARGE]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -12,9 +11,7 @@ from tests.support.pods import add_node, backups_of, job_count, settle
 from zhero.core.failover.durable_owner import FULL_DISK_WAIT_MS
 from zhero.core.limits import SUCCESSOR_WAIT_MS, Limits
 from zhero.core.schema.events import AwaitingSuccessor, JobsLeftBehind, OwnerChanged
-from zhero.core.schema.gossip import OLDEST_PROTOCOL, Heartbeat
 from zhero.core.schema.journal import DiskFault
-from zhero.core.schema.messages import Frame, RequestHandoff
 from zhero.core.schema.requests import Accepted, Leave, LeaveResult
 
 HOUR_MS = 3_600_000
@@ -96,24 +93,6 @@ def test_delayed_shard_returns_to_a_durable_node_after_its_crash() -> None:
     assert disk.is_owner
     assert backups_of(disk, "delayed") == ["web"]
     assert job_count(cluster) == 10
-
-
-def test_owner_of_the_previous_release_gets_no_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
-    old = add_node(cluster, "old")
-    make_heartbeat = old.engine.make_heartbeat
-
-    def make_old_heartbeat(now_ms: int) -> Frame:
-        frame = make_heartbeat(now_ms)
-        (heartbeat,) = frame.messages
-        assert isinstance(heartbeat, Heartbeat)
-        return replace(frame, messages=[replace(heartbeat, protocol=OLDEST_PROTOCOL)])
-
-    monkeypatch.setattr(old.engine, "make_heartbeat", make_old_heartbeat)
-    add_node(cluster, "disk", has_disk=True)
-    settle(cluster)
-    assert old.is_owner
-    assert not cluster.sent(RequestHandoff)
 
 
 def test_durable_node_whose_disk_is_full_does_not_become_the_owner_until_it_has_space() -> None:

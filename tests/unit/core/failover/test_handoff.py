@@ -918,7 +918,7 @@ def test_node_notifies_clients_of_its_shutdown_and_refuses_their_new_jobs() -> N
         a.do(deliver)
         return sent
 
-    assert [type(item) for item in exchange(Hello())] == [Welcome]
+    assert [type(item) for item in exchange(Hello(can_fetch_payloads=True))] == [Welcome]
     left = a.ask(Leave(8_000))
     cluster.run(100)
     assert left not in a.replies

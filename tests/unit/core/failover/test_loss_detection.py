@@ -10,16 +10,12 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, T
 from tests.support.losses import DEAD, LOSS, NO_BACKUPS, idle_cluster, lose
-from zhero.core import components
 from zhero.core.failover import loss_detection
 from zhero.core.limits import LOSS_TTL_MS, LOSSES_MAX_COUNT, Limits
 from zhero.core.membership.losses import LossList
 from zhero.core.membership.membership import Membership
-from zhero.core.replication.log import ShardLog
 from zhero.core.schema.events import PeerDied, ShardLost
-from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.members import ShardId
-from zhero.core.schema.messages import Frame
 from zhero.core.schema.requests import ClusterStatus, GetStats, GetStatus, Leave, Stats
 from zhero.views.log import format_event
 
@@ -134,26 +130,6 @@ def test_replica_on_a_blocked_backup_is_not_reported(monkeypatch: pytest.MonkeyP
     cluster.run(20_000)
     assert backup.engine.shards.find_job(job) is not None
     assert reports(cluster) == []
-
-
-@pytest.mark.parametrize(("backups", "expected"), [(1, []), (0, [None])])
-def test_member_of_the_previous_release_is_reported_only_without_a_replica(
-    backups: int, expected: list[None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Such a member does not publish its shards, so the others do not know their terms."""
-    monkeypatch.setattr(components, "ShardLog", lambda shard, term=3: ShardLog(shard, term))
-    cluster = idle_cluster("abc", Limits(backups=backups))
-    old = next(peer for peer in cluster.peers.values() if not peer.is_owner)
-    make_heartbeat = old.engine.make_heartbeat
-
-    def old_heartbeat(now_ms: int) -> Frame:
-        (heartbeat,) = make_heartbeat(now_ms).messages
-        assert isinstance(heartbeat, Heartbeat)
-        return Frame(old.incarnation, None, [replace(heartbeat, protocol=2, shards=())])
-
-    monkeypatch.setattr(old.engine, "make_heartbeat", old_heartbeat)
-    lose(cluster, old.name)
-    assert [jobs for _, _, jobs in reports(cluster)] == expected
 
 
 def test_graceful_stop_is_not_reported() -> None:

@@ -96,7 +96,7 @@ def test_cluster_starts_as_soon_as_the_name_lists_only_starting_nodes(obstacle: 
     assert founders(a, b) == ["a"]
 
 
-@pytest.mark.parametrize(("seed", "answered_seed"), [("proxy", "tcp://proxy:1"), ("b", "")], ids=["proxy", "0.2.0"])
+@pytest.mark.parametrize(("seed", "answered_seed"), [("proxy", "tcp://proxy:1"), ("b", "")], ids=["proxy", "request"])
 def test_answer_counts_for_the_address_that_was_asked(seed: str, answered_seed: str) -> None:
     cluster = Cluster(WITH_JOIN)
     a, b = cluster.start("a", seed), cluster.start("b", "absent")

@@ -48,7 +48,7 @@ class Pair:
         self.in_transit.append((to, data))
 
     def send(self, frame: Frame) -> None:
-        for data in self.ends[SENDER].encode_separately(frame, is_old_peer=False):
+        for data in self.ends[SENDER].encode_separately(frame):
             self.post(RECEIVER, data)
 
     def pump(self, is_lost: Callable[[packets.Packet], bool] = lambda packet: False) -> None:
