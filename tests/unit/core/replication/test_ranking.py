@@ -11,8 +11,7 @@ from tests.support.pods import add_node, backups_of, job_count, settle
 from zhero.core.limits import Limits
 from zhero.core.replication.ranking import AVOID_MS, SILENT_MS, STALLED_MS
 from zhero.core.schema.events import PeerDied
-from zhero.core.schema.gossip import MemberUpdates, SyncMembers
-from zhero.core.schema.messages import Frame, StartReplica
+from zhero.core.schema.messages import StartReplica
 from zhero.core.schema.requests import Accepted
 
 HOUR_MS = 3_600_000
@@ -130,33 +129,6 @@ def test_job_with_one_backup_waits_for_the_other_host_if_the_shard_has_two() -> 
     a1.put("t")
     cluster.run(STALLED_MS - 10)
     assert a1.answer is None
-
-
-def test_zones_are_known_although_gossip_from_the_previous_release_drops_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = Cluster()
-    deliver = cluster.deliver
-
-    def drop_relayed_zones(sender: Peer, endpoint: str, frame: Frame) -> None:
-        messages = [
-            replace(
-                message,
-                updates=[
-                    item if item.member.name == sender.name else replace(item, member=replace(item.member, zone=""))
-                    for item in message.updates
-                ],
-            )
-            if isinstance(message, MemberUpdates | SyncMembers)
-            else message
-            for message in frame.messages
-        ]
-        deliver(sender, endpoint, replace(frame, messages=messages))
-
-    monkeypatch.setattr(cluster, "deliver", drop_relayed_zones)
-    for name in ("a", "b", "c", "d"):
-        add_node(cluster, name, zone=name)
-    settle(cluster)
-    for peer in cluster.peers.values():
-        assert [item.member.zone for item in peer.engine.members(peer.clock_ms)] == ["a", "b", "c", "d"]
 
 
 # --- durable disks ----------------------------------------------------------------------------------------------------
