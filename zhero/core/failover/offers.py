@@ -193,7 +193,7 @@ class Offers:
             if self._members.lifecycle.stage is Stage.LEFT or is_for_other_owner:
                 self._refuse(shard_id)
             elif target is not None and target.role is not Role.SERVING:
-                if self._must_break_cycle(target, offer.sender):
+                if self._must_break_cycle(target, offer.sender) or self._is_handed_back(target, shard_id):
                     self._refuse(shard_id)
             elif may_wait and now_ms < offer.arrived_at_ms + WORKER_WAIT_MS and self._has_unknown_worker(offer):
                 self.check_at_ms = earliest(self.check_at_ms, offer.arrived_at_ms + WORKER_WAIT_MS)
@@ -241,6 +241,12 @@ class Offers:
         # In a cycle of more than two nodes, each node sees only its neighbours. It assumes a cycle if both are leaving.
         neighbours = self._members.get(sender), self._members.get(successor)
         return successor == sender or all(member is not None and member.is_leaving for member in neighbours)
+
+    def _is_handed_back(self, log: ShardLog, offered: ShardId) -> bool:
+        """Return whether the successor of the delayed shard offers it back before it has confirmed the handoff."""
+        # The successor has already merged the shard, so it has no offer to refuse. With a full disk it never confirms.
+        is_handing_off = log.name == "delayed" and self._handoffs.successor_of(log) == offered.primary
+        return is_handing_off and self._context.moves.resolve(log.id) == offered
 
     def _build_next_chunk(self, shard_id: ShardId, offer: _Offer, target: ShardLog | None, now_ms: int) -> bool:
         """Prepare the next chunk of a large shard. Return False if the offer is ready for the decision."""
