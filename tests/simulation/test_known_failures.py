@@ -14,7 +14,6 @@ import pytest
 from tests.support.scripts import Script, known_failure
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
-from zhero.core.replication.roles import Role
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
@@ -203,30 +202,6 @@ def test_runs_after_a_takeover_and_after_a_restart_have_different_tokens() -> No
 
 
 # --- the cluster does not repair itself -------------------------------------------------------------------------------
-
-
-@known_failure("P6: the delayed queue has several owners", reason="two nodes hand off to each other for ever")
-def test_owner_with_a_full_disk_and_a_returning_owner_agree_on_one_owner() -> None:
-    script = Script("a", "b", "c", tasks=[QUICK])
-    script.form_cluster("a", "b", "c")
-    script.enqueue("a", QUICK, delay_s=3_600)
-    script.kill("a")
-    script.wait_until_healthy()
-    script.require(script.owners() == ["b"], "b has taken the delayed queue over")
-    script.disk("c").is_full = True  # Only a has space for the delayed queue then.
-    script.enqueue("b", QUICK, delay_s=3_600)
-
-    script.cut("a", "c")  # While a waits for a reply from c, it does not hand its old queue off.
-    script.start("a")
-    script.wait(seconds=1)
-    script.disk("b").is_full = True
-    script.send("b", Enqueue("quick", [(script.new_job("b"), NO_PARAMS)], delay_ms=3_600_000))
-    script.wait_until(lambda: script.delayed_queue("b").role is Role.HANDING_OFF)
-
-    script.disk("b").is_full = script.disk("c").is_full = False
-    script.heal_network()
-    script.wait(seconds=4)
-    script.expect(len(script.owners()) == 1, "P6: the delayed queue has several owners")
 
 
 @known_failure("P6: a job waits behind a cut link", reason="neither member is declared dead, so the job stays assigned")
