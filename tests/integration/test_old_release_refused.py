@@ -55,8 +55,8 @@ async def double(number: int) -> int:
 
 
 @pytest.fixture(scope="module")
-def old_release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    return released_zhero(tmp_path_factory.mktemp("old"), "0.2.0")
+def old_release() -> dict[str, str]:
+    return released_zhero("0.2.0")
 
 
 @contextmanager
