@@ -1,0 +1,61 @@
+# The same targets as .ci/run, in parallel jobs. Tags and a weekly schedule also run the release tier.
+name: Tests
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+    tags: ["v*"]
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  check:
+    name: ${{ matrix.target }} (Python ${{ matrix.python }})
+    runs-on: ubuntu-latest
+    timeout-minutes: 25
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { target: lint, python: "3.11" }
+          - { target: test, python: "3.11" }
+          - { target: test-slow, python: "3.11" }
+          - { target: test-lowest, python: "3.11" }
+          - { target: test-newest, python: "3.x" }
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # The upgrade tests run the commits of earlier releases.
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: ${{ matrix.python }}
+          check-latest: true
+      - if: matrix.target != 'test-slow'
+        run: make ${{ matrix.target }}
+      # The partition and platform tests create network namespaces, which needs root.
+      - if: matrix.target == 'test-slow'
+        run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-slow'
+
+  release:
+    if: github.ref_type == 'tag' || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: sudo env "PATH=$PATH" sh -c '.ci/install && make test-release'
