@@ -154,6 +154,7 @@ class Executor:
         self._active: dict[JobId, ActiveRun] = {}
         self.running_jobs = self._active.keys()
         self._tasks: set[asyncio.Task[None]] = set()
+        self._unstarted_workers: dict[asyncio.Task[None], Slots] = {}  # each one holds a slot
         self._is_wake_pending = False
         self._progress: dict[JobId, tuple[RunningJob, Progress]] = {}  # updates not yet taken; written by any thread
         self._progress_lock = threading.Lock()
@@ -548,10 +549,14 @@ class Executor:
         # Avoid `create_task`: an eager task factory would run the worker inside the code that freed the slot.
         task = WorkerTask(self._work(slots), loop=self._loop, name="zhero-worker", context=self._context)
         self._tasks.add(task)
+        self._unstarted_workers[task] = slots
         task.add_done_callback(self._on_worker_done)
 
     def _on_worker_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
+        # A worker that is cancelled before its first step never runs `_work`, which would release the slot.
+        if (slots := self._unstarted_workers.pop(task, None)) is not None:
+            slots.release()
         if self.owes_step:
             self.owes_step = False
             self._wake()
@@ -571,7 +576,11 @@ class Executor:
         shortest_s, done = _BUCKET_BOUNDS_S[0], Disposition.DONE
         start, resume = self._coroutines.start, self._coroutines.resume
         has_slot = True
-        worker.record_baseline()
+        del self._unstarted_workers[worker]
+        # Both methods count references. In `worker.method()`, Python 3.14 and later add a reference for `self` at some
+        # call sites but not at others. A call of a stored bound method always adds one.
+        record_baseline, is_untouched = worker.record_baseline, worker.is_untouched
+        record_baseline()
         try:
             now = yielded_at = monotonic()
             while True:
@@ -672,7 +681,7 @@ class Executor:
                 self.record_attempt(active, self.finished[-1], now, elapsed_s)
                 # After any cancellation, even by the job itself, a new worker takes over. Python 3.11 cannot withdraw
                 # an undelivered cancellation, which would hit the next job.
-                if not has_slot or worker.cancelling() or not worker.is_untouched():
+                if not has_slot or worker.cancelling() or not is_untouched():
                     return
                 if now - yielded_at > BURST_S and not self.owes_step:
                     await _yield_to_loop()

@@ -643,6 +643,18 @@ def test_cancelling_an_idle_worker_loses_no_job(has_been_given_a_job: bool) -> N
     asyncio.run(scenario())
 
 
+def test_cancelling_a_worker_before_it_starts_loses_no_job() -> None:
+    async def scenario() -> None:
+        async with Harness(task("it", nothing), workers=1) as harness:
+            job = harness.submit("it")
+            (worker,) = (worker for worker in asyncio.all_tasks() if worker.get_name() == "zhero-worker")
+            worker.cancel()
+            assert (await harness.wait_finished(job)).disposition is Disposition.DONE
+            assert harness.slot_count() == 1
+
+    asyncio.run(scenario())
+
+
 def test_asyncio_timeouts_and_task_groups_work_in_jobs() -> None:
     async def scenario() -> None:
         async def call(params: dict[str, Any]) -> list[str]:
