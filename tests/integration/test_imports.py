@@ -11,8 +11,8 @@ import pytest
 
 NEEDED = """
 asyncio zmq zmq.utils.z85 msgpack
-array base64 bisect dataclasses datetime decimal fcntl hashlib importlib.util ipaddress json pathlib queue
-random resource unicodedata uuid
+array base64 bisect dataclasses datetime decimal fcntl gc hashlib importlib.util ipaddress json pathlib queue
+random resource unicodedata urllib.parse uuid
 """
 """The external modules that a node may import, together with their own imports."""
 NEEDED_BY_JOURNAL = "sqlite3 zlib"

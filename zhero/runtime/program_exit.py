@@ -14,6 +14,7 @@ A program without a running node exits exactly as it would without this module.
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import sys
 import threading
@@ -22,6 +23,8 @@ from collections.abc import Callable, Generator
 from typing import Any, Protocol
 
 POLL_S = 0.02
+POOL_START_MAX_S = 5.0
+"""How long to wait for a thread pool to start its work. Work that a forked process has inherited never starts."""
 _THREAD_POOLS, _PROCESS_POOLS = "concurrent.futures.thread", "concurrent.futures.process"
 _BEFORE_ALL_FINALIZERS = 1_000
 """A priority that makes this module's exit hook run before those of `multiprocessing`, which use at most 20."""
@@ -117,7 +120,7 @@ def _drain_and_run(hooks: list[Callable[[], None]]) -> None:
 
 
 def _drain() -> None:
-    while busy := [thread for thread in _program_threads() if not _is_idle_pool_thread(thread)]:
+    while busy := _busy_threads():
         for thread in busy:
             while thread.is_alive() and not _is_idle_pool_thread(thread):
                 time.sleep(POLL_S)
@@ -129,6 +132,26 @@ def _drain() -> None:
         node.begin_exit()
     for node in nodes:
         node.finish_exit()
+
+
+def _busy_threads() -> list[threading.Thread]:
+    """Return the program's threads that may still enqueue jobs."""
+    # A pool thread looks idle between receiving a work item and starting it. Since Python 3.13, `submit` passes the
+    # item directly to a waiting thread, so the pool's queue is empty even before that thread wakes up.
+    futures = _thread_pool_futures()
+    deadline = time.monotonic() + POOL_START_MAX_S
+    while not all(future.running() or future.done() for future in futures) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    return [thread for thread in _program_threads() if not _is_idle_pool_thread(thread)]
+
+
+def _thread_pool_futures() -> list[Any]:
+    """Return the futures of the work items that thread pools hold now."""
+    item_type = getattr(sys.modules.get(_THREAD_POOLS), "_WorkItem", None)
+    if item_type is None or not any(map(_is_pool_thread, _program_threads())):
+        return []
+    # A pool does not record the items that have left its queue, so only the garbage collector can find them.
+    return [item.future for item in gc.get_referrers(item_type) if type(item) is item_type and hasattr(item, "future")]
 
 
 def _program_threads() -> list[threading.Thread]:
