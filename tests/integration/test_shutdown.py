@@ -86,7 +86,9 @@ def test_job_can_start_in_a_child_process_while_the_program_is_exiting(tmp_path:
     assert notes(tmp_path) == ["7"], result.stderr
 
 
-@pytest.mark.parametrize(("line", "code"), [("sys.exit(7)", 7), ("raise KeyError", 1), ("signal.raise_signal(2)", 1)])
+@pytest.mark.parametrize(
+    ("line", "code"), [("sys.exit(7)", 7), ("raise KeyError", 1), ("signal.raise_signal(2)", -signal.SIGINT)]
+)
 def test_abnormal_exit_drains_jobs_and_keeps_exit_code(line: str, code: int, tmp_path: Path) -> None:
     result = run_program(tmp_path, f"node.start(); enqueue(invoice, 1, 2, 3); {line}")
     assert result.returncode == code
@@ -166,6 +168,8 @@ child.start(); child.join(); sys.exit(child.exitcode)
 
 def test_forked_child_does_not_stop_the_parent_node(tmp_path: Path) -> None:
     program = """
+import warnings
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)  # Python 3.12 and later
 node.start()
 if not os.fork():
     assert node.state == "forked" and node.stop() == 0

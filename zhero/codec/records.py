@@ -125,7 +125,8 @@ def _is_record(hint: Any) -> bool:
 
 @cache
 def _evaluate_hint(module: str, text: str) -> Any:
-    return eval(text, vars(sys.modules[module]))
+    # Compile first: during shutdown, `eval` of a string changes the exit status after Ctrl-C on older Pythons.
+    return eval(compile(text, "<string>", "eval"), vars(sys.modules[module]))
 
 
 @cache

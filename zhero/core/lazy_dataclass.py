@@ -98,7 +98,10 @@ else:
                 lines.append(f"__set_{name}(self, {value})")
             else:
                 lines.append(f"self.{name} = {value}")
-        exec(f"def __init__(self, {', '.join(cls.__slots__)}): {'; '.join(lines) or 'pass'}", scope)
+        source = f"def __init__(self, {', '.join(cls.__slots__)}): {'; '.join(lines) or 'pass'}"
+        # This may run during a graceful shutdown. There, `exec` of a string makes older Pythons forget an unhandled
+        # `KeyboardInterrupt`, so that the process exits with status 1 instead of by SIGINT.
+        exec(compile(source, "<string>", "exec"), scope)
         init = scope["__init__"]
         init.__qualname__ = f"{cls.__qualname__}.__init__"
         init.__defaults__ = tuple(defaults) or None
