@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.django_project import IMPORT_TASK, PACKAGE
 from tests.support.processes import is_gone
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
@@ -170,10 +171,10 @@ def work():
     assert output == ["(True, 1, True)"] * 2
 
 
-BACKEND_JOBS = """
+BACKEND_JOBS = f"""
 import asyncio, os, pathlib
 from django.contrib.contenttypes.models import ContentType
-from django_tasks import task
+{IMPORT_TASK}
 @task()
 def other(): return "other"
 @task(executor="process", jobs_per_child=1, takes_context=True)
@@ -207,19 +208,18 @@ while not os.path.exists("cleaned"):
 
 
 def test_task_of_the_django_backend_runs_in_a_child(tmp_path: Path) -> None:
-    pytest.importorskip("django_tasks")
     backend = 'TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"data_dir": "none"}}}'
     output, _ = run(tmp_path, settings=SETTINGS + backend, jobs=BACKEND_JOBS, main=DJANGO_MAIN + BACKEND_MAIN)
     assert output == ["True 11 1 other"]
 
 
 def test_timeout_of_a_django_task_is_logged_with_a_redacted_traceback(tmp_path: Path) -> None:
-    pytest.importorskip("django_tasks")
     backend = 'TASKS = {"default": {"BACKEND": "zhero.django.Backend", "OPTIONS": {"data_dir": "none"}}}'
-    jobs = """
-import logging, time, django_tasks.signals
+    jobs = f"""
+import logging, time, {PACKAGE}.signals
+{IMPORT_TASK}
 logging.basicConfig()
-@django_tasks.task(executor="process", timeout=1, sensitive=("token",))
+@task(executor="process", timeout=1, sensitive=("token",))
 def hangs(token):
     try:
         time.sleep(1000)

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from tests.support.django_project import PACKAGE, run
+from tests.support.django_project import IMPORT_TASK, PACKAGE, run
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment
 
@@ -17,10 +17,8 @@ pytestmark = pytest.mark.slow
 PRELUDE = f"""
 import asyncio, datetime, sys, threading, zhero, zhero.django
 from typing import Annotated
-from {PACKAGE} import signals, task
-from zhero.django.backend import Task
-def task(**options):
-    return lambda function: Task(func=function, **options)
+from {PACKAGE} import signals
+{IMPORT_TASK}
 hub = zhero.django.get_hub()
 """
 
@@ -160,13 +158,13 @@ with pytest.raises(ImproperlyConfigured, match="no database 'nodb'"):
 def test_backend_that_runs_tasks_immediately_accepts_the_retries_option(project):
     with (project / "settings.py").open("a") as file:
         file.write('TASKS["now"] = {"BACKEND": "zhero.django.ImmediateBackend"}\n')
-    program = f"""
-from {PACKAGE} import task_backends
+    program = """
+@task(backend="now", retries=5)
 def double(x):
     return 2 * x
-assert task_backends["now"].task_class(func=double, backend="now", retries=5).enqueue(4).return_value == 8
+assert double.enqueue(4).return_value == 8
 """
-    run(project, program)
+    run(project, IMPORT_TASK + program)
 
 
 FORKING_TASK = """

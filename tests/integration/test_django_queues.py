@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.support.django_project import PACKAGE, run
+from tests.support.django_project import IMPORT_TASK, run
 
 PRELUDE = f"""
 import logging, queue, sys, zhero, zhero.django
-from {PACKAGE} import task
+{IMPORT_TASK}
 logging.getLogger("zhero").addHandler(logging.StreamHandler(sys.stdout))
 logging.getLogger("zhero").setLevel(logging.WARNING)
 """

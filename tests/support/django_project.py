@@ -13,6 +13,21 @@ from tests.support.web_server import TIMEOUT_S
 
 PACKAGE = "django.tasks" if sys.version_info >= (3, 12) else "django_tasks"
 
+IMPORT_TASK = f"""
+import django
+from {PACKAGE} import task
+if django.VERSION[:2] == (6, 0):
+    def task(function=None, *, backend="default", priority=0, queue_name="default", **options):
+        from django.tasks import task_backends
+        fields = dict(backend=backend, priority=priority, queue_name=queue_name, run_after=None, **options)
+        define = lambda function: task_backends[backend].task_class(func=function, **fields)
+        return define(function) if function else define
+"""
+"""Source code that defines a `task` decorator that accepts zhero's options.
+
+This is Django's own decorator, except in Django 6.0, whose decorator does not pass extra options to the backend.
+"""
+
 SETTINGS = """
 import os
 from pathlib import Path
