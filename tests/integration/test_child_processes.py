@@ -54,7 +54,10 @@ async def test_timeout_raises_in_the_job_and_counts_whatever_it_does(tmp_path: P
     before = await run(tasks.pids)
     with pytest.raises(zhero.JobTimedOut) as failed:
         await run(tasks.times_out, str(tmp_path), returns)
-    assert returns or failed.value.remote_traceback.endswith("time.sleep(1000)\nzhero.errors.Interrupted: timeout\n")
+    if not returns:
+        # Python 3.13 and later underline the call.
+        lines = [line.strip() for line in failed.value.remote_traceback.splitlines() if line.strip(" ~^")]
+        assert lines[-2:] == ["time.sleep(1000)", "zhero.errors.Interrupted: timeout"]
     assert (tmp_path / "cleaned").read_text() == "timeout"
     assert (await run(tasks.pids))[0] != before[0]
 

@@ -146,8 +146,9 @@ def test_background_task_must_be_a_function_from_the_applications_own_modules(
 def test_job_routes_serve_only_authorized_requests(ask: Callable[..., Any]) -> None:
     job = ask("slow?seconds=1")
     assert job["db"] == "open"
-    with pytest.raises(urllib.error.HTTPError, match="404"):
+    with pytest.raises(urllib.error.HTTPError, match="404") as refused:
         ask(f"jobs/{job['id']}")
+    refused.value.close()
     assert ask(f"jobs/{job['id']}?key=1")["state"] in ("ready", "lent", "running")
     events = [
         json.loads(line.removeprefix("data: ")) for line in ask(f"jobs/{job['id']}/events?key=1").split("\n\n")[:-1]

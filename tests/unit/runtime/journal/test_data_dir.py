@@ -78,10 +78,10 @@ def test_data_directory_of_another_user_is_skipped(tmp_path: Path, monkeypatch: 
     foreign_slot.mkdir(parents=True)
     access, open_ = os.access, os.open
 
-    def refuse(path: Path | str, flags: int, mode: int = 0o777) -> int:
+    def refuse(path: Path | str, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
         if foreign_slot in Path(path).parents:
             raise PermissionError(errno.EACCES, "Permission denied")
-        return open_(path, flags, mode)
+        return open_(path, flags, mode, dir_fd=dir_fd)
 
     monkeypatch.setattr(os, "open", refuse)
     monkeypatch.setattr(os, "access", lambda path, mode: path != foreign_slot and access(path, mode))
