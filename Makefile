@@ -47,9 +47,14 @@ PARALLEL := --numprocesses $(WORKERS) --dist worksteal
 PYTEST := $(BIN)/python -m pytest -q
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
 
-# These tests reach every part that depends on the version of Python, Django, pyzmq or msgpack.
+# These tests reach every part that depends on the version of pyzmq or msgpack.
 COMPAT_TESTS := tests/unit/codec/test_values.py tests/unit/codec/test_frames.py tests/unit/runtime/network/test_transport.py \
-	$(patsubst %,tests/integration/test_%.py,node client history processes large_payloads django_backend)
+	$(patsubst %,tests/integration/test_%.py,client large_payloads)
+# These tests reach the parts that depend on the version of Python or Django, such as reference counts and the exit.
+test-newest: COMPAT_TESTS += $(patsubst %,tests/unit/runtime/execution/test_%.py,executor worker_task) \
+	$(patsubst %,tests/integration/test_%.py,node history imports single_job_latency program_exit django_queues) \
+	tests/integration/test_shutdown.py::test_abnormal_exit_drains_jobs_and_keeps_exit_code \
+	tests/integration/test_child_programs.py::test_task_of_the_django_backend_runs_in_a_child
 LOWEST_REQUIREMENTS = $(shell sed -n 's/^dependencies = //p' pyproject.toml | grep -o '[a-z]*>=[0-9.]*' | tr '>' '=')
 
 .PHONY: test test-slow test-newest test-lowest test-release slow-parallel slow-alone release-parallel release-alone
