@@ -386,13 +386,19 @@ class Client(Hub):
         if self._require_connection() is old:
             # Concurrent callers wait for the same search task, which wakes them up in the order in which they began to
             # wait.
-            if self._search is None or self._search.done():
+            if self._search is None:
                 self._search = self._loop.create_task(self._reconnect(old, pause_s))
+                # The callers wake up one loop iteration after the callbacks. Until then, a new caller must not start
+                # the next search, or it would be ahead of them.
+                self._search.add_done_callback(lambda _: self._loop.call_soon(self._forget_search))
             search = self._search
             await asyncio.wait([search])
             if not search.cancelled():
                 search.result()
         return self._require_connection() is not old
+
+    def _forget_search(self) -> None:
+        self._search = None
 
     async def _switch_node_until(self, old: ClientConnection, until_s: float) -> bool:
         """Keep trying to replace the connection `old` until the deadline. Return whether another node was found."""

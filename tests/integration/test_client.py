@@ -723,6 +723,37 @@ def test_enqueue_calls_keep_their_order_while_the_client_waits_for_a_node(
     run_with_timeout(work())
 
 
+def test_enqueue_call_made_as_a_search_fails_stays_behind_a_waiting_call(
+    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work() -> None:
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=TIMEOUT_S) as client:
+            node.is_muted = True
+            in_flight = asyncio.ensure_future(client.stop_task("tick"))
+            await until(lambda: node.calls(object))
+            node.close()
+            with pytest.raises(NotReached):
+                await in_flight
+            enqueues = [asyncio.ensure_future(client.enqueue("add", priority=0))]
+            searches_count = 0
+            list_entries = Directory.entries
+
+            def enqueue_during_search(directory: Directory) -> Any:
+                nonlocal searches_count
+                searches_count += 1
+                if searches_count == 2:
+                    enqueues.append(asyncio.ensure_future(client.enqueue("add", priority=1)))
+                return list_entries(directory)
+
+            monkeypatch.setattr(Directory, "entries", enqueue_during_search)
+            await until(lambda: searches_count > 2)
+            async with manual_node(own_runtime_dir) as successor:
+                await asyncio.gather(*enqueues)
+                assert [call.priority for call in successor.calls(Enqueue)] == [0, 1]
+
+    run_with_timeout(work())
+
+
 def test_client_can_be_closed_while_it_searches_for_a_node(own_runtime_dir: Path) -> None:
     async def work() -> None:
         async with two_nodes(own_runtime_dir, timeout=30) as (client, node, other):
