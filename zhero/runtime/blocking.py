@@ -18,6 +18,8 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+from .program_exit import start_thread
+
 T = TypeVar("T")
 
 
@@ -53,7 +55,7 @@ async def in_thread(name: str, function: Callable[[], T]) -> T:
     future: asyncio.Future[T] = loop.create_future()
     thread = threading.Thread(target=_call, args=[function, future, loop], name=name, daemon=True)
     try:
-        thread.start()
+        start_thread(thread)
     except RuntimeError:
         # No thread can be started, for example during interpreter shutdown. Block the event loop instead.
         return function()
@@ -77,7 +79,7 @@ class WorkerThread:
     def __init__(self, name: str) -> None:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None stops the thread
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
-        self._thread.start()
+        start_thread(self._thread)
 
     def run(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a function to run in the thread, and return an asyncio future for its result."""

@@ -25,6 +25,8 @@ from typing import Any, Protocol
 POLL_S = 0.02
 POOL_START_MAX_S = 5.0
 """How long to wait for a thread pool to start its work. Work that a forked process has inherited never starts."""
+NEW_THREADS_WAIT_MAX_S = 5.0
+"""How long `start_thread` waits for the exiting main thread to allow new threads."""
 _THREAD_POOLS, _PROCESS_POOLS = "concurrent.futures.thread", "concurrent.futures.process"
 _BEFORE_ALL_FINALIZERS = 1_000
 """A priority that makes this module's exit hook run before those of `multiprocessing`, which use at most 20."""
@@ -45,6 +47,7 @@ class RunningNode(Protocol):
 
 _nodes: set[RunningNode] = set()
 _finalizer_pid = 0
+_has_allowed_new_threads = threading.Event()
 
 
 def register(node: RunningNode) -> None:
@@ -67,6 +70,18 @@ def register(node: RunningNode) -> None:
 def unregister(node: RunningNode) -> None:
     """Forget a node that has stopped."""
     _nodes.discard(node)
+
+
+def start_thread(thread: threading.Thread) -> None:
+    """Start a thread that a running node needs, even if the program has just begun to exit."""
+    try:
+        thread.start()
+    except RuntimeError as error:
+        # CPython 3.12.0 to 3.12.2 refuse new threads from the end of the program until `_shutdown` allows them again.
+        if not _nodes or "interpreter shutdown" not in str(error):
+            raise
+        _has_allowed_new_threads.wait(NEW_THREADS_WAIT_MAX_S)
+        thread.start()
 
 
 def _after_fork() -> None:
@@ -100,6 +115,7 @@ def _shutdown() -> None:
     # Python runs the hooks in reverse order.
     _threading._threading_atexits = [postpone, *(hook for hook in hooks if hook not in postponed)]
     with _new_threads_allowed():
+        _has_allowed_new_threads.set()
         _python_shutdown()
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from contextvars import Context
 from queue import Empty, SimpleQueue
 
+from ..program_exit import start_thread
 from .results import ResultOrAwaitable, result_from_exception
 
 JOIN_MAX_S = 1.0
@@ -99,7 +100,7 @@ class JobThreadPool:
     def _add_thread(self) -> None:
         self._created_count += 1
         thread = threading.Thread(target=self._serve, name=f"zhero-thread-{self._created_count}", daemon=True)
-        thread.start()
+        start_thread(thread)
         self._threads.add(thread)
         self._thread_count += 1
 
