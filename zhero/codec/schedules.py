@@ -44,9 +44,9 @@ def request_call(request: ScheduleRequest, job: JobId) -> Enqueue:
     return Enqueue(SCHEDULE_TASK, [(job, data)], key=request.record.name, replaces=True, follows=job)
 
 
-def encode_record(record: ScheduleRecord, **extra: object) -> bytes:
-    """Return the stored form of a record, with the additional fields in `extra`."""
-    return encode({"order" if record.is_active else "ended": {**_to_fields(record), **extra}}, "params")
+def encode_record(record: ScheduleRecord) -> bytes:
+    """Return the stored form of a record."""
+    return encode({"order" if record.is_active else "ended": _to_fields(record)}, "params")
 
 
 def _to_fields(record: ScheduleRecord) -> dict[str, object]:
