@@ -76,12 +76,9 @@ def exists(test: str) -> bool:
         return False
     if file.suffix == ".txt":
         return not function
-    defined = {
-        node.name
-        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8")))
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_")
-    }
-    return function in defined if function else bool(defined) or "TestCase" in file.read_text(encoding="utf-8")
+    source = file.read_text(encoding="utf-8")
+    defined = re.findall(r"(?m)^(?:async )?def (test_\w+)\(", source)
+    return function in defined if function else bool(defined) or "TestCase" in source
 
 
 # --- the manual ---------------------------------------------------------------------------------------------------

@@ -71,6 +71,7 @@ async def check_duplicates() -> None:
         assert error.job_id == job.id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [CURRENT, PREVIOUS])
 def test_each_caller_gets_its_own_answer(version: str, tmp_path: Path) -> None:
     environment = os.environ | released_zhero(version)

@@ -379,6 +379,7 @@ def nodes(folder: Path, count: int) -> Generator[list[subprocess.Popen[str]]]:
             process.communicate()
 
 
+@pytest.mark.slow
 def test_flows_finish_after_the_delayed_queue_owner_is_killed(tmp_path: Path) -> None:
     counts = [0, 1, 30, 100, 100, 100]
     with nodes(tmp_path, 3) as started, zhero.Client(cluster=CLUSTER) as client:

@@ -112,6 +112,7 @@ def id_hub(hub: zhero.Node | zhero.Client, node: zhero.Node) -> zhero.Node | zhe
     return hub
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job_id", ["order-17", "0123456789abcdef0123456789abcdef", "ü" * 200])
 @pytest.mark.parametrize("task", ["who_am_i", "who_am_i_there"])
 def test_custom_id_identifies_the_job_in_every_call(job_id: str, task: str, id_hub: zhero.Node | zhero.Client) -> None:

@@ -501,6 +501,7 @@ def test_node_fails_to_start_when_its_port_is_in_use() -> None:
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_starting_and_stopping_nodes_repeatedly_leaks_no_resources() -> None:
     async def main() -> None:
         before = len(os.listdir("/proc/self/fd"))

@@ -113,6 +113,7 @@ async def command(capsys: pytest.CaptureFixture[str], *words: str) -> str:
     return "".join(capsys.readouterr())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [in_coroutine, in_thread, in_child])
 async def test_sensitive_value_appears_in_no_output(
     task: Any, envelopes: list[str], caplog: pytest.LogCaptureFixture, capsys: pytest.CaptureFixture[str]

@@ -55,6 +55,7 @@ async def test_pause_rule_expires_after_its_duration(node: zhero.Node) -> None:
     assert await (await send.enqueue(1)).result(10) == "hi 1"
 
 
+@pytest.mark.slow
 async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
     async with zhero.Client(CLUSTER) as client:
         await client.pause("send", {"customer": 7})

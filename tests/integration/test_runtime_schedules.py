@@ -397,6 +397,7 @@ async def test_unchanged_call_succeeds_without_a_majority() -> None:
             await node.plan("daily", sync, {"customer": 8}, frequency=DAY)
 
 
+@pytest.mark.slow
 async def test_client_and_command_line_manage_schedules() -> None:
     def run_cli(*words: str) -> str:
         command = [sys.executable, "-m", "zhero", *words, "--cluster", "plans-test"]

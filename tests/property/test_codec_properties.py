@@ -7,6 +7,7 @@ from decimal import Decimal
 from typing import Any
 from zoneinfo import ZoneInfo
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -93,6 +94,7 @@ def same_zone(first: Any, second: Any) -> bool:
 # --- properties ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_value_round_trips_with_its_types(value: Any) -> None:
     data = encode(value, "params")

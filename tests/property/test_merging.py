@@ -145,6 +145,7 @@ def test_shard_can_be_rebuilt_from_its_exported_chunks(choices: Choices) -> None
         assert (job in copy.results) is (job in log.shard.results)
 
 
+@pytest.mark.slow
 @given(steps, steps, steps)
 @search_settings(400)
 def test_diverged_shards_merge_without_losing_jobs(

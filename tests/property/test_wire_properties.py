@@ -27,7 +27,7 @@ INCARNATIONS = values(Incarnation)
 # --- properties ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("kind", TYPE_IDS, ids=lambda kind: kind.__name__)
 @given(data=st.data())
 @search_settings(20)

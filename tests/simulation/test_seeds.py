@@ -34,7 +34,7 @@ def regression_result(seed: int) -> SeedResult:
     return run_seed(seed, "none", features=())
 
 
-@pytest.mark.parametrize("seed", seeds_by_tier(SEEDS, quick=4, slow=6))
+@pytest.mark.parametrize("seed", seeds_by_tier(SEEDS, quick=2, slow=6))
 def test_random_simulation_violates_no_invariant(seed: int) -> None:
     assert seed_result(seed).violation == ""
 
@@ -130,7 +130,7 @@ def test_simulator_can_rerun_the_random_seeds_that_failed_in_the_past(
     assert "python -m zhero.sim --seed 5 --trace --disks none" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_simulator_in_soak_test_mode_stops_at_the_time_limit(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -144,11 +144,20 @@ class Peer:
         self.executing: dict[JobId, Run] = {}
         self.interrupted: list[JobId] = []
         self.last_ref = 0
+        self._deadline_ms: int | None = None
+        self.is_deadline_stale = True
+
+    def deadline_ms(self) -> int | None:
+        """Return the engine's deadline. It is cached, because computing it would take a quarter of a test's time."""
+        if self.is_deadline_stale:
+            self._deadline_ms, self.is_deadline_stale = self.engine.deadline_ms(), False
+        return self._deadline_ms
 
     def do(self, action: Callable[[int], list[Effect]]) -> None:
         """Pass one input to the engine, perform its effects and check the invariants."""
         for effect in action(self.clock_ms):
             self._perform(effect)
+        self.is_deadline_stale = True
         self.engine.check()
 
     def do_batch(self, actions: Sequence[Callable[[int], list[Effect]]]) -> None:
@@ -158,6 +167,7 @@ class Peer:
                 self._perform(effect)
         if self.engine.has_more:
             self.do(self.engine.process_pending)
+        self.is_deadline_stale = True
         self.engine.check()
 
     def ask(self, call: Call) -> int:
@@ -430,6 +440,8 @@ class Cluster:
     def run(self, duration_ms: int) -> None:
         """Advance time by `duration_ms`, jumping from one scheduled event to the next."""
         until_ms = self.now_ms + duration_ms
+        for peer in self.peers.values():
+            peer.is_deadline_stale = True  # The test may have called an engine directly.
         while (next_ms := self._next_ms()) <= until_ms:
             self.now_ms = max(self.now_ms, next_ms)
             due = [item for item in self._timers if item[0] <= self.now_ms and item[1].is_responsive]
@@ -454,7 +466,7 @@ class Cluster:
             if peer.stopped:
                 continue
             times_ms.append(peer.next_heartbeat_ms)
-            deadline_ms = peer.engine.deadline_ms()
+            deadline_ms = peer.deadline_ms()
             if peer.blocked_since_ms is None:
                 times_ms += [peer.inbox[0][0]] if peer.inbox else []
                 times_ms += [] if deadline_ms is None else [deadline_ms - peer.clock_offset_ms]
@@ -480,7 +492,7 @@ class Cluster:
         if frames:
             receive = peer.engine.receive
             peer.do_batch([partial(receive, frame, more=frame is not frames[-1]) for frame in frames])
-        deadline_ms = peer.engine.deadline_ms()
+        deadline_ms = peer.deadline_ms()
         if deadline_ms is not None and deadline_ms <= peer.clock_ms:
             peer.do(peer.engine.tick)
 

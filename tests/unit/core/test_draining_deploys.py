@@ -169,6 +169,7 @@ def test_circular_handoffs_do_not_deadlock(ring, monkeypatch) -> None:
     assert sorted(deploy.run.job for deploy in cluster.runs_of(jobs)) == jobs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", range(16))
 @pytest.mark.parametrize("disks", [False, True])
 def test_no_job_runs_twice_when_all_nodes_shut_down_simultaneously(after_ms, disks) -> None:

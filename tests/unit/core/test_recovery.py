@@ -243,7 +243,7 @@ def test_cluster_recovers_after_all_nodes_crash(order: str) -> None:
     assert all(not peer.events_of(TakeoverCompleted) for peer in peers)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "gaps_ms", [(0, 0), (0, 1), (1, 0), (1, 1), (1, 30), (30, 1), (2, 2), (30, 30), (100, 2), (2, 100)]
 )
@@ -554,6 +554,7 @@ def test_dead_letter_order_survives_a_restart() -> None:
     assert [dead.job for dead in stored.contents.dead] == [2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [56, 444, 700])
 def test_recovery_creates_no_duplicate_jobs_when_nodes_have_different_disk_speeds(seed: int) -> None:
     """A replica is sometimes ahead of its primary's journal, on a different node each time."""

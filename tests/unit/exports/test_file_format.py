@@ -95,6 +95,7 @@ def test_truncation_at_any_byte_is_reported_with_its_line() -> None:
         assert error_of(data[:size].splitlines(keepends=True)).line == data.count(b"\n", 0, size) + 1 + is_line_complete
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(1, len(LINES) + 1))
 def test_change_of_any_byte_is_reported_with_its_line(number: int) -> None:
     line = LINES[number - 1]

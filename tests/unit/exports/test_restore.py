@@ -106,6 +106,7 @@ def test_repeated_import_adds_nothing_after_the_jobs_are_forgotten(contents: Con
     assert run_counts(cluster, contents) == Counter(contents.jobs.keys())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", range(1, 10))
 def test_interrupted_import_has_no_effect_and_can_be_repeated(contents: Contents, step: int) -> None:
     cluster, calls = form_cluster("a", "b"), list[Call]()
@@ -156,6 +157,7 @@ def test_import_outlasts_the_loss_of_the_owner(contents: Contents, fault: str, s
     assert run_counts(cluster, contents) == Counter(contents.jobs.keys())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_ms", range(0, 24, 2))
 def test_restart_of_all_nodes_during_the_commit_imports_all_or_nothing(contents: Contents, after_ms: int) -> None:
     cluster = form_cluster("a", "b", disks=True)

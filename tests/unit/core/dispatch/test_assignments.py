@@ -46,6 +46,7 @@ def test_job_that_runs_longer_than_every_timeout_is_not_repeated() -> None:
     assert not cluster.repeated_jobs(jobs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("primary", ["a", "b", "c"])
 @pytest.mark.parametrize("works_ms", [3, 100])
 def test_workers_receive_jobs_in_proportion_to_their_number_of_slots(primary: str, works_ms: int) -> None:

@@ -174,6 +174,7 @@ def test_operator_sees_why_and_how_long_the_job_waits() -> None:
     assert "2 members died" in str(event.failure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills_after_ms", [300, 15_000])
 def test_innocent_jobs_of_other_primaries_are_not_poisoned(kills_after_ms: int) -> None:
     pods = Pods(5)

@@ -280,6 +280,7 @@ def test_jobs_survive_if_the_primary_is_killed_while_its_backup_leaves(
     assert successor.outcomes(jobs) == {"succeeded": 65}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("name", ["a", "b", "c"])
 @pytest.mark.parametrize("count", [1, 60])
@@ -401,6 +402,7 @@ def test_jobs_survive_if_the_successor_is_killed_during_the_handoff() -> None:
 # --- rejoining --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("after_ms", [0, 1])
 def test_primary_that_rejoins_requeues_jobs_whose_assignments_were_never_sent(name: str, after_ms: int) -> None:
@@ -678,6 +680,7 @@ def test_partially_healed_partition_does_not_restart_running_jobs(first: tuple[s
     assert live_jobs(cluster) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [2, 6, 9, 15])
 def test_job_finishing_while_partition_heals_is_not_repeated(seed: int) -> None:
     """The result may reach the new primary before the job does, or while the primary is not known."""

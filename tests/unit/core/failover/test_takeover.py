@@ -545,6 +545,7 @@ def test_former_primary_learns_which_node_took_over_its_large_shard() -> None:
     assert is_drained(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abc"])
 def test_no_job_is_lost_if_the_new_primary_restarts_during_a_takeover(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=30, disks=True, limits=replace(TINY, backups=len(names) - 1))
@@ -610,6 +611,7 @@ def test_duplicate_job_ids_are_detected_while_the_new_leader_is_still_loading_jo
     assert is_drained(cluster)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("back", [True, False])
 def test_delayed_jobs_survive_if_the_new_leader_dies_while_loading_them(back: bool) -> None:
     cluster = form_cluster("a", "b", "c", "d", limits=replace(TINY, backups=2))

@@ -596,6 +596,7 @@ def test_node_that_left_is_not_contacted_again() -> None:
     assert len(cluster.frames) == sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("majority", [False, True])
 @pytest.mark.parametrize("later", ["leaves", "is killed", "is cut off", "stays"])
 def test_node_that_left_raises_no_alarm_while_its_process_continues(later, majority) -> None:

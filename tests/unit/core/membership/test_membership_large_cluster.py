@@ -38,7 +38,7 @@ def test_number_of_heartbeats_received_per_interval_is_bounded(members: int, tim
     assert (members - 1) / times <= HEARTBEATS_PER_INTERVAL_COUNT
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_large_cluster_detects_a_killed_node_quickly_despite_less_frequent_heartbeats() -> None:
     cluster, peers = large_cluster(30)
     assert {len(peer.member_names) for peer in peers} == {30}

@@ -37,6 +37,7 @@ def run_workload(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Count
     return runs, Counter(message_counts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
 def test_engine_gives_the_same_results_with_and_without_its_fast_path(names, disks, monkeypatch):
