@@ -39,11 +39,13 @@ class DistributionResult:
         values: One measurement per round. The docstring of each trial defines it.
         jobs: The number of jobs that were accepted and finished.
         out_of_bounds: The number of rounds in which a measurement was out of bounds.
+        overtaken: The most jobs of a flood that started while another job was ready.
     """
 
     values: list[float] = field(default_factory=list[float])
     jobs: int = 0
     out_of_bounds: int = 0
+    overtaken: int = 0
 
     def total(self, supervisor: Supervisor) -> None:
         """Check the logs of the whole trial, in which only a kill may cause a job to run twice."""
@@ -115,7 +117,7 @@ async def single_periodic_task(profile: str = "lan") -> DistributionResult:
     return result
 
 
-async def flood(rounds: int, within_s: float = PROMPT_S, profile: str = "lan") -> DistributionResult:
+async def flood(rounds: int, profile: str = "lan") -> DistributionResult:
     """Flood one node with jobs of 10 ms, then enqueue an immediate job and a delayed job on another node.
 
     Each value is the longer wait of those two jobs in seconds, counted from when it was accepted or due.
@@ -136,14 +138,15 @@ async def flood(rounds: int, within_s: float = PROMPT_S, profile: str = "lan") -
             if not supervisor.logs.missing:
                 raise TrialFailed("the flood was over before the others were due")
             await supervisor.wait_finished()
+            starts_s = [runs[0].at_s for runs in supervisor.logs.runs.values() if runs]
             late = []
             for job in (due, now):
-                record = supervisor.logs.accepted[job]
-                late.append(
-                    supervisor.logs.runs[job][0].at_s - max(record.returned_at_s, record.called_at_s + record.run_in_s)
-                )
+                record, started_s = supervisor.logs.accepted[job], supervisor.logs.runs[job][0].at_s
+                ready_s = max(record.returned_at_s, record.called_at_s + record.run_in_s)
+                late.append(started_s - ready_s)
+                result.overtaken = max(result.overtaken, sum(ready_s < at_s < started_s for at_s in starts_s))
             result.values.append(max(late))
-            result.out_of_bounds += result.values[-1] > within_s
+            result.out_of_bounds += result.values[-1] > PROMPT_S
         result.total(supervisor)
     return result
 

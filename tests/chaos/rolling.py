@@ -4,7 +4,8 @@
 
 In the first restart each node also accepts the new secret, in the second it listens with it, and in the third it
 forgets the old one. Nodes are `zhero run` with journals, and clients enqueue all the time. No job may be lost or run
-twice (`run_log.py`). The longest stall, wait and enqueue are printed too. Ordinary deploys belong to `tests/platform`.
+twice (`run_log.py`). The longest stall, wait and enqueue are printed too. The command also fails if no job starts for
+two seconds, so it needs an otherwise idle machine. Ordinary deploys belong to `tests/platform`.
 """
 
 from __future__ import annotations
@@ -27,8 +28,10 @@ from zhero.cluster.secrets import generate
 from zhero.core.limits import PROFILES
 
 from .run_log import LogReader, LogWriter, check_logs
-from .supervisor import ROOT, TIMEOUT_S, Timeout, TrialFailed, run_trial, trial_directory
+from .supervisor import ROOT, TIMEOUT_S, Timeout, TrialFailed, TrialResult, run_trial, trial_directory
 
+STALL_MAX_S = 2.0
+"""Maximum time during which no job starts while the secret is rotated."""
 NODES = 3
 CLIENTS = 4
 PAUSE_S = 0.02
@@ -342,7 +345,14 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, default=NODES)
     parser.add_argument("--profile", choices=PROFILES, default="fast")
     args = parser.parse_args()
-    return run_trial(rotate_secret(args.rounds, args.profile, nodes=args.nodes, verbose=True))
+
+    async def rotate_without_stall() -> TrialResult:
+        result = await rotate_secret(args.rounds, args.profile, nodes=args.nodes, verbose=True)
+        if result.stall_s >= STALL_MAX_S:
+            result.violations.append(f"no job started for {result.stall_s:.2f} s")
+        return result
+
+    return run_trial(rotate_without_stall())
 
 
 if __name__ == "__main__":

@@ -25,8 +25,7 @@ def test_periodic_task_does_not_always_run_on_the_same_node() -> None:
 
 
 def test_flood_of_jobs_does_not_delay_other_jobs() -> None:
-    """The limit is one second here, because the machine may be busy. The flood takes longer than that."""
-    assert asyncio.run(distribution.flood(1, within_s=1, profile=FAST)).out_of_bounds == 0
+    assert asyncio.run(distribution.flood(1, profile=FAST)).overtaken < distribution.FLOOD_JOBS // 4
 
 
 def test_each_job_runs_once_while_nodes_join_and_leave() -> None:

@@ -94,9 +94,9 @@ print(next(member.endpoint for member in node.members() if member.is_me), flush=
 sys.stdin.readline()
 pid = os.fork()
 if pid == 0:
+    print(os.getpid(), flush=True)  # `fork` returns only after the child has closed its inherited descriptors
     time.sleep(60)
     os._exit(0)
-print(pid, flush=True)
 time.sleep(60)
 """
 
@@ -156,10 +156,8 @@ def test_forked_child_does_not_keep_the_parents_port_or_journal(tmp_path: Path) 
             parent.stdin.flush()
             child = int(parent.stdout.readline())
             try:
-                time.sleep(0.2)  # Let the child close its inherited descriptors.
                 parent.kill()
                 parent.wait()
-                connection.settimeout(2)
                 with contextlib.suppress(ConnectionError):
                     while connection.recv(100):
                         pass

@@ -2,12 +2,14 @@
 
 import os
 import signal
+import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
+
+from tests.support.waiting import until_sync
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +32,9 @@ def upload() -> None:
 
 node = zhero.Node(tasks=[upload], drain_timeout=20)
 
-def application(environ, start_response): ...
+def application(environ, start_response):
+    start_response("200 OK", [])
+    return []
 
 def start():
     node.start()
@@ -50,9 +54,9 @@ PROGRAMS = {
     "multiprocessing child": "import app, multiprocessing as m; p = m.Process(target=app.start); p.start(); p.join()",
 }
 SERVERS = {
-    "gunicorn": "--bind 127.0.0.1:0 wsgi",
+    "gunicorn": "--bind unix:{folder}/socket wsgi",
     "granian": "--interface wsgi --uds {folder}/socket wsgi:application",
-    "uwsgi": "--http-socket 127.0.0.1:0 --master --enable-threads --lazy-apps --die-on-term --module wsgi",
+    "uwsgi": "--http-socket {folder}/socket --master --enable-threads --lazy-apps --die-on-term --module wsgi",
 }
 
 
@@ -65,6 +69,15 @@ def test_job_can_use_executor_pools_after_the_script_has_ended(name, tmp_path):
     assert (tmp_path / "finished").read_text() == "[1, 2, 3, 4]"
 
 
+def replies(path):
+    """Return whether a web server answers a request on this Unix socket."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        if connection.connect_ex(str(path)):
+            return False
+        connection.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        return connection.recv(100).startswith(b"HTTP/1.1 200")
+
+
 @pytest.mark.parametrize("name", SERVERS)
 def test_job_can_use_executor_pools_while_the_web_server_stops(name, tmp_path):
     program = Path(sys.executable).with_name(name)
@@ -75,11 +88,9 @@ def test_job_can_use_executor_pools_while_the_web_server_stops(name, tmp_path):
     command = [program, *SERVERS[name].format(folder=tmp_path).split()]
     with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.DEVNULL, start_new_session=True) as server:
         try:
-            deadline = time.monotonic() + 30
-            while not (tmp_path / "started").exists():
-                assert time.monotonic() < deadline
-                time.sleep(0.05)
-            time.sleep(1)  # a worker installs its signal handlers after it has loaded the application
+            until_sync((tmp_path / "started").exists)
+            # A worker installs its signal handlers after it has loaded the application, and before it replies.
+            until_sync(lambda: replies(tmp_path / "socket"))
             server.terminate()
             server.wait(30)
         finally:

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.waiting import until_sync
+from zhero.hosting.serving import SIGNAL_MERGE_S
 
 pytestmark = pytest.mark.slow
 
@@ -215,6 +216,9 @@ def serving(folder: Path, program: str, *before: str) -> Iterator[subprocess.Pop
         "        time.sleep(0.01)\n"
         "    enqueue(remind.on(node), 1, 2, seconds=float(os.environ.get('SECONDS', 1)))\n"
         "    note('ready')\n"
+        "    while node.state == 'running':\n"
+        "        time.sleep(0.01)\n"
+        "    note('stopping')\n"
         "threading.Thread(target=feed, daemon=True).start()\n"
         f"{program}\nprint('returned')\n"
     )
@@ -249,7 +253,8 @@ def test_second_signal_interrupts_running_jobs(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setenv("SECONDS", "600")
     with serving(tmp_path, "sys.exit(zhero.run(node))") as process:
         process.send_signal(signal.SIGTERM)
-        time.sleep(0.6)
+        until_sync(lambda: "stopping" in notes(tmp_path))
+        time.sleep(SIGNAL_MERGE_S)  # An earlier signal would count as a copy of the first.
         process.send_signal(signal.SIGTERM)
         _, errors = process.communicate(timeout=TIMEOUT_S)
         assert process.returncode == 2

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -28,8 +27,7 @@ def test_enqueue_call_returns_even_if_the_job_blocks_the_workers_event_loop(has_
             node = zhero.Node([blocks], workers=workers, cluster="lone", runtime_dir=tmp_path, data_dir=data_dir)
             node.start()
             stack.callback(node.stop)
-        until = time.monotonic() + 1  # long enough for heartbeats to announce the protocol versions
-        while time.monotonic() < until:
+        for _ in range(100):  # The first jobs may start before the backup is in sync, and thus miss the fast path.
             job = node.enqueue_sync(blocks)
             accepted.release()
             assert job.result_sync(2 * TIMEOUT_S) is True
