@@ -30,7 +30,8 @@ core.recovery core.draining
 core.components
 core.message_router
 core.engine
-cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox runtime.program_exit
+runtime.program_exit
+cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox
 runtime.payload_registry
 views runtime.callers runtime.journal runtime.alarm runtime.lookups
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network

@@ -163,7 +163,7 @@ def test_cluster_name_comes_from_the_directory_that_contains_the_main_package(tm
 def test_cluster_name_falls_back_to_the_location_of_the_virtual_environment() -> None:
     """The main file of gunicorn or `zhero` is in a virtual environment, which is usually inside the project."""
     environment = Path(sys.prefix).resolve()
-    expected = environment.parent if environment.name == ".venv" else environment
+    expected = next((folder for folder in environment.parents if (folder / "pyproject.toml").exists()), environment)
     name, is_guess = cluster_of_program("-c", PRINT_CLUSTER)
     assert not is_guess
     assert name.endswith(cluster_name("", expected)[-8:])

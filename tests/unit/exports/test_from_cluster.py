@@ -15,7 +15,7 @@ from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.exports import BeginExport, CheckExport, ExportState, ReadExport
 from zhero.core.schema.ids import JobId, step_id
-from zhero.core.schema.requests import Call, Leave, PauseJobs, Refusal, Refused
+from zhero.core.schema.requests import Call, Leave, PauseJobs
 from zhero.core.schema.values import JobState, TaskSpec
 from zhero.errors import NotReached
 from zhero.exports.contents import no_progress
@@ -172,12 +172,14 @@ def test_abandoned_snapshot_is_dropped() -> None:
     assert not any(log.export_snapshots for item in cluster.peers.values() for log in item.engine.shards)
 
 
-def test_export_is_refused_until_the_release_of_a_new_member_is_known() -> None:
+def test_export_includes_a_member_whose_first_heartbeat_has_not_arrived() -> None:
     cluster = form_cluster("a")
     peer = cluster.peers["a"]
     cluster.start("b", "a").next_heartbeat_ms += 5_000
     cluster.until(lambda: len(peer.member_names) == 2)
-    assert peer.ask_and_wait(BeginExport(JobId(1))) == Refused(Refusal.NOT_ACCEPTED, "b has only just joined")
+    state = peer.ask_and_wait(BeginExport(JobId(1)))
+    assert isinstance(state, ExportState)
+    assert {snapshot.member for snapshot in state.snapshots} == {item.incarnation for item in cluster.peers.values()}
 
 
 @pytest.mark.parametrize("has_disks", [True, False])

@@ -1,4 +1,4 @@
-"""What a process sends in place of a message that is too large even with references to its payloads.
+"""Substitutes for a message that is too large even with references to its payloads.
 
 Without a substitute, a caller would wait forever, and a reliable message would block all messages behind it.
 """

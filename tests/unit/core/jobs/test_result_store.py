@@ -6,6 +6,7 @@ import tracemalloc
 
 import pytest
 
+from tests.support.memory import stop_tracing
 from zhero.core.jobs.result_store import ResultStore
 from zhero.core.limits import TOMBSTONE_MS, Limits
 from zhero.core.schema.ids import JobId, NodeId
@@ -86,8 +87,7 @@ def test_repeatedly_adding_and_removing_a_result_leaks_no_memory(
     for at_ms in range(2000):
         store.add(A, FAILED, None, at_ms, 10**6)
         store.drop(A)
-    used_bytes, _ = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
+    used_bytes = stop_tracing()
     assert used_bytes < 20_000
     assert store.outcome(B) is SUCCEEDED
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.support.memory import stop_tracing
 from zhero.core.jobs import queue
 from zhero.core.jobs.result_store import TOMBSTONE_MIN_MS
 from zhero.core.jobs.shard import Shard
@@ -221,8 +222,7 @@ def test_repeated_cancellation_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) 
         shard.apply(put(job, due_at_ms=10**9))
         shard.apply(Done([job], [CANCELLED], 1))
         shard.finished.clear()
-    used_bytes, _ = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
+    used_bytes = stop_tracing()
     assert used_bytes < 40_000
     assert len(shard) == 2
     shard.check()
@@ -239,8 +239,7 @@ def test_replaying_entries_on_a_replica_leaks_no_memory(monkeypatch: pytest.Monk
         replica.apply(Assigned([job], ME))
         replica.apply(Done([job], [SUCCEEDED], 5))
         replica.finished.clear()
-    used_bytes, _ = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
+    used_bytes = stop_tracing()
     assert used_bytes < 40_000
     replica.check()
 
