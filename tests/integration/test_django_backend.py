@@ -77,6 +77,41 @@ assert ended(tasks.add.get_result(wrapped.id)).return_value == 5
     run(project, PRELUDE + program)
 
 
+def test_call_with_ambiguous_argument_names_is_enqueued_in_the_wrapped_form(project):
+    program = """
+from unittest import mock
+from zhero.django import backend
+backend.enqueue_all = enqueue_all = mock.AsyncMock(wraps=backend.enqueue_all)
+def is_routed_by_signature():
+    options = enqueue_all.call_args.args[-1]
+    return bool(options.function or options.definition)
+
+@task()
+def echo(first, /, *rest, **more):
+    return [first, rest, more]
+@task()
+def named_like_the_form(args, kwargs, asked):
+    return [args, kwargs, asked]
+
+echo.enqueue(1, second=2)
+assert is_routed_by_signature()
+for called, args, kwargs, expected in (
+    (echo, [1], {"first": 2}, [1, [], {"first": 2}]),
+    (echo, [1, 2], {"rest": 3}, [1, [2], {"rest": 3}]),
+    (named_like_the_form, [1, 2], {"asked": 3}, [1, 2, 3]),
+):
+    hub.pause_sync(called.module_path)
+    result = called.enqueue(*args, **kwargs)
+    assert not is_routed_by_signature()
+    params = hub.job_sync(result.id).params
+    assert (params["args"], params["kwargs"]) == (args, kwargs), params
+    hub.resume_sync(called.module_path)
+    stored = called.get_result(ended(result).id)
+    assert (stored.args, stored.kwargs, stored.return_value) == (args, kwargs, expected), stored
+"""
+    run(project, PRELUDE + program)
+
+
 def test_cancel_stops_an_async_task(project):
     program = """
 started = threading.Event()
