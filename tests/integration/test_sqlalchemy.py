@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import zhero
@@ -27,8 +27,15 @@ def node() -> Iterator[TestNode]:
 
 
 @pytest.fixture
-def session() -> Iterator[Session]:
-    with Session(create_engine("sqlite://")) as db_session:
+def engine() -> Iterator[Engine]:
+    engine = create_engine("sqlite://")
+    yield engine
+    engine.dispose()
+
+
+@pytest.fixture
+def session(engine: Engine) -> Iterator[Session]:
+    with Session(engine) as db_session:
         db_session.execute(text("CREATE TABLE orders (number INTEGER)"))
         db_session.commit()
         yield db_session
@@ -69,8 +76,8 @@ def test_invalid_arguments_are_rejected_before_the_commit(node: TestNode, sessio
         enqueue_after_commit(session, send)
 
 
-def test_scoped_session_is_supported(node: TestNode) -> None:
-    sessions = scoped_session(sessionmaker(create_engine("sqlite://")))
+def test_scoped_session_is_supported(node: TestNode, engine: Engine) -> None:
+    sessions = scoped_session(sessionmaker(engine))
     enqueue_after_commit(sessions, send, 5)
     sessions.commit()
     assert numbers(node) == [5]

@@ -68,6 +68,11 @@ def make_engine(request, tmp_path):
     return make
 
 
+def connect_in_memory(**options):
+    """Connect to a new in-memory database. Without a pool, closing the connection also closes the database."""
+    return create_engine("sqlite://", poolclass=NullPool, **options).connect()
+
+
 def commit(session, order):
     order(1)
     session.commit()
@@ -192,7 +197,7 @@ def test_jobs_wait_for_the_outer_transaction_of_a_connection(make_engine, in_pro
 
 @pytest.mark.parametrize(("ending", "expected"), [("commit", [1]), ("rollback", [])])
 def test_session_with_two_connections_enqueues_jobs_only_after_both_connections_commit(in_production, ending, expected):
-    with create_engine("sqlite://").connect() as orders, create_engine("sqlite://").connect() as invoices:
+    with connect_in_memory() as orders, connect_in_memory() as invoices:
         Base.metadata.create_all(orders)
         Base.metadata.create_all(invoices)
         with Session(binds={Order: orders, Invoice: invoices}) as session, session.begin():
@@ -210,7 +215,7 @@ def test_session_that_uses_an_engine_enqueues_jobs_on_commit(make_engine, in_pro
 
 
 def test_autocommit_connection_does_not_delay_jobs(in_production):
-    with create_engine("sqlite://", isolation_level="AUTOCOMMIT").connect() as connection:
+    with connect_in_memory(isolation_level="AUTOCOMMIT") as connection:
         Base.metadata.create_all(connection)
         place_order(Session(connection), 1)
     assert in_production() == [1]
@@ -295,7 +300,7 @@ def test_commit_raises_when_an_enqueue_fails(make_engine, in_production, committ
 
 SUITE = """
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.orm import Session
 
 import zhero
@@ -321,7 +326,8 @@ def order(request, mode):
         session.commit()
 
     RAN.clear()
-    with create_engine("sqlite://").connect() as connection, Session(connection, join_transaction_mode=mode) as session:
+    engine = create_engine("sqlite://", poolclass=NullPool)
+    with engine.connect() as connection, Session(connection, join_transaction_mode=mode) as session:
         getattr(connection, request.param)()
         yield order
 
