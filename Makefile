@@ -71,8 +71,9 @@ slow-parallel: $(INSTALLED)
 slow-alone: $(INSTALLED)
 	$(PYTEST) -m "slow and not release and alone"
 
+# The tests of one file share the results of their simulations, and a search for a seed can take many minutes.
 release-parallel: $(INSTALLED)
-	$(PYTEST) $(PARALLEL) -m "release and not alone"
+	$(PYTEST) --numprocesses $(WORKERS) --dist loadfile --timeout 1800 -m "release and not alone"
 
 release-alone: $(INSTALLED)
 	$(PYTEST) -m "release and alone"

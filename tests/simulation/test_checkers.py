@@ -45,7 +45,6 @@ def test_simulation_detects_each_bug_injected_into_the_engine(name: str) -> None
     assert any(is_detected(name, seed) for seed in range(SEEDS_MAX)), f"{SEEDS_MAX} seeds did not detect: {name}"
 
 
-@pytest.mark.timeout(600)  # Any change of the protocol can move the first detecting seed to the end.
 @pytest.mark.parametrize("name", MEMBERSHIP_MUTATIONS)
 def test_simulation_detects_each_bug_injected_into_the_membership_protocol(name: str) -> None:
     seeds = RARE_SEEDS.get(name, range(MEMBERSHIP_SEEDS_MAX, 2 * MEMBERSHIP_SEEDS_MAX))

@@ -133,7 +133,6 @@ def find_violation(seed: int, features: tuple[Feature, ...]) -> str:
     return ""
 
 
-@pytest.mark.timeout(600)  # Any change of the protocol can move the first detecting seed to the end.
 @pytest.mark.parametrize("name", BUGS)
 def test_bug_in_a_feature_is_detected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
