@@ -194,7 +194,7 @@ class Membership:
         messages = frame.messages + self.link.receive(frame, now_ms)
         if self._swim.disputed_deaths or not self._gossip_types.isdisjoint(map(type, messages)):
             self._check_reachability(member.info, frame, now_ms)
-            return self._handle_gossip(member, self._release_gate.screen(member.incarnation, messages), now_ms)
+            return self._handle_gossip(member, self._release_gate.screen_gossip(messages), now_ms)
         self.detector.record_contact(member, now_ms)
         return messages
 

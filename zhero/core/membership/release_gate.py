@@ -37,22 +37,26 @@ class ReleaseGate:
         self._outdated: dict[Incarnation, None] = {}  # the nodes that have been reported, oldest first
 
     def screen(self, sender: Incarnation, messages: list[Message]) -> list[Message]:
-        """Return the messages of one frame that this node may handle, without the updates about outdated nodes."""
-        passed: list[Message] = []
-        for message in messages:
-            if isinstance(message, Hello) and not message.can_fetch_payloads:
-                self._outbox.emit(PeerMisbehaved(sender, f"the client runs {UNSUPPORTED_RELEASE}"))
-                self._outbox.send(sender, Rejected(f"the client runs {UNSUPPORTED_RELEASE}"))
-                return []
-            if isinstance(message, SyncMembers | MemberUpdates) and any(map(_is_live_and_outdated, message.updates)):
-                passed.append(replace(message, updates=self._refuse_outdated(message.updates)))
-            else:
-                passed.append(message)
-        if sender in self._outdated:
-            if any(isinstance(message, SyncMembers) for message in messages):
-                self._outbox.send(sender, Rejected(f"your node runs {UNSUPPORTED_RELEASE}"))
+        """Return the messages from a non-member that this node may handle, which are none if the sender is outdated."""
+        if any(isinstance(message, Hello) and not message.can_fetch_payloads for message in messages):
+            self._outbox.emit(PeerMisbehaved(sender, f"the client runs {UNSUPPORTED_RELEASE}"))
+            self._outbox.send(sender, Rejected(f"the client runs {UNSUPPORTED_RELEASE}"))
             return []
-        return passed
+        passed = self.screen_gossip(messages)
+        if sender not in self._outdated:
+            return passed
+        if any(isinstance(message, SyncMembers) for message in messages):
+            self._outbox.send(sender, Rejected(f"your node runs {UNSUPPORTED_RELEASE}"))
+        return []
+
+    def screen_gossip(self, messages: list[Message]) -> list[Message]:
+        """Return the messages without their updates about outdated nodes. A member itself is never refused."""
+        return [
+            replace(message, updates=self._refuse_outdated(message.updates))
+            if isinstance(message, SyncMembers | MemberUpdates) and any(map(_is_live_and_outdated, message.updates))
+            else message
+            for message in messages
+        ]
 
     def _refuse_outdated(self, updates: list[MemberUpdate]) -> list[MemberUpdate]:
         """Report the live outdated nodes in `updates`, and return the other updates."""

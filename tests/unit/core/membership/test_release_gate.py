@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -66,6 +67,18 @@ def test_member_admits_later_releases(version: str) -> None:
     peer, new = form_cluster("a").peers["a"], update_of("new", version, join_number=0)
     receive(peer, new.member.incarnation, SyncMembers([new], wants_reply=True))
     assert peer.member_names == ["a", "new"]
+
+
+def test_member_is_not_refused_because_of_a_false_message() -> None:
+    cluster = form_cluster("a", "b")
+    cluster.faulty.add("b")
+    a, b = cluster.peers.values()
+    false_update = MemberUpdate(replace(b.engine.me, version="0.1.0"), MemberState.ALIVE, 0, 2)
+    messages: list[Message] = [Hello(can_fetch_payloads=False), SyncMembers([false_update], wants_reply=False)]
+    for frame in (Frame(b.incarnation, None, messages), Frame(b.incarnation, None, messages[1:])):
+        a.do(partial(a.engine.receive, frame))
+    assert not cluster.sent(Rejected)
+    assert a.member_names == ["a", "b"]
 
 
 def test_refused_node_cannot_declare_a_member_dead() -> None:
