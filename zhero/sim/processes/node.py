@@ -37,7 +37,7 @@ from ...core.schema.effects import (
     Start,
 )
 from ...core.schema.entries import Entry
-from ...core.schema.events import DiskFailed, IdentityTaken
+from ...core.schema.events import DiskFailed, IdentityTaken, TakeoverCompleted
 from ...core.schema.ids import JobId, NodeId
 from ...core.schema.journal import DiskFault
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
@@ -529,17 +529,21 @@ class SimNode:
         """Call the engine's `tick` method until the engine has processed all timeouts that are due.
 
         Raises:
-            InvariantViolation: A timeout is still due after three calls.
+            InvariantViolation: A timeout is still due after three calls that completed no takeover.
         """
         deadline_ms: int | None = None
         self._sync_wall_clock()
         # Three calls must be enough. The worst case is a node that restarts alone: it first recovers its own shard,
-        # then the replicas of other shards, and then the jobs that are due.
-        for _ in range(3):
+        # then the replicas of other shards, and then the jobs that are due. Takeovers complete one after
+        # another, and a node can have any number of them, so a call that completes one is not counted.
+        calls_count = 0
+        while calls_count < 3:
             self._run_step("tick", None, self.engine.tick)
             deadline_ms = self.engine.deadline_ms()
             if deadline_ms is None or deadline_ms > self.clock.now_ms() or self.has_exited:
                 return
+            events = [effect.event for effect in self._simulation.trace[-1].effects if isinstance(effect, Emit)]
+            calls_count += not any(isinstance(event, TakeoverCompleted) for event in events)
         raise InvariantViolation(
             f"the engine's next deadline ({deadline_ms}) is still in the past after three calls of `tick`"
         )
