@@ -80,7 +80,9 @@ def split_rolling(cluster):
     roll(cluster, surge=1, unavailable=0, roles=("web", "worker"))
 
 
-@scenario("split-zero", split, without=("send_for_result",), gap_s=60, warnings=(r"^! task missing ",))
+@scenario(
+    "split-zero", split, without=("send_for_result",), gap_s=60, warnings=(r"^! (task missing|queue not served) ",)
+)
 def split_zero(cluster):
     """All workers stop while the web instances keep accepting jobs. New workers start later."""
     cluster.stop(cluster.live("worker"))
