@@ -460,6 +460,7 @@ class Engine:
         slot_pool.slots = count - ahead
         # No prefetching in majority mode: a prefetched job could start after the quorum lease has expired.
         slot_pool.capacity = slot_pool.slots if self._majority.is_enabled else count
+        self._components.named_queues.handle_local_slots()
         if local.has_workers != had_workers:
             self._member_list.clear_matches()
             self._pending_work.cluster = True

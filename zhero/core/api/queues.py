@@ -32,6 +32,12 @@ class NamedQueues:
         self._assignments = assignments
         self._outbox = outbox
         self._reported: set[tuple[str, str]] = set()
+        self._knows_local_slots = False
+
+    def handle_local_slots(self) -> None:
+        """Record that the executor has offered its slots, which may be none."""
+        if not self._knows_local_slots:
+            self._knows_local_slots = self._member_list.has_new_matches = True
 
     def statuses(self, now_ms: int) -> dict[str, QueueStatus]:
         """Return the waiting jobs of this node's shards and the jobs that run here, for each queue that is in use."""
@@ -63,7 +69,8 @@ class NamedQueues:
 
     def report_unserved(self) -> None:
         """Emit `QueueUnserved` for each task whose jobs have begun to wait for a queue that no member serves."""
-        if not self._member_list.local.join_number:  # A node that recovers its journal has offered no slots yet.
+        # A node can recover its journal and found a cluster before its executor has offered any slot.
+        if not (self._member_list.local.join_number and self._knows_local_slots):
             return
         counts = defaultdict[tuple[str, str], int](int)
         for log in self._shards:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
-from tests.support.engine_cluster import ALL, Cluster, T
+from tests.support.engine_cluster import ALL, Cluster, Peer, T
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.events import QueueUnserved
 from zhero.core.schema.messages import AssignJobs, NoWork, ReturnJobs, WindowUpdate
@@ -86,6 +87,19 @@ def test_unserved_queue_is_reported_once_and_runs_when_a_node_serves_it():
     late.define(T, VIDEO)
     assert a.outcomes(jobs) == {"succeeded": 3}
     assert cluster.runs_by_peer(jobs) == {"c": 3}
+
+
+@pytest.mark.parametrize(("slots", "reports_count"), [(0, 1), (1, 0)])
+def test_queue_is_not_reported_until_the_executor_has_offered_its_slots(slots, reports_count):
+    cluster = Cluster()
+    a = cluster.peers["a"] = Peer(cluster, "a", [], cluster.now_ms)
+    a.define(VIDEO)
+    cluster.until(lambda: a.is_owner)
+    a.put("transcode", 3)
+    cluster.run(1_000)
+    assert not a.events_of(QueueUnserved)
+    a.do(partial(a.engine.set_capacity, slots))
+    assert len(a.events_of(QueueUnserved)) == reports_count
 
 
 def test_waiting_jobs_follow_their_task_into_another_queue():
