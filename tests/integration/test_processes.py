@@ -18,7 +18,7 @@ from typing import Any, Self
 import pytest
 
 from tests.support.processes import is_gone
-from tests.support.waiting import until
+from tests.support.waiting import until, until_sync
 from zhero.codec.values import decode, encode
 from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.values import Disposition, Header, Run, RunReport, Status
@@ -503,9 +503,10 @@ def test_creating_process_pools_repeatedly_leaks_no_threads_or_descriptors(modul
     descriptors, threads = len(os.listdir(listed)) if listed.exists() else 0, threading.active_count()
     for _ in range(5):
         asyncio.run(scenario())
-    assert threading.active_count() == threads
+    # A thread that is still ending can be part of either count.
+    until_sync(lambda: threading.active_count() <= threads, "a thread has leaked")
     if descriptors:
-        assert len(os.listdir(listed)) == descriptors
+        until_sync(lambda: len(os.listdir(listed)) <= descriptors, "a descriptor has leaked")
 
 
 # --- the parent dies ----------------------------------------------------------------------------------------------

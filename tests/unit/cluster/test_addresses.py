@@ -284,7 +284,7 @@ def test_probes_of_an_unresponsive_host_time_out_without_leaking_descriptors() -
                 # Once the listener's backlog is full, further connections get no answer.
                 answers = await check_vacant([endpoint] * 20, 0.1)
             assert answers == [False] * 20
-            assert len(os.listdir("/proc/self/fd")) == before
+            assert len(os.listdir("/proc/self/fd")) <= before
 
     asyncio.run(main())
 

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from tests.support.executor import TIMEOUT_S, Function, Harness, nothing, task
-from tests.support.waiting import until
+from tests.support.waiting import until, until_sync
 from zhero.codec.values import decode
 from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.values import SUCCEEDED, Disposition, RunReport, Status
@@ -972,6 +972,7 @@ def test_creating_executors_repeatedly_leaks_no_threads_or_descriptors() -> None
     descriptors, threads = len(os.listdir("/proc/self/fd")) if Path("/proc").exists() else 0, threading.active_count()
     for _ in range(200):
         asyncio.run(scenario())
-    assert threading.active_count() == threads
+    # A thread that is still ending can be part of either count.
+    until_sync(lambda: threading.active_count() <= threads, "a thread has leaked")
     if descriptors:
-        assert len(os.listdir("/proc/self/fd")) == descriptors
+        until_sync(lambda: len(os.listdir("/proc/self/fd")) <= descriptors, "a descriptor has leaked")
