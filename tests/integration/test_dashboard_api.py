@@ -152,3 +152,11 @@ async def test_invalid_query_gets_400_with_a_reason(node: TestNode, endpoint: st
 @pytest.mark.parametrize("payload", [{}, {"task": "double", "queue": "video"}, {"queue": 7}])
 async def test_pause_needs_either_a_task_or_a_queue(node: TestNode, action: str, payload: dict[str, Any]) -> None:
     assert (await post(node, action, 400, **payload))["error"]
+
+
+async def test_minutes_count_the_finished_jobs_of_the_last_hour(node: zhero.Node) -> None:
+    await (await double.enqueue(1)).result()
+    for screen in (await get(node, "overview"), await get(node, "task", name="double")):
+        minutes = screen["minutes"]
+        assert (len(minutes), sum(minutes[:6:2]), sum(minutes)) == (120, 1, 1)
+    assert (await get(node, "overview", minutes="no"))["minutes"] == []

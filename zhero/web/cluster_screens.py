@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 from typing import Any
 
 from ..client import Client
@@ -19,7 +20,9 @@ from .truncation import ROW_MAX_LENGTH, truncate
 
 async def overview(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the data for the overview page: the cluster status and the job counters."""
-    status, stats = await asyncio.gather(hub.status(), fetch_stats(hub, GetStats(task="")))
+    status, stats, minutes = await asyncio.gather(
+        hub.status(), fetch_stats(hub, GetStats(task="")), fetch_minutes(hub, query)
+    )
     return {
         "cluster": _cluster_name(hub),
         "queues": dict(status.queues),
@@ -34,7 +37,7 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
         "unserved_queues": [name for name, queue in status.named_queues.items() if queue.is_unserved],
         "members": _members(status),
         "totals": stats.totals,
-        "minutes": stats.minutes,
+        "minutes": minutes,
     }
 
 
@@ -72,6 +75,15 @@ async def fetch_stats(hub: Hub, call: GetStats) -> Stats:
     if not isinstance(answer, Stats):
         raise Bug("unexpected reply type for a statistics query")
     return answer
+
+
+async def fetch_minutes(hub: Hub, query: Query, task: str | None = None) -> list[int]:
+    """Return `[succeeded, failed, succeeded, ...]` for each minute of the last hour, the current minute first."""
+    # The page draws its charts from the timeline. It polls too often to make every member flush its history each time.
+    if query.get("minutes") == "no":
+        return []
+    timeline = await hub.timeline(task, since=timedelta(minutes=59))
+    return [count for point in reversed(timeline.total) for count in (point.succeeded, point.failed)]
 
 
 async def schedules(hub: Hub, query: Query) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from ..hub import Hub
 from ..tasks.internals import internals
 from ..tasks.task import Task
 from ..views.internal_tasks import is_internal_task
-from .cluster_screens import fetch_stats
+from .cluster_screens import fetch_minutes, fetch_stats
 from .messages import Query
 from .truncation import ROW_MAX_LENGTH, truncate
 
@@ -111,7 +111,7 @@ async def task(hub: Hub, query: Query) -> dict[str, Any]:
         "members": [{"name": item.name, "runs": _run_count(stats, item.name, name)} for item in defining_members],
         "counts": stats.tasks.get(name, {}),
         "waiting": _waiting_count(stats, name),
-        "minutes": stats.minutes,
+        "minutes": await fetch_minutes(hub, query, name),
         "spans": [*zip([*DURATION_BUCKETS_MS, None], histogram[1:], strict=False)],
         **_duration_summary(histogram),
         "pauses": [truncate(item, ROW_MAX_LENGTH) for item in status.pauses if item.name == name],

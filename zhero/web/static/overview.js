@@ -46,7 +46,7 @@ const loadCell = (member) => usageBar(member.busy, member.slots, "Assigned jobs 
 const problemBadge = (member) => (member.lagging ? badge("suspect", "lagging") : member.fenced ? badge("dead", "no majority") : null);
 
 export const overview = {
-  load: (route) => Promise.all([get("overview"), loadTimeline(route)]),
+  load: (route) => Promise.all([get("overview", { minutes: "no" }), loadTimeline(route)]),
   draw([data, timeline], route) {
     const throughput = updateThroughput(data);
     const active = data.members.filter((member) => member.standing === "alive" || member.standing === "suspect");

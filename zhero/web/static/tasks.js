@@ -30,7 +30,7 @@ function readArguments(form) {
 
 // Show one field per parameter, or a text area if the dashboard's process does not have the task's definition.
 async function openEnqueueDialog(name) {
-  const { params, description } = await get("task", { name });
+  const { params, description } = await get("task", { name, minutes: "no" });
   const fields = params?.map((param) =>
     field(`param:${param.name}`, param.name, param.hint, { placeholder: param.default ?? "", required: param.default === null }));
   const textArea = h("label", { class: "field" }, h("span", {}, "Arguments", h("small", {}, "one per line, such as to=ann@example.com")),
@@ -107,7 +107,7 @@ function durationHistogram(buckets) {
 }
 
 export const task = {
-  load: (route) => Promise.all([get("task", { name: route.query.name ?? "" }), loadTimeline(route, route.query.name)]),
+  load: (route) => Promise.all([get("task", { name: route.query.name ?? "", minutes: "no" }), loadTimeline(route, route.query.name)]),
   draw([data, timeline], route) {
     const { name } = data;
     const { summary } = timeline;
