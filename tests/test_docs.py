@@ -16,8 +16,7 @@ import pytest
 
 import zhero
 from zhero.core.limits import PROFILES, Limits
-from zhero.settings.fields import VALIDATORS
-from zhero.settings.resolve import resolve
+from zhero.settings.resolve import SETTINGS, resolve
 from zhero.tasks import options
 from zhero.tasks.task import Task
 
@@ -158,9 +157,9 @@ def test_tasks_page_lists_every_option_with_its_default() -> None:
 
 def test_settings_page_lists_every_setting_with_its_default() -> None:
     documented = table_of("settings.md", "setting")
-    assert sorted(documented) == sorted(VALIDATORS)
+    assert sorted(documented) == sorted(SETTINGS)
     settings = resolve()
-    for name in VALIDATORS:
+    for name in SETTINGS:
         default = getattr(settings, name)
         if settings.origins[name] == "default" and default and name not in ("name", "cluster"):
             assert documented[name] == (f"{default:g}" if isinstance(default, float) else str(default)), name

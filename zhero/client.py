@@ -23,6 +23,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Hashable, Iterable
 from dataclasses import field, replace
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -66,7 +67,7 @@ from .core.schema.requests import (
     Welcome,
 )
 from .core.schema.values import JobInfo
-from .errors import NotReached, NotRunning, ParamsInvalid
+from .errors import ConfigError, NotReached, NotRunning, ParamsInvalid
 from .hub import Hub
 from .runtime.batching import EnqueueBatch, Waiter, batch_key, fail_waiter, has_owner_options
 from .runtime.blocking import result_of, running_loop
@@ -76,6 +77,7 @@ from .runtime.mailbox import Mailbox, ThreadCall
 from .runtime.network.connection import HELLO, ClientConnection
 from .settings import resolve as settings
 from .settings.resolve import Settings
+from .settings.units import parse_duration
 from .tasks.job import require_no_event_loop
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .views.log import sanitize_untrusted
@@ -239,7 +241,7 @@ class Client(Hub):
         self,
         cluster: str | None = None,
         join: str | list[str] | None = None,
-        timeout: float = 5.0,
+        timeout: float | timedelta = 5.0,
         *,
         runtime_dir: str | Path | None = None,
         secret: str | list[str] | None = None,
@@ -251,17 +253,10 @@ class Client(Hub):
     ) -> None:
         super().__init__()
         self.around = enqueue_middleware(parse_hub_middleware(middleware))
-        resolved = settings.resolve(
-            cluster=cluster,
-            join=join,
-            runtime_dir=runtime_dir,
-            secret=secret,
-            secret_file=secret_file,
-            insecure=insecure,
-            key_file=key_file,
-            allow=allow,
-        )
-        self._set_up(resolved, timeout)
+        timeout_s = parse_duration(timeout)
+        if timeout_s is None:
+            raise ConfigError(f"timeout = {timeout!r}: must be a number of seconds or a timedelta")
+        self._set_up(settings.resolve_parameters(locals()), timeout_s)
 
     def _set_up(self, resolved: Settings, timeout_s: float) -> None:
         self.settings = resolved

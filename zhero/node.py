@@ -95,7 +95,8 @@ class Node(Hub):
     be restarted.
 
     Arguments that are None are read from the environment or the project's configuration, or else have the defaults
-    given below. Durations are in seconds.
+    given below. A duration is a number of seconds, a `timedelta` or a text such as "10m". A size is a number of bytes
+    or a text such as "256MiB".
 
     Example:
         ```python
@@ -188,22 +189,22 @@ class Node(Hub):
         workers: int | None = None,
         queues: Mapping[str, int] | str | None = None,
         backups: int | None = None,
-        accept_timeout: float | None = None,
-        drain_timeout: float | None = None,
-        solo_after: float | None = None,
-        stuck_after: float | None = None,
+        accept_timeout: float | timedelta | str | None = None,
+        drain_timeout: float | timedelta | str | None = None,
+        solo_after: float | timedelta | str | None = None,
+        stuck_after: float | timedelta | str | None = None,
         partition: str | None = None,
         quorum: int | None = None,
         max_running: int | None = None,
         max_jobs: int | None = None,
-        max_bytes: int | None = None,
-        max_payload: int | None = None,
-        crash_delay: float | None = None,
-        id_ttl: float | None = None,
+        max_bytes: int | str | None = None,
+        max_payload: int | str | None = None,
+        crash_delay: float | timedelta | str | None = None,
+        id_ttl: float | timedelta | str | None = None,
         data_dir: str | Path | None = None,
         durability: str | None = None,
         durable_disk: bool | None = None,
-        history: bool | float | timedelta | None = None,
+        history: bool | float | timedelta | str | None = None,
         history_bytes: int | str | None = None,
         runtime_dir: str | Path | None = None,
         secret: str | Iterable[str] | None = None,
@@ -218,42 +219,7 @@ class Node(Hub):
             os.register_at_fork(after_in_child=self.renew_ids)
         self._middleware = parse_hub_middleware(middleware)
         self.around = enqueue_middleware(self._middleware)
-        self.settings = settings.resolve(
-            name=name,
-            bind=bind,
-            port_count=port_count,
-            join=join if join is None or isinstance(join, str) else list(join),
-            advertise=advertise,
-            zone=zone,
-            profile=profile,
-            cluster=cluster,
-            workers=workers,
-            queues=queues,
-            backups=backups,
-            accept_timeout=accept_timeout,
-            drain_timeout=drain_timeout,
-            solo_after=solo_after,
-            stuck_after=stuck_after,
-            partition=partition,
-            quorum=quorum,
-            max_running=max_running,
-            max_jobs=max_jobs,
-            max_bytes=max_bytes,
-            max_payload=max_payload,
-            crash_delay=crash_delay,
-            id_ttl=id_ttl,
-            data_dir=data_dir,
-            durability=durability,
-            durable_disk=durable_disk,
-            history=history,
-            history_bytes=history_bytes,
-            runtime_dir=runtime_dir,
-            secret=secret if secret is None or isinstance(secret, str) else list(secret),
-            secret_file=secret_file,
-            insecure=insecure,
-            key_file=key_file,
-            allow=allow if allow is None or isinstance(allow, str) else list(allow),
-        )
+        self.settings = settings.resolve_parameters(locals())
         for queue in self.settings.queues.keys() - {OTHER_QUEUES}:
             parse_queue(queue)  # This warns about a built-in name.
         self.name = self.settings.name

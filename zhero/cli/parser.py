@@ -20,7 +20,7 @@ from typing import Any, NoReturn, cast
 from ..cluster.directory import PORT_MAX
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
 from ..core.schema.search import STATES_BY_STAGE
-from ..settings.fields import parse_number
+from ..settings.units import number_or_text, parse_duration
 from ..views.log import printable
 from ..views.redaction import redact_keys
 
@@ -165,7 +165,7 @@ def build_parser(version: str) -> Parser:
 
     top = add("top", "show live cluster activity until Ctrl-C", "zhero top --every 5")
     top.add_argument(
-        "--every", type=_parse_refresh_interval, default=1.0, metavar="SECONDS", help="refresh interval; default: 1"
+        "--every", type=_parse_refresh_interval, default=1.0, metavar="DURATION", help="refresh interval; default: 1s"
     )
     top.add_argument("--json", action="store_true", help="print one line of JSON for each refresh")
     _add_connection_options(top)
@@ -331,7 +331,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument("--profile", metavar="NAME", help="timing of failure detection: fast, lan (the default) or wan")
     run.add_argument(
         "--workers",
-        type=parse_number,
+        type=number_or_text,
         metavar="COUNT",
         help="number of jobs that this node runs at once; with 0, only other nodes run jobs",
     )
@@ -357,8 +357,8 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     )
     run.add_argument(
         "--drain-timeout",
-        type=parse_number,
-        metavar="SECONDS",
+        type=number_or_text,
+        metavar="DURATION",
         help="how long running jobs may take to finish when the node shuts down",
     )
     _add_security_options(run, "disable authentication and encryption; use only in a fully trusted network")
@@ -380,7 +380,7 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
         "--priority", type=int, metavar="N", help="priority from -100 to 100; jobs with a higher priority run first"
     )
     when = enqueue.add_mutually_exclusive_group()
-    when.add_argument("--in", dest="run_in", type=float, metavar="SECONDS", help="delay the job by this many seconds")
+    when.add_argument("--in", dest="run_in", type=_parse_delay, metavar="DURATION", help="delay, such as 90s or 2d")
     when.add_argument(
         "--at",
         dest="run_at",
@@ -477,7 +477,7 @@ def _add_generate(generate: argparse.ArgumentParser) -> None:
         type=_parse_frequency,
         default=0,
         metavar="MS",
-        help="run the task periodically at this interval, in milliseconds",
+        help="run the task periodically at this interval, in milliseconds or with a unit such as 10m",
     )
     generate.add_argument("--dir", type=Path, default=Path("tasks"), metavar="DIR", help="tasks folder; default: tasks")
 
@@ -507,22 +507,22 @@ def _parse_address(text: str) -> tuple[str, int]:
 
 
 def _parse_refresh_interval(text: str) -> float:
-    try:
-        interval_s = float(text)
-    except ValueError:
-        interval_s = 0
+    interval_s = parse_duration(number_or_text(text)) or 0
     if not REFRESH_MIN_S <= interval_s <= REFRESH_MAX_S:
         raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds from {REFRESH_MIN_S} to {REFRESH_MAX_S}")
     return interval_s
 
 
-def _parse_duration(text: str) -> float:
-    """Parse a duration such as "90s" or "2d", and return it in seconds."""
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)([smhd]?)", text)
-    duration_s = float(match[1]) * {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}[match[2]] if match else 0.0
-    if not 0 < duration_s * 1000 <= DURATION_MAX_MS:
+def _parse_duration(text: str, *, is_checked: bool = True) -> float:
+    """Return a duration in seconds. With `is_checked`, it must be positive and at most ten years."""
+    duration_s = parse_duration(number_or_text(text))
+    if duration_s is None or (is_checked and not 0 < duration_s * 1000 <= DURATION_MAX_MS):
         raise argparse.ArgumentTypeError(f"{text!r} is not a duration such as 90s, 10m, 1h or 2d")
     return duration_s
+
+
+def _parse_delay(text: str) -> float:
+    return _parse_duration(text, is_checked=False)  # The enqueue call checks the range.
 
 
 def _parse_param(text: str) -> tuple[str, str]:
@@ -568,7 +568,7 @@ def _parse_duration_or_time(text: str) -> timedelta | datetime:
 
 def _parse_frequency(text: str) -> int:
     try:
-        frequency_ms = int(text)
+        frequency_ms = round(_parse_duration(text) * 1000) if text[-1:].isalpha() else int(text)
     except ValueError:
         raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of milliseconds") from None
     if frequency_ms and frequency_ms < FREQUENCY_MIN_MS:

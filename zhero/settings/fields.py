@@ -1,28 +1,22 @@
-"""Validation of individual settings.
-
-Each setting has a *validator*: a function that takes the setting's name, its raw value and a base directory for
-relative paths. It returns the normalized value, or raises `InvalidSetting`. Environment variables are strings, so
-`ENV_PARSERS` first converts them to numbers, booleans and lists.
-"""
+"""The kinds of settings, such as a path or a duration. The class `Settings` gives each setting its kind."""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable
-from datetime import timedelta
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import UnionType
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from ..cluster.addresses import is_ip
 from ..cluster.directory import ANY_HOST, PORT_MAX, parse_endpoint
 from ..cluster.identity import PUBLIC_PREFIX
 from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, unmet_requirement
-from ..core.limits import BOUNDS, CLUSTER_PATTERN, NAME_MAX_LENGTH, PROFILES
+from ..core.limits import CLUSTER_PATTERN, NAME_MAX_LENGTH
 from ..core.schema.queues import QUEUES_MAX_COUNT
 from .queues import parse_queues
-from .sizes import parse_size
+from .units import number_or_text, parse_duration, parse_integer, parse_size
 
 AUTO, NO_DATA = "auto", "none"
 """The special values of the `data_dir` setting.
@@ -31,16 +25,11 @@ AUTO, NO_DATA = "auto", "none"
 """
 JOURNAL_ROOT = ".zhero"
 """The folder in a project that holds the journals of its nodes, with one subfolder for each cluster."""
-PARTITIONS = ("available", "majority")
-DURABILITIES = ("memory", "process", "power")
 JOIN_MAX_COUNT = 100
-HISTORY_S = 7 * 24 * 3600.0
-"""The default retention period of the job history."""
-STUCK_AFTER_BOUNDS_S = (2, 24 * 3600)
-"""The minimum and maximum of the setting `stuck_after`, in seconds.
 
-The minimum ensures that a node is not declared dead when its event loop is blocked only briefly.
-"""
+_STRING = {"type": "string"}
+_STRINGS = {"anyOf": [_STRING, {"type": "array", "items": _STRING}]}
+_FLAGS = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 
 
 class InvalidSetting(Exception):
@@ -50,34 +39,84 @@ class InvalidSetting(Exception):
     """
 
 
-def _label(name: str, raw: object, base: Path) -> str:
+class Kind(NamedTuple):
+    """The values that a setting accepts.
+
+    Attributes:
+        parse: Takes a raw value and the base directory for relative paths. Returns the normalized value, or raises
+            `InvalidSetting`.
+        schema: The JSON schema of the raw value.
+        from_text: Converts the text of an environment variable to a raw value.
+    """
+
+    parse: Callable[[object, Path], object]
+    schema: Mapping[str, Any] = _STRING
+    from_text: Callable[[str], object] = str
+
+
+def integer(minimum: int, maximum: int) -> Kind:
+    return _number(parse_integer, int, minimum, maximum, "integer", "a whole number from {} to {}")
+
+
+def duration(minimum_s: float, maximum_s: float) -> Kind:
+    expected = 'a number of seconds from {} to {}, or a duration such as "10m" in that range'
+    return _number(parse_duration, float, minimum_s, maximum_s, ["number", "string"], expected)
+
+
+def size(minimum_bytes: int, maximum_bytes: int) -> Kind:
+    expected = 'a size such as "256MiB" or a whole number from {} to {} bytes'
+    return _number(parse_size, int, minimum_bytes, maximum_bytes, ["integer", "string"], expected)
+
+
+def _number(
+    read: Callable[[object], float | None], result: type, minimum: float, maximum: float, types: object, expected: str
+) -> Kind:
+    def parse(raw: object, base: Path) -> object:
+        number = read(raw)
+        if number is not None and minimum <= number <= maximum:
+            return result(number)
+        raise InvalidSetting(expected.format(minimum, maximum))
+
+    return Kind(parse, {"type": types, "minimum": minimum, "maximum": maximum}, number_or_text)
+
+
+def flag_or(kind: Kind, if_true: float) -> Kind:
+    """Extend a numeric kind with the values true, which means `if_true`, and false, which means 0."""
+
+    def parse(raw: object, base: Path) -> object:
+        if isinstance(raw, bool):
+            raw = if_true if raw else 0
+        try:
+            return kind.parse(raw, base)
+        except InvalidSetting as error:
+            raise InvalidSetting(f"true, false, or {error}") from None
+
+    schema = {**kind.schema, "type": [*kind.schema["type"], "boolean"]}
+    return Kind(parse, schema, lambda text: _FLAGS.get(text.lower(), kind.from_text(text)))
+
+
+def choice(*choices: str) -> Kind:
+    def parse(raw: object, base: Path) -> object:
+        if raw in choices:
+            return raw
+        raise InvalidSetting(f"one of {', '.join(choices)}")
+
+    return Kind(parse, {**_STRING, "enum": [*choices]})
+
+
+def _label(raw: object, base: Path) -> str:
     if isinstance(raw, str) and raw.isprintable() and raw == raw.strip() and 0 < len(raw) <= NAME_MAX_LENGTH:
         return raw
     raise InvalidSetting(f"a string of 1 to {NAME_MAX_LENGTH} printable characters, without leading or trailing spaces")
 
 
-def _cluster(name: str, raw: object, base: Path) -> str:
+def _cluster(raw: object, base: Path) -> str:
     if isinstance(raw, str) and re.fullmatch(CLUSTER_PATTERN, raw):
         return raw
     raise InvalidSetting(f"1 to {NAME_MAX_LENGTH} characters from A-Z a-z 0-9 . _ -, starting with a letter or digit")
 
 
-def _integer(name: str, raw: object, base: Path) -> int:
-    minimum, maximum = BOUNDS[name]
-    if isinstance(raw, int) and not isinstance(raw, bool) and minimum <= raw <= maximum:
-        return raw
-    raise InvalidSetting(f"a whole number from {minimum} to {maximum}")
-
-
-def _seconds(name: str, raw: object, base: Path) -> float:
-    minimum, maximum = BOUNDS.get(name, STUCK_AFTER_BOUNDS_S)
-    seconds = raw.total_seconds() if isinstance(raw, timedelta) else raw
-    if isinstance(seconds, int | float) and not isinstance(seconds, bool) and minimum <= seconds <= maximum:
-        return float(seconds)
-    raise InvalidSetting(f"a number of seconds from {minimum} to {maximum}")
-
-
-def _queues(name: str, raw: object, base: Path) -> dict[str, int]:
+def _queues(raw: object, base: Path) -> dict[str, int]:
     queues = parse_queues(raw)
     if queues is None:
         raise InvalidSetting(
@@ -86,69 +125,35 @@ def _queues(name: str, raw: object, base: Path) -> dict[str, int]:
     return queues
 
 
-def _history(name: str, raw: object, base: Path) -> float:
-    if isinstance(raw, bool):
-        return HISTORY_S if raw else 0.0
-    try:
-        return _seconds(name, raw, base)
-    except InvalidSetting as error:
-        raise InvalidSetting(f"true, false, or {error}") from None
-
-
-def _size(name: str, raw: object, base: Path) -> int:
-    (minimum, maximum), size = BOUNDS[name], parse_size(raw)
-    if size is not None and minimum <= size <= maximum:
-        return size
-    raise InvalidSetting(f'a size such as "256MiB", or a number of bytes, from {minimum} to {maximum}')
-
-
-def _flag(name: str, raw: object, base: Path) -> bool:
+def _flag(raw: object, base: Path) -> bool:
     if isinstance(raw, bool):
         return raw
     raise InvalidSetting("true or false")
 
 
-def _bind(name: str, raw: object, base: Path) -> str:
+def _bind(raw: object, base: Path) -> str:
     host, _ = (isinstance(raw, str) and parse_endpoint(raw)) or ("", 0)
     if isinstance(raw, str) and (host in ("*", "localhost") or is_ip(host)):
         return raw
     raise InvalidSetting("an address of this host, such as tcp://127.0.0.1:7040 (port 0 picks a free port)")
 
 
-def _advertise(name: str, raw: object, base: Path) -> str:
+def _advertise(raw: object, base: Path) -> str:
     host, port = (isinstance(raw, str) and parse_endpoint(raw)) or ("", 0)
     if isinstance(raw, str) and host and host not in ANY_HOST and port < PORT_MAX:
         return raw
     raise InvalidSetting("an address at which peers can reach this node, such as tcp://203.0.113.5:7040")
 
 
-def _profile(name: str, raw: object, base: Path) -> str:
-    if isinstance(raw, str) and raw in PROFILES:
-        return raw
-    raise InvalidSetting(f"one of {', '.join(PROFILES)}")
-
-
-def _partition(name: str, raw: object, base: Path) -> str:
-    if isinstance(raw, str) and raw in PARTITIONS:
-        return raw
-    raise InvalidSetting(f"one of {', '.join(PARTITIONS)}")
-
-
-def _data_dir(name: str, raw: object, base: Path) -> Path | None:
+def _data_dir(raw: object, base: Path) -> Path | None:
     if raw == AUTO:
         return Path(JOURNAL_ROOT)  # `resolve` completes the path.
     if raw == NO_DATA:
         return None
-    return _path(name, raw, base)
+    return _path(raw, base)
 
 
-def _durability(name: str, raw: object, base: Path) -> str:
-    if isinstance(raw, str) and raw in DURABILITIES:
-        return raw
-    raise InvalidSetting(f"one of {', '.join(DURABILITIES)}")
-
-
-def _secret(name: str, raw: object, base: Path) -> Secret:
+def _secret(raw: object, base: Path) -> Secret:
     if isinstance(raw, Secret):
         return raw
     items = _as_list(raw, str)
@@ -161,21 +166,21 @@ def _secret(name: str, raw: object, base: Path) -> Secret:
     return Secret(tuple(items))
 
 
-def _endpoints(name: str, raw: object, base: Path) -> tuple[str, ...]:
+def _endpoints(raw: object, base: Path) -> tuple[str, ...]:
     items = _as_list(raw, str)
     if items is None or len(items) > JOIN_MAX_COUNT or not all(_is_reachable(item) for item in items):
         raise InvalidSetting(f"at most {JOIN_MAX_COUNT} endpoints such as tcp://10.0.0.7:7040")
     return tuple(items)
 
 
-def _allow(name: str, raw: object, base: Path) -> tuple[str, ...]:
+def _allow(raw: object, base: Path) -> tuple[str, ...]:
     items = _as_list(raw, str)
     if not items or not all(item.strip() for item in items):
         raise InvalidSetting("public keys from `zhero keygen --node`, or files with one key per line")
-    return tuple(item if item.startswith(PUBLIC_PREFIX) else str(_path(name, item, base)) for item in items)
+    return tuple(item if item.startswith(PUBLIC_PREFIX) else str(_path(item, base)) for item in items)
 
 
-def _path(name: str, raw: object, base: Path) -> Path:
+def _path(raw: object, base: Path) -> Path:
     if isinstance(raw, str | Path) and str(raw):
         try:
             return base / Path(raw).expanduser()
@@ -184,16 +189,18 @@ def _path(name: str, raw: object, base: Path) -> Path:
     raise InvalidSetting("a path")
 
 
-def _paths(name: str, raw: object, base: Path) -> tuple[Path, ...]:
+def _paths(raw: object, base: Path) -> tuple[Path, ...]:
     items = _as_list(raw, str | Path)
     if items is None:
         raise InvalidSetting("a path, or a list of paths")
-    return tuple(_path(name, item, base) for item in items)
+    return tuple(_path(item, base) for item in items)
 
 
 def _as_list(raw: object, item_type: type[Any] | UnionType) -> list[Any] | None:
-    """Convert a list, a tuple or a single value to a list. Return None if any item is not an `item_type`."""
-    items = [*cast("Iterable[object]", raw)] if isinstance(raw, list | tuple) else [raw]
+    """Convert an iterable or a single value to a list. Return None if any item is not an `item_type`."""
+    items: list[object] = [raw]
+    if isinstance(raw, Iterable) and not isinstance(raw, str | Mapping):
+        items = [*cast("Iterable[object]", raw)]
     return items if all(isinstance(item, item_type) for item in items) else None
 
 
@@ -202,96 +209,21 @@ def _is_reachable(endpoint: str) -> bool:
     return address is not None and address[0] != "*" and address[1] > 0
 
 
-# --- environment variables --------------------------------------------------------------------------------------------
-
-
-def is_service_link(variable: str, text: str) -> bool:
-    """Return whether Kubernetes set this environment variable to describe a service, so that it is not a zhero setting.
-
-    For example, a Kubernetes service named `zhero` adds the variable `ZHERO_SERVICE_HOST` to every container in its
-    namespace.
-    """
-    if re.search(r"_SERVICE_(HOST|PORT(_\w+)?)$|_PORT_[0-9]+_(TCP|UDP|SCTP)(_(ADDR|PORT|PROTO))?$", variable):
-        return True
-    return variable.endswith("_PORT") and "://" in text  # A person would set a bare port number.
-
-
-def parse_number(text: str) -> object:
-    """Parse a text as an int or a float.
-
-    Any other text is returned unchanged, so that the validator can reject it with an error that names the setting.
-    """
-    for number_type in (int, float):
-        try:
-            return number_type(text)
-        except ValueError:
-            pass
-    return text
-
-
-def _parse_flag(text: str) -> object:
-    return {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}.get(text.lower(), text)
-
-
-def _split_commas(text: str) -> object:
+def _split_commas(text: str) -> list[str]:
     return [part.strip() for part in text.split(",")]
 
 
-def _split_paths(text: str) -> object:
-    return text.split(os.pathsep)
-
-
-VALIDATORS: dict[str, Callable[[str, object, Path], object]] = {
-    "name": _label,
-    "tasks": _paths,
-    "bind": _bind,
-    "port_count": _integer,
-    "cluster": _cluster,
-    "workers": _integer,
-    "queues": _queues,
-    "backups": _integer,
-    "accept_timeout": _seconds,
-    "join": _endpoints,
-    "advertise": _advertise,
-    "zone": _label,
-    "profile": _profile,
-    "solo_after": _seconds,
-    "stuck_after": _seconds,
-    "partition": _partition,
-    "quorum": _integer,
-    "drain_timeout": _seconds,
-    "max_running": _integer,
-    "max_jobs": _integer,
-    "max_bytes": _integer,
-    "max_payload": _integer,
-    "crash_delay": _seconds,
-    "id_ttl": _seconds,
-    "data_dir": _data_dir,
-    "durability": _durability,
-    "durable_disk": _flag,
-    "history": _history,
-    "history_bytes": _size,
-    "runtime_dir": _path,
-    "secret": _secret,
-    "secret_file": _path,
-    "insecure": _flag,
-    "key_file": _path,
-    "allow": _allow,
-}
-"""The validator of each setting, in display order."""
-
-ENV_PARSERS: dict[Callable[[str, object, Path], object], Callable[[str], object]] = {
-    _paths: _split_paths,
-    _integer: parse_number,
-    _seconds: parse_number,
-    _size: parse_number,
-    _history: lambda text: flag if isinstance(flag := _parse_flag(text), bool) else parse_number(text),
-    _endpoints: _split_commas,
-    _secret: _split_commas,
-    _allow: _split_commas,
-    _flag: _parse_flag,
-}
-"""Maps a validator to the function that parses an environment variable's text before that validator runs.
-
-A validator that is not listed here receives the text unchanged.
-"""
+LABEL = Kind(_label)
+CLUSTER = Kind(_cluster, {**_STRING, "pattern": f"^{CLUSTER_PATTERN}$"})
+FLAG = Kind(_flag, {"type": "boolean"}, lambda text: _FLAGS.get(text.lower(), text))
+QUEUES = Kind(
+    _queues, {"anyOf": [_STRING, {"type": "object", "additionalProperties": {"type": "integer", "minimum": 1}}]}
+)
+BIND = Kind(_bind)
+ADVERTISE = Kind(_advertise)
+ENDPOINTS = Kind(_endpoints, _STRINGS, _split_commas)
+SECRET = Kind(_secret, _STRINGS, _split_commas)
+PUBLIC_KEYS = Kind(_allow, _STRINGS, _split_commas)
+PATH = Kind(_path)
+PATHS = Kind(_paths, _STRINGS, lambda text: text.split(os.pathsep))
+DATA_DIR = Kind(_data_dir)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, cast
 
-from ..core.limits import BOUNDS
 from ..core.schema.queues import ANY_QUEUE, QUEUES_MAX_COUNT, is_queue_name
 
+WORKERS_MAX = 10_000
+"""The upper bound of the setting `workers`, and of the sum of `queues`."""
 OTHER_QUEUES = "*"
 """The name that stands for all queues that the setting does not list."""
 
@@ -26,7 +27,7 @@ def parse_queues(raw: object) -> dict[str, int] | None:
         return None
     are_names = all(isinstance(name, str) and (name == OTHER_QUEUES or is_queue_name(name)) for name in queues)
     are_counts = all(type(count) is int and count > 0 for count in queues.values())
-    return queues if are_names and are_counts and sum(queues.values()) <= BOUNDS["workers"][1] else None
+    return queues if are_names and are_counts and sum(queues.values()) <= WORKERS_MAX else None
 
 
 def _parse_count(text: str) -> int | None:

@@ -13,13 +13,15 @@ too, so that a misspelled setting cannot silently fall back to its default.
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import os
+import re
 import socket
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import field, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from ..cluster.addresses import is_loopback
 from ..cluster.cluster import Cluster
@@ -30,10 +32,15 @@ from ..cluster.secrets import Secret, read_secret_file
 from ..cluster.text_files import decode_text
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import (
+    BACKUPS_MAX,
     JOIN_TIMEOUT_MS,
+    MEMBERS_MAX_COUNT,
     MIB,
     NAME_MAX_LENGTH,
+    PAYLOAD_MAX_BYTES,
     PORT_COUNT,
+    PROFILES,
+    RUNNING_MAX_COUNT,
     SOLO_AFTER_MS,
     STUCK_AFTER_MS,
     SUCCESSOR_WAIT_MS,
@@ -42,8 +49,10 @@ from ..core.limits import (
 from ..diagnostics.spelling import closest_match
 from ..errors import ConfigError
 from ..views.redaction import redact_keys
-from .fields import ENV_PARSERS, HISTORY_S, JOURNAL_ROOT, VALIDATORS, InvalidSetting, is_service_link
+from . import fields
+from .fields import JOURNAL_ROOT, InvalidSetting, Kind
 from .process_kind import id_of_test_run, is_gunicorn, is_reloader, is_test
+from .queues import WORKERS_MAX
 
 PREFIX = "ZHERO_"
 SECURITY_SETTINGS = ("secret", "secret_file", "insecure", "key_file")
@@ -64,6 +73,19 @@ DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "dura
 
 These settings would connect the tests to the cluster or the journal of the real application.
 """
+_HOUR_S, _DAY_S, _TIB = 3600, 24 * 3600, 1024 * 1024 * MIB
+_HISTORY_S = 7.0 * _DAY_S
+_ENGINE = Limits()  # the engine's defaults
+
+
+class Setting(NamedTuple):
+    kind: Kind
+    default: object
+
+
+def _setting(kind: Kind, default: object = None) -> Any:
+    """Declare a field of `Settings` as a setting, which an argument, the environment and the project file can set."""
+    return field(metadata={"setting": Setting(kind, default)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,10 +132,10 @@ class Settings:
         durability: The kind of failure that an accepted job survives. With "process", the job survives a crash of the
             process. With "power", it also survives a power loss. With "memory", only its replicas protect it.
         durable_disk: Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the
-            leader and as backups. The default is true for a node that has a journal and no `join` setting.
+            owner and as backups. The default is true for a node that has a journal and no `join` setting.
         history: The time in seconds for which finished jobs stay in the history file. With 0 or false, the node keeps
             them only in memory, for their `result_ttl`.
-        history_bytes: The size limit of the history file, in bytes or as a text such as "256MiB".
+        history_bytes: The size limit of the history file, in bytes.
         runtime_dir: The directory through which nodes on one host discover each other. The default is private to the
             user.
         secret: The shared secret that peers and clients must have. If several are given, the node listens with the
@@ -132,47 +154,49 @@ class Settings:
         origins: The source of each setting's value, by setting name.
     """
 
-    name: str
-    tasks: tuple[Path, ...] | None
-    bind: str
-    port_count: int
-    cluster: str
-    workers: int
-    queues: Mapping[str, int] = field(hash=False)
-    backups: int
-    accept_timeout: float
-    join: tuple[str, ...]
-    advertise: str | None
-    zone: str | None
-    profile: str
-    solo_after: float
-    stuck_after: float
-    partition: str
-    quorum: int
-    drain_timeout: float
-    max_running: int
-    max_jobs: int
-    max_bytes: int
-    max_payload: int
-    crash_delay: float
-    id_ttl: float
-    data_dir: Path | None
-    durability: str
-    durable_disk: bool
-    history: float
-    history_bytes: int
-    runtime_dir: Path | None
-    secret: Secret | None
-    secret_file: Path | None
-    insecure: bool
-    key_file: Path | None
-    allow: tuple[str, ...]
     identity: Identity | None
     uses_journal_slot: bool
     is_journal_optional: bool
     project: Project = field(repr=False)
     title: str | None = field(repr=False)
     origins: Mapping[str, str] = field(repr=False, compare=False)
+
+    name: str = _setting(fields.LABEL)
+    tasks: tuple[Path, ...] | None = _setting(fields.PATHS)
+    bind: str = _setting(fields.BIND, "tcp://127.0.0.1:0")
+    port_count: int = _setting(fields.integer(2, 2_000), PORT_COUNT)
+    cluster: str = _setting(fields.CLUSTER)
+    workers: int = _setting(fields.integer(0, WORKERS_MAX), 8)
+    queues: Mapping[str, int] = _setting(fields.QUEUES, {})
+    backups: int = _setting(fields.integer(0, BACKUPS_MAX), _ENGINE.backups)
+    accept_timeout: float = _setting(fields.duration(0.1, _HOUR_S), _ENGINE.accept_timeout_ms / 1000)
+    join: tuple[str, ...] = _setting(fields.ENDPOINTS, ())
+    advertise: str | None = _setting(fields.ADVERTISE)
+    zone: str | None = _setting(fields.LABEL)
+    profile: str = _setting(fields.choice(*PROFILES), "lan")
+    solo_after: float = _setting(fields.duration(0, _HOUR_S), _ENGINE.solo_after_ms / 1000)
+    # The minimum ensures that a node is not declared dead when its event loop is blocked only briefly.
+    stuck_after: float = _setting(fields.duration(2, _DAY_S), STUCK_AFTER_MS / 1000)
+    partition: str = _setting(fields.choice("available", "majority"), "available")
+    quorum: int = _setting(fields.integer(0, MEMBERS_MAX_COUNT), _ENGINE.quorum)
+    drain_timeout: float = _setting(fields.duration(0, _DAY_S), 25.0)
+    max_running: int = _setting(fields.integer(0, RUNNING_MAX_COUNT), 0)
+    max_jobs: int = _setting(fields.integer(1, 100_000_000), _ENGINE.jobs_max)
+    max_bytes: int = _setting(fields.size(1, _TIB), _ENGINE.jobs_max_bytes)
+    max_payload: int = _setting(fields.size(1, PAYLOAD_MAX_BYTES), _ENGINE.payload_max_bytes)
+    crash_delay: float = _setting(fields.duration(0.1, _HOUR_S), _ENGINE.crash_delay_ms / 1000)
+    id_ttl: float = _setting(fields.duration(1, 3650 * _DAY_S), _ENGINE.id_ttl_ms / 1000)
+    data_dir: Path | None = _setting(fields.DATA_DIR)
+    durability: str = _setting(fields.choice("memory", "process", "power"), "process")
+    durable_disk: bool = _setting(fields.FLAG, False)
+    history: float = _setting(fields.flag_or(fields.duration(0, 3650 * _DAY_S), _HISTORY_S), _HISTORY_S)
+    history_bytes: int = _setting(fields.size(MIB, _TIB), 256 * MIB)
+    runtime_dir: Path | None = _setting(fields.PATH)
+    secret: Secret | None = _setting(fields.SECRET)
+    secret_file: Path | None = _setting(fields.PATH)
+    insecure: bool = _setting(fields.FLAG, False)
+    key_file: Path | None = _setting(fields.PATH)
+    allow: tuple[str, ...] = _setting(fields.PUBLIC_KEYS, ())
 
     def as_cluster(self) -> Cluster:
         """Return a `Cluster` object with the name, endpoints and credentials that are needed to join the cluster."""
@@ -251,7 +275,19 @@ class Settings:
 
     def explain(self) -> list[tuple[str, object, str]]:
         """Return the name, value and origin of each setting, in display order."""
-        return [(name, getattr(self, name), self.origins[name]) for name in VALIDATORS]
+        return [(name, getattr(self, name), self.origins[name]) for name in SETTINGS]
+
+
+SETTINGS: dict[str, Setting] = {
+    item.name: item.metadata["setting"] for item in dataclasses.fields(Settings) if item.metadata
+}
+"""The declaration of each setting, in display order."""
+
+
+def resolve_parameters(parameters: Mapping[str, object]) -> Settings:
+    """Resolve the settings from the `locals()` of a constructor, whose parameters are named like the settings."""
+    # The parameter `tasks` also takes objects, whereas the setting takes only paths.
+    return resolve(**{name: parameters.get(name) for name in SETTINGS if name != "tasks"})
 
 
 def resolve(**arguments: object) -> Settings:
@@ -279,14 +315,14 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
     sources = [_arguments(arguments), _environment(), config.source]
     values: dict[str, Any] = _defaults(config)
     origins = dict.fromkeys(values, "default")
-    for name, validate in VALIDATORS.items():
+    for name, setting in SETTINGS.items():
         winner = next((source for source in sources if name in source.values), None)
         if winner is None:
             continue
         origins[name] = winner.origin(name)
         raw = winner.values[name]
         try:
-            values[name] = validate(name, raw, winner.base)
+            values[name] = setting.kind.parse(raw, winner.base)
         except InvalidSetting as error:
             value_text = "" if name == "secret" else f" = {raw!r}"
             raise ConfigError(f"{name}{value_text} ({origins[name]}): must be {error}") from None
@@ -424,44 +460,11 @@ def _journal_root(project: Project) -> Path:
 
 
 def _defaults(config: _ProjectConfig) -> dict[str, Any]:
-    limits = Limits()
-    name = config.project.cluster(config.title)
+    cluster = config.project.cluster(config.title)
     return {
+        **{name: setting.default for name, setting in SETTINGS.items()},
         "name": _default_name(),
-        "tasks": None,
-        "bind": "tcp://127.0.0.1:0",
-        "port_count": PORT_COUNT,
-        "cluster": f"{name}-test-{id_of_test_run()}" if is_test() else name,
-        "workers": 8,
-        "queues": {},
-        "backups": limits.backups,
-        "accept_timeout": limits.accept_timeout_ms / 1000,
-        "join": (),
-        "advertise": None,
-        "zone": None,
-        "profile": "lan",
-        "solo_after": limits.solo_after_ms / 1000,
-        "stuck_after": STUCK_AFTER_MS / 1000,
-        "partition": "available",
-        "quorum": limits.quorum,
-        "drain_timeout": 25.0,
-        "max_running": 0,
-        "max_jobs": limits.jobs_max,
-        "max_bytes": limits.jobs_max_bytes,
-        "max_payload": limits.payload_max_bytes,
-        "crash_delay": limits.crash_delay_ms / 1000,
-        "id_ttl": limits.id_ttl_ms / 1000,
-        "data_dir": None,
-        "durability": "process",
-        "durable_disk": False,
-        "history": HISTORY_S,
-        "history_bytes": 256 * MIB,
-        "runtime_dir": None,
-        "secret": None,
-        "secret_file": None,
-        "insecure": False,
-        "key_file": None,
-        "allow": (),
+        "cluster": f"{cluster}-test-{id_of_test_run()}" if is_test() else cluster,
         "identity": None,
     }
 
@@ -562,7 +565,7 @@ class _ProjectConfig:
 
 
 def _arguments(arguments: Mapping[str, object]) -> _SettingsSource:
-    _reject_unknown(arguments, VALIDATORS, "argument")
+    _reject_unknown(arguments, SETTINGS, "argument")
     return _SettingsSource(
         {name: value for name, value in arguments.items() if value is not None}, lambda _: "argument", Path.cwd()
     )
@@ -570,17 +573,26 @@ def _arguments(arguments: Mapping[str, object]) -> _SettingsSource:
 
 def _environment() -> _SettingsSource:
     variables = {
-        name: text for name, text in os.environ.items() if name.startswith(PREFIX) and not is_service_link(name, text)
+        name: text for name, text in os.environ.items() if name.startswith(PREFIX) and not _is_service_link(name, text)
     }
-    _reject_unknown(
-        variables, [*(PREFIX + name.upper() for name in VALIDATORS), *WEB_VARIABLES], "environment variable"
-    )
+    _reject_unknown(variables, [*(PREFIX + name.upper() for name in SETTINGS), *WEB_VARIABLES], "environment variable")
     values: dict[str, object] = {}
     for variable, text in variables.items():
         name = variable.removeprefix(PREFIX).lower()
         if text and variable not in WEB_VARIABLES:
-            values[name] = ENV_PARSERS.get(VALIDATORS[name], str)(text)
+            values[name] = SETTINGS[name].kind.from_text(text)
     return _SettingsSource(values, lambda name: PREFIX + name.upper(), Path.cwd())
+
+
+def _is_service_link(variable: str, text: str) -> bool:
+    """Return whether Kubernetes set this environment variable to describe a service, so that it is not a zhero setting.
+
+    For example, a Kubernetes service named `zhero` adds the variable `ZHERO_SERVICE_HOST` to every container in its
+    namespace.
+    """
+    if re.search(r"_SERVICE_(HOST|PORT(_\w+)?)$|_PORT_[0-9]+_(TCP|UDP|SCTP)(_(ADDR|PORT|PROTO))?$", variable):
+        return True
+    return variable.endswith("_PORT") and "://" in text  # A person would set a bare port number.
 
 
 def _read_project() -> _ProjectConfig:
@@ -595,7 +607,7 @@ def _read_project() -> _ProjectConfig:
         if table:
             raise ConfigError(f"there are settings both in {origin} and in {zhero_toml}: keep one of the two")
         table, origin = _read_toml(zhero_toml), str(zhero_toml)
-    _reject_unknown(table, VALIDATORS, "setting", f" ({origin})")
+    _reject_unknown(table, SETTINGS, "setting", f" ({origin})")
     if "secret" in table:
         raise ConfigError(
             f"`secret` must not be in {origin}, because other people can read that file: use ZHERO_SECRET or "

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from zhero.cli.main import main
-from zhero.settings.fields import VALIDATORS
+from zhero.settings.resolve import SETTINGS
 
 Capture = pytest.CaptureFixture[str]
 
@@ -30,7 +30,7 @@ def test_config_schema_describes_every_setting(capsys: Capture) -> None:
     assert main(["config", "--schema"]) == 0
     schema = json.loads(capsys.readouterr().out)
     properties = schema["properties"]
-    assert [*properties] == [*VALIDATORS]
+    assert [*properties] == [*SETTINGS]
     assert all(entry["description"] for entry in properties.values())
     assert (properties["workers"]["type"], properties["workers"]["minimum"]) == ("integer", 0)
     assert properties["durability"]["enum"] == ["memory", "process", "power"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import re
 import sys
@@ -11,11 +12,12 @@ from pathlib import Path
 
 import pytest
 
+import zhero
 from zhero.cluster.identity import SECRET_PREFIX, make_key_file
 from zhero.cluster.secrets import PREFIX, Secret, generate
-from zhero.core.limits import BOUNDS, Limits
+from zhero.core.limits import Limits
 from zhero.errors import ConfigError
-from zhero.settings.resolve import Settings, resolve
+from zhero.settings.resolve import SETTINGS, Settings, resolve
 
 
 @pytest.fixture(autouse=True)
@@ -108,7 +110,9 @@ def test_explain_method_lists_every_setting() -> None:
 
 def test_every_default_number_is_within_its_bounds() -> None:
     settings = resolve()
-    assert all(least <= getattr(settings, name) <= most for name, (least, most) in BOUNDS.items())
+    for name, (kind, _) in SETTINGS.items():
+        if "minimum" in kind.schema:
+            assert kind.schema["minimum"] <= getattr(settings, name) <= kind.schema["maximum"]
 
 
 # --- the cluster of a project -------------------------------------------------------------------------------------
@@ -525,7 +529,7 @@ def test_invalid_value_error_describes_valid_values(setting: str, value: object,
 
 @pytest.mark.parametrize(
     ("variable", "text"),
-    [("WORKERS", "many"), ("WORKERS", "1.5"), ("INSECURE", "maybe"), ("DRAIN_TIMEOUT", "1m"), ("JOIN", "a,b")],
+    [("WORKERS", "many"), ("WORKERS", "1.5"), ("INSECURE", "maybe"), ("DRAIN_TIMEOUT", "1y"), ("JOIN", "a,b")],
 )
 def test_invalid_variable_error_names_the_variable(variable: str, text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(f"ZHERO_{variable}", text)
@@ -626,3 +630,33 @@ def test_invalid_toml_error_names_the_file(text: str, project: Path) -> None:
 def test_pyproject_section_that_is_not_a_toml_table_is_rejected(text: str, project: Path) -> None:
     (project / "pyproject.toml").write_text(text)
     assert "must be a table" in error_for()
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "value"),
+    [("id_ttl", "2h", 7200), ("history", "3d", 259_200), ("max_bytes", "256MiB", 2**28), ("max_payload", "2MB", 2e6)],
+)
+def test_every_source_accepts_units(
+    name: str, text: str, value: float, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert getattr(zhero.Node([], **{name: text}).settings, name) == value
+    with monkeypatch.context() as patch:
+        patch.setenv(f"ZHERO_{name.upper()}", text)
+        assert getattr(resolve(), name) == value
+    (project / "pyproject.toml").write_text(f'[tool.zhero]\n{name} = "{text}"\n')
+    assert getattr(resolve(), name) == value
+
+
+def test_constructors_name_their_parameters_like_the_settings() -> None:
+    assert inspect.signature(zhero.Node).parameters.keys() == {*SETTINGS, "middleware"}
+    assert inspect.signature(zhero.Client).parameters.keys() - SETTINGS.keys() == {"timeout", "middleware"}
+
+
+def test_list_setting_accepts_any_iterable() -> None:
+    assert resolve(join=iter(["tcp://127.0.0.1:7040"])).join == ("tcp://127.0.0.1:7040",)
+
+
+def test_client_timeout_must_be_a_duration() -> None:
+    zhero.Client(timeout=timedelta(seconds=2))
+    with pytest.raises(ConfigError, match="timeout = 'soon'"):
+        zhero.Client(timeout="soon")

@@ -1,0 +1,49 @@
+"""The parsers for durations such as "10m" and sizes such as "256MiB".
+
+They return None for an invalid value. The caller checks the range, and raises an error that names its own parameter.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import timedelta
+
+UNITS_MS = {
+    "ms": 1,
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1_000),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60_000),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3_600_000),
+    **dict.fromkeys(("d", "day", "days"), 86_400_000),
+}
+_DURATION = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+)")
+_SIZE = re.compile(r"(\d{1,9}(?:\.\d+)?) ?([KMGT])(i?)B", re.IGNORECASE)
+
+
+def parse_duration(value: object) -> float | None:
+    """Return the seconds for a number of seconds, a `timedelta`, or a text with a unit such as "90s" or "2d"."""
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, str) and (found := _DURATION.fullmatch(value)) and found[2] in UNITS_MS:
+        return float(found[1]) * UNITS_MS[found[2]] / 1000
+    return value if isinstance(value, int | float) and not isinstance(value, bool) else None
+
+
+def parse_size(value: object) -> int | None:
+    """Return the bytes for an integer, or for a text with a unit such as "512MiB" or "2GB"."""
+    if isinstance(value, str) and (found := _SIZE.fullmatch(value)):
+        number, prefix, is_binary = found.groups()
+        return round(float(number) * float((1024 if is_binary else 1000) ** ("KMGT".index(prefix.upper()) + 1)))
+    return parse_integer(value)
+
+
+def parse_integer(value: object) -> int | None:
+    return value if isinstance(value, int) and not isinstance(value, bool) else None
+
+
+def number_or_text(text: str) -> float | str:
+    """Convert a text from the environment or the command line to a number, if it is one."""
+    for number_type in (int, float):
+        with suppress(ValueError):
+            return number_type(text)
+    return text
