@@ -140,8 +140,8 @@ LINES: dict[str, LineMutation] = {
     "a node with unconfirmed membership starts jobs": LineMutation(
         "P2",
         "engine",
-        "self._dispatcher.is_unconfirmed = self._membership.is_unconfirmed or",
-        "self._dispatcher.is_unconfirmed = False or",
+        "context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or",
+        "context.dispatcher.is_unconfirmed = False or",
     ),
     "an owner resumes immediately after a blocked loop": LineMutation(
         "P2", "failover.placement", "self.rejoin.verify(log, now_ms)", "pass", "late"

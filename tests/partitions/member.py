@@ -139,8 +139,8 @@ class Caller:
 def backups(node: zhero.Node) -> dict[str, list[str]]:
     """Return the backups of each local shard. This reads private state, because no public API exposes it."""
     engine = node._driver._engine  # type: ignore[union-attr]
-    names = engine._member_list.name_of
-    return {log.name: sorted(names(incarnation) for incarnation in log.backups) for log in engine._shards}
+    names = engine._context.members.name_of
+    return {log.name: sorted(names(incarnation) for incarnation in log.backups) for log in engine._context.shards}
 
 
 async def watch(node: zhero.Node) -> None:

@@ -26,11 +26,9 @@ from dataclasses import replace
 from random import Random
 
 from zhero.codec.matching import earlier_unique_keys, read_param, unique_key
-from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
 from zhero.core.engine import Engine
 from zhero.core.limits import Limits
-from zhero.core.membership.pauses import ParamsMatcher
-from zhero.core.membership.pauses import never_matches as matches_never
+from zhero.core.schema.codec import NO_CODEC, NextCronTime, ParamsMatcher
 from zhero.core.schema.effects import Effect, Emit, Reply, Send, Start, Stop
 from zhero.core.schema.events import (
     DeadLetterDropped,
@@ -101,18 +99,18 @@ class Node:
         capacity: int = 0,
         limits: Limits | None = None,
         start_ms: int = START_MS,
-        calendar: NextCronTime = no_cron_times,
-        matches: ParamsMatcher = matches_never,
+        calendar: NextCronTime = NO_CODEC.calendar,
+        matches: ParamsMatcher = NO_CODEC.matches,
     ) -> None:
         self.now_ms = start_ms
-        self.engine = Engine(
-            *(ME, limits or Limits(), self.now_ms, Random(1)),
+        codec = NO_CODEC._replace(
             calendar=calendar,
             matches=matches,
             read_param=read_param,
             key_of=unique_key,
             earlier_keys_of=earlier_unique_keys,
         )
+        self.engine = Engine(ME, limits or Limits(), self.now_ms, Random(1), codec=codec)
         self.runs: dict[JobId, Run] = {}  # The last run of each job.
         self.effects: list[Effect] = []  # The effects of the last input.
         self.all_effects: list[Effect] = []

@@ -21,9 +21,9 @@ from zhero.codec.matching import earlier_unique_keys, matches, read_param, uniqu
 from zhero.codec.restores import decode_part
 from zhero.codec.schedules import SCHEDULES
 from zhero.codec.splicing import VALUES
-from zhero.core.dispatch.calendar import NextCronTime, no_cron_times
 from zhero.core.engine import Engine
 from zhero.core.limits import PROFILES, Limits
+from zhero.core.schema.codec import NO_CODEC, Codec, NextCronTime
 from zhero.core.schema.effects import (
     Connect,
     Disconnect,
@@ -120,14 +120,9 @@ class Peer:
             seeds=seeds,
             has_older_local_node=has_older_local_node,
             journal=disk is not None,
-            calendar=cluster.calendar,
-            read_param=read_param,
-            matches=matches,
-            key_of=unique_key,
-            earlier_keys_of=earlier_unique_keys,
-            values=VALUES,
-            schedules=SCHEDULES,
-            decode_part=decode_part,
+            codec=Codec(
+                cluster.calendar, matches, read_param, unique_key, earlier_unique_keys, VALUES, SCHEDULES, decode_part
+            ),
             pools=pools,
         )
         self.events: list[EngineEvent] = []
@@ -310,7 +305,7 @@ class Cluster:
     def __init__(self, limits: Limits | None = None) -> None:
         self.limits = limits
         self.now_ms = 1_000_000
-        self.calendar: NextCronTime = no_cron_times
+        self.calendar: NextCronTime = NO_CODEC.calendar
         # Decides the result of each run.
         self.work: Callable[[Run], tuple[Disposition, Outcome]] = lambda run: (Disposition.DONE, SUCCEEDED)
         self.started_runs: list[StartedRun] = []

@@ -25,21 +25,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from .api.calls import Calls
+from .api.context import Context
 from .api.inspection import Inspection
-from .dispatch.assignments import Assignments
-from .dispatch.dispatcher import Dispatcher
-from .failover.placement import Placement
 from .failover.recovery_query import SLOW_MEMBER_TIMEOUT_MS
-from .journal.writer import JournalWriter
 from .limits import FULL_PERCENT
 from .membership.lifecycle import Stage
-from .membership.member_list import Member, MemberList
-from .membership.membership import Membership
-from .replication.backup import Replicas
-from .replication.log import LocalShards, ShardLog
-from .replication.primary import Replicator
+from .membership.member_list import Member
+from .replication.log import ShardLog
 from .replication.roles import Role
-from .schema.effects import Caller, Outbox
+from .schema.effects import Caller
 from .schema.entries import Orphaned
 from .schema.events import AwaitingSuccessor, JobsLeftBehind
 from .schema.members import Incarnation, ShardId
@@ -79,36 +73,14 @@ STOP_MS = 4_000
 class Draining:
     """The graceful shutdown of this node."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        membership: Membership,
-        calls: Calls,
-        assignments: Assignments,
-        dispatcher: Dispatcher,
-        replication: Replicator,
-        replicas: Replicas,
-        placement: Placement,
-        journal: JournalWriter,
-        inspection: Inspection,
-        outbox: Outbox,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._membership = membership
-        self._lifecycle = member_list.lifecycle
+    def __init__(self, context: Context, calls: Calls, inspection: Inspection) -> None:
+        self._context = context
+        self._member_list = context.members
+        self._shards = context.shards
+        self._lifecycle = context.members.lifecycle
         self._calls = calls
-        self._assignments = assignments
-        self._dispatcher = dispatcher
-        self._replication = replication
-        self._replicas = replicas
-        self._placement = placement
-        self._handoffs = placement.handoffs
-        self._ownership = placement.ownership
-        self._journal = journal
+        self._assignments = context.assignments
         self._inspection = inspection
-        self._outbox = outbox
         self.is_recovery_node = False
         self.has_waiting_jobs = False  # a running job is waiting for another job's result
         self._stop_by_ms: int | None = None  # set once the runs have been interrupted
@@ -144,10 +116,10 @@ class Draining:
                 self._expects_successor_until_ms = now_ms + limits.successor_wait_ms
         if self._lifecycle.stage is Stage.RUNNING:
             self._lifecycle.enter(Stage.DRAINING)
-            self._handoffs.refused_by.clear()
-        self._placement.skips_graceful_leavers = self._journal.is_current
+            self._context.placement.handoffs.refused_by.clear()
+        self._context.placement.skips_graceful_leavers = self._context.journal.is_current
         self._calls.resume_deferred(now_ms)
-        self._replicas.leave()
+        self._context.replicas.leave()
         for incarnation, active_at_ms in self._clients.items():
             if now_ms - active_at_ms < CLIENT_IDLE_MS:
                 self._notify_client(incarnation, now_ms)
@@ -162,24 +134,28 @@ class Draining:
 
         Such a node announces from the start that it is leaving, so other members give it no shards or replicas.
         """
-        self.is_recovery_node = self._placement.skips_graceful_leavers = True
+        self.is_recovery_node = self._context.placement.skips_graceful_leavers = True
         local = self._member_list.local
         local.info = replace(local.info, durable_disk=False)  # The journal is deleted once it has been recovered.
 
     @property
     def _has_vanishing_journal(self) -> bool:
         """Whether this node has a working journal, on a disk that may vanish together with the node."""
-        return self._journal.is_current and not (self._member_list.local.info.durable_disk or self.is_recovery_node)
+        return self._context.journal.is_current and not (
+            self._member_list.local.info.durable_disk or self.is_recovery_node
+        )
 
     def announce_leaving(self, member: Member) -> None:
         """Notify a member that this node is leaving. The message is a `ReplicaAck` with `is_leaving` set."""
-        self._outbox.send_reliable(
+        self._context.outbox.send_reliable(
             member.incarnation,
             ReplicaAck(ShardId("own", self._member_list.local.incarnation, 0), NO_REPLICA, is_leaving=True),
         )
 
     def _notify_client(self, client: Incarnation, now_ms: int) -> None:
-        self._outbox.send(client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping")))
+        self._context.outbox.send(
+            client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping"))
+        )
         self._lingers_until_ms = now_ms + LINGER_MS
 
     @property
@@ -199,7 +175,7 @@ class Draining:
         until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._shards.has_role(Role.VERIFYING) else self._until_ms
         if self._stop_by_ms is not None:
             until_ms = max(until_ms, self._stop_by_ms)
-        last_start_ms = self._last_start_ms if self._journal.is_current or self._member_list.others else None
+        last_start_ms = self._last_start_ms if self._context.journal.is_current or self._member_list.others else None
         return earliest(until_ms, last_start_ms, self._lingers_until_ms, self._expects_successor_until_ms)
 
     def process_pending(self, now_ms: int) -> None:
@@ -225,9 +201,9 @@ class Draining:
                 # After the deadline a backup takes over, and a handoff as well would create two primaries.
                 if now_ms < self._until_ms or not self._has_staying_replica(log):
                     target = self._caught_up_backup(log) or successor.incarnation
-                    self._handoffs.hand_off(log, target, now_ms)
+                    self._context.placement.handoffs.hand_off(log, target, now_ms)
         else:  # Other draining members may need a job from this node.
-            self._dispatcher.check_often(now_ms)
+            self._context.dispatcher.check_often(now_ms)
         if self._lingers_until_ms is not None and now_ms >= self._lingers_until_ms:
             self._lingers_until_ms = None
         if self._expects_successor_until_ms is not None and now_ms >= self._expects_successor_until_ms:
@@ -236,10 +212,10 @@ class Draining:
         busy = (
             owes_answers
             or self._shards.has_role(Role.HANDING_OFF)
-            or self._placement.takeover.is_busy
+            or self._context.placement.takeover.is_busy
             or self._assignments.is_busy
         )
-        busy = busy or self._shards.own.role is not Role.SERVING or self._replicas.are_needed(self._member_list)
+        busy = busy or self._shards.own.role is not Role.SERVING or self._context.replicas.are_needed(self._member_list)
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
         if is_draining and (busy or (successor is None and self._should_wait())):
             if not (busy or self._has_reported_wait):
@@ -263,47 +239,47 @@ class Draining:
             return
         if jobs := self._inspection.count_lost_on_leave(has_journal=True):
             self._has_reported_wait = True
-            self._outbox.emit(AwaitingSuccessor(jobs, min(until_ms, self._until_ms) - now_ms))
+            self._context.outbox.emit(AwaitingSuccessor(jobs, min(until_ms, self._until_ms) - now_ms))
 
     def _starts_jobs(self, successor: Member | None) -> bool:
         """Return whether this node may still start new jobs at this stage of its graceful shutdown."""
         if self._stop_by_ms is not None:
             return False
-        if self._last_start_ms is None and (successor is not None or self._journal.is_current):
+        if self._last_start_ms is None and (successor is not None or self._context.journal.is_current):
             return False
         if self.has_waiting_jobs and not any(
             member.has_workers and not member.is_leaving for member in self._member_list.others
         ):
             return True  # Otherwise no member would run the job that a running job waits for.
-        return successor is None and not self._journal.can_keep_ready_jobs
+        return successor is None and not self._context.journal.can_keep_ready_jobs
 
     def _leave(self, now_ms: int) -> None:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
-        self._placement.imports.finish(now_ms)
-        self._handoffs.flush()
+        self._context.placement.imports.finish(now_ms)
+        self._context.placement.handoffs.flush()
         self._lifecycle.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)
-        self._journal.finish()
-        lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
+        self._context.journal.finish()
+        lost = 0 if self._context.journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
         if self._has_vanishing_journal and (left_behind := self._inspection.count_lost_on_leave(has_journal=True)):
-            self._outbox.emit(JobsLeftBehind(left_behind))
+            self._context.outbox.emit(JobsLeftBehind(left_behind))
         for log in self._shards:
-            if self._journal.is_current and log.role is Role.SERVING:
+            if self._context.journal.is_current and log.role is Role.SERVING:
                 self._requeue_own_runs(log)
             # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last
             # entries.
-            if _is_empty(log) and not self._journal.has_failed:
-                self._replication.retire(log)
+            if _is_empty(log) and not self._context.journal.has_failed:
+                self._context.replication.retire(log)
             else:
-                self._replication.flush(log, now_ms)
-                self._replication.restart(log)  # A backup takes over.
+                self._context.replication.flush(log, now_ms)
+                self._context.replication.restart(log)  # A backup takes over.
             # The peers would not learn of jobs that finish from now on, and will run them again. A shard that is not
             # being served may already have a new primary.
             if self._member_list.others or log.role is not Role.SERVING:
                 log.become(Role.RETIRED)
-        self._membership.leave(self._assignments.rejected_jobs)
+        self._context.membership.leave(self._assignments.rejected_jobs)
         for caller in self._callers:
-            self._outbox.reply(caller, LeaveResult(lost))
+            self._context.outbox.reply(caller, LeaveResult(lost))
         self._callers = []
 
     def _requeue_own_runs(self, log: ShardLog) -> None:
@@ -331,7 +307,11 @@ class Draining:
         This is normally the oldest member that is not leaving, and preferably one that has a durable disk.
         """
         local = self._member_list.local
-        members = [member for member in self._member_list.peers if member.incarnation not in self._handoffs.refused_by]
+        members = [
+            member
+            for member in self._member_list.peers
+            if member.incarnation not in self._context.placement.handoffs.refused_by
+        ]
         successor = min(
             members,
             key=lambda member: (
@@ -350,10 +330,12 @@ class Draining:
         if local.info.durable_disk and not successor.info.durable_disk:
             return None
         if successor.info.durable_disk and not (local.info.durable_disk or self.is_recovery_node):
-            runs_jobs = self._last_start_ms is not None and not self._journal.can_keep_ready_jobs and self._has_work()
+            runs_jobs = (
+                self._last_start_ms is not None and not self._context.journal.can_keep_ready_jobs and self._has_work()
+            )
             return None if runs_jobs else successor
         is_last = (local.join_number, local.incarnation) < (successor.join_number, successor.incarnation)
-        return None if is_last or self._journal.is_current or self._has_work() else successor
+        return None if is_last or self._context.journal.is_current or self._has_work() else successor
 
     def _caught_up_backup(self, log: ShardLog) -> Incarnation | None:
         """Return a backup to which the shard can be handed off, or None.
@@ -366,13 +348,17 @@ class Draining:
         candidates = [
             member
             for member in self._member_list.peers
-            if not (member.is_leaving or member.is_lagging or member.incarnation in self._handoffs.refused_by)
+            if not (
+                member.is_leaving
+                or member.is_lagging
+                or member.incarnation in self._context.placement.handoffs.refused_by
+            )
         ]
         return next(
             (
                 member.incarnation
                 for member in sorted(candidates, key=lambda member: not member.info.durable_disk)
-                if self._replication.has_full_replica(log, member.incarnation)
+                if self._context.replication.has_full_replica(log, member.incarnation)
             ),
             None,
         )
@@ -387,9 +373,9 @@ class Draining:
         ):
             return True  # The results of assigned jobs must be recorded here.
         are_others_leaving = any(member.is_leaving for member in self._member_list.peers)
-        if are_others_leaving and self._ownership.is_local:
+        if are_others_leaving and self._context.ownership.is_local:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
-        if self._journal.is_current:
+        if self._context.journal.is_current:
             return (self._has_work() and self._assignments.accepts_jobs) or self._expects_handoff()
         successor_may_come = are_others_leaving or self._expects_successor_until_ms is not None
         return self._has_work() or (successor_may_come and self._shards.jobs_count > 0)

@@ -6,8 +6,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, get_args
 
+from .api.calls import Calls
+from .api.context import Context
 from .components import Components
-from .limits import Limits
 from .schema.effects import PeerCaller
 from .schema.events import PeerMisbehaved
 from .schema.members import Incarnation
@@ -49,36 +50,33 @@ class MessageRouter:
         handlers: The handler for each type of message that a member may send, except membership messages.
     """
 
-    def __init__(self, components: Components, limits: Limits) -> None:
-        self._member_list = components.member_list
+    def __init__(self, components: Components) -> None:
+        self._context = components.context
         self._calls = components.calls
         self._draining = components.draining
-        self._outbox = components.outbox
-        self._pending_work = components.outbox.pending_work
-        self._limits = limits
-        self.handlers = self._build_handlers(components)
+        self.handlers = self._build_handlers(components.context, components.calls)
 
-    def _build_handlers(self, components: Components) -> dict[type[Any], _Handler]:
+    def _build_handlers(self, context: Context, calls: Calls) -> dict[type[Any], _Handler]:
         """Build the table of handlers for messages from members, by message type."""
-        calls, replicas, assignments = components.calls, components.replicas, components.assignments
+        replicas, assignments = context.replicas, context.assignments
         cluster_handlers: dict[type[Any], _Handler] = {
             StartReplica: replicas.handle_start_replica,
             SnapshotChunk: replicas.handle_snapshot_chunk,
             BackupList: lambda sender, message, now_ms: replicas.handle_backup_list(sender, message),
             DropReplica: lambda sender, message, now_ms: replicas.handle_drop_replica(sender, message),
-            **components.placement.handlers,
+            **context.placement.handlers,
             RecallJobs: lambda sender, message, now_ms: assignments.handle_recall(sender, message),
             RunsObsolete: lambda sender, message, now_ms: assignments.handle_runs_obsolete(sender, message),
             CheckAssignments: lambda sender, message, now_ms: assignments.handle_check(sender, message),
-            CannotStop: components.reports.handle_cannot_stop,
-            AssignmentsMissing: components.reports.handle_missing,
-            TransferJobs: components.transfers.handle_jobs,
-            JobsTransferred: components.transfers.handle_transferred,
+            CannotStop: context.reports.handle_cannot_stop,
+            AssignmentsMissing: context.reports.handle_missing,
+            TransferJobs: calls.transfers.handle_jobs,
+            JobsTransferred: calls.transfers.handle_transferred,
         }
 
         def handle_shard_moved(sender: Incarnation, message: ShardMoved, now_ms: int) -> None:
             calls.routing.handle_shard_moved(now_ms)
-            components.placement.handlers[ShardMoved](sender, message, now_ms)
+            context.placement.handlers[ShardMoved](sender, message, now_ms)
 
         cluster_handlers[ShardMoved] = handle_shard_moved
         handlers: dict[type[Any], _Handler] = {
@@ -86,21 +84,21 @@ class MessageRouter:
             PeerResponse: calls.handle_peer_response,
             AbandonRequest: lambda sender, message, now_ms: calls.abandon(PeerCaller(sender, message.ref)),
             AppendEntries: replicas.handle_append_entries,
-            ReplicaAck: components.replication.handle_ack,
+            ReplicaAck: context.replication.handle_ack,
             AssignJobs: assignments.handle_assign_jobs,
             ReportsAcked: assignments.handle_reports_acked,
             NoWork: lambda sender, message, now_ms: assignments.flow_of(message.pool).handle_no_work(sender),
             WorkAvailable: lambda sender, message, now_ms: assignments.flow_of(message.pool).handle_work_available(
                 sender
             ),
-            WindowUpdate: lambda sender, message, now_ms: components.dispatcher.handle_window_update(sender, message),
-            RunsStarted: components.reports.handle_started,
-            RunsFinished: components.reports.handle_reports,
-            ReturnJobs: components.reports.handle_returned,
+            WindowUpdate: lambda sender, message, now_ms: context.dispatcher.handle_window_update(sender, message),
+            RunsStarted: context.reports.handle_started,
+            RunsFinished: context.reports.handle_reports,
+            ReturnJobs: context.reports.handle_returned,
             **{kind: partial(self._handle_cluster_message, handler) for kind, handler in cluster_handlers.items()},
         }
         for kind in get_args(PrimaryMessage):
-            handlers[kind] = partial(components.placement.gate.deliver, handlers[kind])
+            handlers[kind] = partial(context.placement.gate.deliver, handlers[kind])
         return handlers
 
     def _handle_cluster_message(self, handler: _Handler, sender: Incarnation, message: Message, now_ms: int) -> None:
@@ -109,24 +107,27 @@ class MessageRouter:
         Also set the flag that makes every engine component check for pending work.
         """
         # Because all components run, the handler does not need to know which components the message affects.
-        self._pending_work.cluster = True
+        self._context.outbox.pending_work.cluster = True
         handler(sender, message, now_ms)
 
     def handle_unexpected(self, sender: Incarnation, message: Message, now_ms: int) -> None:
-        self._outbox.emit(PeerMisbehaved(sender, f"the peer sent an unexpected {type(message).__name__} message"))
+        self._context.outbox.emit(
+            PeerMisbehaved(sender, f"the peer sent an unexpected {type(message).__name__} message")
+        )
 
     def handle_client_message(self, sender: Incarnation, message: Message, now_ms: int) -> None:
         """Handle a message from a process that is not a member."""
         if isinstance(message, ClientRequest):
             if isinstance(message.call, Leave):
-                self._outbox.emit(PeerMisbehaved(sender, "a client is not allowed to send a Leave request"))
+                self._context.outbox.emit(PeerMisbehaved(sender, "a client is not allowed to send a Leave request"))
             else:
                 self._draining.handle_client_activity(sender, now_ms)
                 self._calls.handle_call((sender, message.ref), message.call, now_ms)
         elif isinstance(message, Hello):
-            self._outbox.send(sender, Welcome(self._member_list.local.info, self._limits.payload_max_bytes, now_ms))
+            welcome = Welcome(self._context.members.local.info, self._context.limits.payload_max_bytes, now_ms)
+            self._context.outbox.send(sender, welcome)
             self._draining.handle_client_activity(sender, now_ms)
         elif isinstance(message, AbandonRequest):
             self._calls.abandon((sender, message.ref))
-        elif sender not in self._member_list.departed:  # Late messages from a departed member are expected.
+        elif sender not in self._context.members.departed:  # Late messages from a departed member are expected.
             self.handle_unexpected(sender, message, now_ms)

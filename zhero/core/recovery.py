@@ -27,21 +27,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..errors import Bug
+from .api.context import Context
 from .api.routing import Routing
-from .dispatch.assignments import Assignments
-from .failover.placement import Placement
 from .jobs.lineage import INDEX_MASK, log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
 from .journal.damaged_entries import applicable_part
-from .journal.writer import JournalWriter
 from .limits import Limits
-from .membership.member_list import MemberList
-from .membership.membership import Membership
-from .replication.backup import Replica, Replicas
-from .replication.log import LocalShards, ShardLog
+from .replication.backup import Replica
+from .replication.log import ShardLog
 from .replication.roles import BackupRole, Role
-from .schema.effects import Outbox
 from .schema.entries import Imported, PrimaryRejoined, Put, Revived, ScheduleAdvanced
 from .schema.events import Recovered
 from .schema.ids import NodeId
@@ -55,34 +50,11 @@ class Recovery:
     The memory use of this component is proportional to the number of shards in the journal.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        membership: Membership,
-        replicas: Replicas,
-        assignments: Assignments,
-        placement: Placement,
-        journal: JournalWriter,
-        routing: Routing,
-        limits: Limits,
-        outbox: Outbox,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._majority = membership.majority
-        self._founding = membership.founding
-        self._replicas = replicas
-        self._assignments = assignments
-        self._takeover = placement.takeover
-        self._responder = placement.responder
-        self._isolation = placement.isolation
-        self._ownership = placement.ownership
-        self._rejoin = placement.rejoin
-        self._journal = journal
+    def __init__(self, context: Context, routing: Routing) -> None:
+        self._context = context
+        self._member_list = context.members
+        self._shards = context.shards
         self._routing = routing
-        self._limits = limits
-        self._outbox = outbox
         self._former_peers: Sequence[NodeId] = ()  # The other members when this node stopped.
         self._joined_at_ms: int | None = None
         self._met_member_at_ms: int | None = None
@@ -95,45 +67,52 @@ class Recovery:
         """
         job_count = 0
         for segment in contents.segments:
-            shard = rebuild_shard(segment, self._limits)
+            shard = rebuild_shard(segment, self._context.limits)
             if segment.is_replica:
                 replica = Replica(shard, shard.last_index, segment.behind_ms, BackupRole.RECOVERED)
                 replica.journaled_index = shard.last_index
-                self._replicas.restore(segment.shard_id, replica)
+                self._context.replicas.restore(segment.shard_id, replica)
                 if segment.is_damaged:
                     # The replica is not stored in any segment yet.
                     replica.unjournaled_chunks = list(export_all(shard))
                     for source in imported_sources(segment):
                         # Seed 900411: without this record, the source was taken over again and a job had two primaries.
                         # Mark the move as partial, because data may be lost here and other replicas are still needed.
-                        self._assignments.moves.destinations[source], self._assignments.moves.partial[source] = (
+                        (
+                            self._context.assignments.moves.destinations[source],
+                            self._context.assignments.moves.partial[source],
+                        ) = (
                             segment.shard_id,
                             None,
                         )
                 else:
-                    self._journal.attach(replica, segment)
+                    self._context.journal.attach(replica, segment)
                 self._waiting_replicas.append(segment.shard_id)
                 continue
             log = ShardLog(shard, segment.shard_id.term, Role.RECOVERED)
             log.primary = segment.shard_id.primary
             self._shards.activate(log)
-            self._journal.attach(log, segment)
-            self._rejoin.expect(log, shard.last_index - _count_restarts(segment))
+            self._context.journal.attach(log, segment)
+            self._context.placement.rejoin.expect(log, shard.last_index - _count_restarts(segment))
             job_count += len(shard)
-        self._former_peers = self._responder.former_peers = contents.metadata.nodes
-        self._journal.previous_metadata = contents.metadata
-        self._majority.restore_voters(contents.metadata.nodes)
+        self._former_peers = self._context.placement.responder.former_peers = contents.metadata.nodes
+        self._context.journal.previous_metadata = contents.metadata
+        self._context.majority.restore_voters(contents.metadata.nodes)
         delayed = contents.metadata.delayed
         owned_here = any(item.shard_id.name == "delayed" and not item.is_replica for item in contents.segments)
         if delayed is not None and not owned_here and self._former_peers:
-            self._ownership.awaits_previous_owner = True
-        for source, into in self._journal.imported_shards():
-            is_own = into not in self._replicas
-            self._assignments.moves.destinations[source] = self._rejoin.next_shard_id(into) if is_own else into
-            if self._replicas.get(source) is not None:
-                self._assignments.moves.partial[source] = None  # The node stopped before the import was complete.
+            self._context.ownership.awaits_previous_owner = True
+        for source, into in self._context.journal.imported_shards():
+            is_own = into not in self._context.replicas
+            self._context.assignments.moves.destinations[source] = (
+                self._context.placement.rejoin.next_shard_id(into) if is_own else into
+            )
+            if self._context.replicas.get(source) is not None:
+                self._context.assignments.moves.partial[source] = (
+                    None  # The node stopped before the import was complete.
+                )
         if contents.segments:
-            self._outbox.emit(Recovered(job_count, len(self._waiting_replicas)))
+            self._context.outbox.emit(Recovered(job_count, len(self._waiting_replicas)))
 
     @property
     def is_idle(self) -> bool:
@@ -143,7 +122,7 @@ class Recovery:
     def process_pending(self, now_ms: int) -> None:
         """Continue recovery once all former peers are back, or the wait for them has timed out."""
         if not self._is_waiting:
-            self._journal.previous_metadata = None
+            self._context.journal.previous_metadata = None
             return
         if not self._member_list.local.join_number:
             return
@@ -154,26 +133,34 @@ class Recovery:
         if nodes and self._met_member_at_ms is None:
             self._met_member_at_ms = now_ms
         has_timed_out = now_ms >= self._wait_end_ms(self._joined_at_ms)
-        if has_timed_out or self._rejoin.is_takeover_imminent or all(node in nodes for node in self._former_peers):
+        if (
+            has_timed_out
+            or self._context.placement.rejoin.is_takeover_imminent
+            or all(node in nodes for node in self._former_peers)
+        ):
             absent = [node for node in self._former_peers if node not in nodes]
-            self._isolation.absent.update(absent)
+            self._context.placement.isolation.absent.update(absent)
             # In a minority, wait: the majority may have taken the shards over.
-            if self._shards.has_role(Role.RECOVERED) and self._majority.has_lease:
+            if self._shards.has_role(Role.RECOVERED) and self._context.majority.has_lease:
                 endpoints = {member.info.endpoint for member in self._member_list.others}
-                may_have_missed_starts = bool(absent) and self._founding.may_have_hidden_peer(endpoints)
-                self._rejoin.start_after_restart(now_ms, may_have_missed_starts=may_have_missed_starts)
+                may_have_missed_starts = bool(absent) and self._context.membership.founding.may_have_hidden_peer(
+                    endpoints
+                )
+                self._context.placement.rejoin.start_after_restart(
+                    now_ms, may_have_missed_starts=may_have_missed_starts
+                )
             if has_timed_out or not self._former_peers:
-                self._ownership.awaits_previous_owner = False
+                self._context.ownership.awaits_previous_owner = False
         for shard_id in list(self._waiting_replicas):
             if self._resolve_replica(shard_id, has_timed_out=has_timed_out, now_ms=now_ms):
                 self._waiting_replicas.remove(shard_id)
-        if self._ownership.owner is not None:
-            self._ownership.awaits_previous_owner = False
+        if self._context.ownership.owner is not None:
+            self._context.ownership.awaits_previous_owner = False
 
     def _wait_end_ms(self, joined_at_ms: int) -> int:
         """Return when the wait for the former peers ends."""
-        wait_ms = self._limits.solo_after_ms
-        search_end_ms = self._founding.timeout_at_ms
+        wait_ms = self._context.limits.solo_after_ms
+        search_end_ms = self._context.membership.founding.timeout_at_ms
         if self._met_member_at_ms is not None:
             search_end_ms = min(search_end_ms, self._met_member_at_ms + wait_ms)
         return max(joined_at_ms + wait_ms, search_end_ms)
@@ -187,14 +174,14 @@ class Recovery:
         Returns:
             False if the node must keep waiting for the primary to come back, and True otherwise.
         """
-        replica = self._replicas.get(shard_id)
+        replica = self._context.replicas.get(shard_id)
         if replica is None or replica.role is not BackupRole.RECOVERED:
             return True
         if shard_id.primary in self._member_list:
-            self._takeover.drop(shard_id, now_ms)
+            self._context.placement.takeover.drop(shard_id, now_ms)
             return True
         if has_timed_out:
-            self._takeover.start(shard_id, now_ms)
+            self._context.placement.takeover.start(shard_id, now_ms)
         return has_timed_out
 
     @property
@@ -202,7 +189,7 @@ class Recovery:
         return (
             self._shards.has_role(Role.RECOVERED)
             or bool(self._waiting_replicas)
-            or self._ownership.awaits_previous_owner
+            or self._context.ownership.awaits_previous_owner
         )
 
     def handle_shard_moved(self, log: ShardLog) -> None:
@@ -210,15 +197,17 @@ class Recovery:
 
         Call this after `log` has been handed off to another primary.
         """
-        into = self._assignments.moves.destinations.get(log.id)
+        into = self._context.assignments.moves.destinations.get(log.id)
         if into is not None and log.primary != self._member_list.local.incarnation:
-            name = self._rejoin.next_shard_id(log.id)
-            for source in [source for source, item in self._assignments.moves.destinations.items() if item == name]:
-                self._assignments.moves.destinations[source] = into
+            name = self._context.placement.rejoin.next_shard_id(log.id)
+            for source in [
+                source for source, item in self._context.assignments.moves.destinations.items() if item == name
+            ]:
+                self._context.assignments.moves.destinations[source] = into
 
     def deadline_ms(self) -> int | None:
         """Return when the wait for the former peers ends, or None if the node is not waiting."""
-        if self._joined_at_ms is None or not (self._is_waiting and self._majority.has_lease):
+        if self._joined_at_ms is None or not (self._is_waiting and self._context.majority.has_lease):
             return None
         return self._wait_end_ms(self._joined_at_ms)
 

@@ -524,7 +524,7 @@ def test_restarted_backup_remembers_a_shard_merge_from_the_replication_log() -> 
     backup.journal.flush(None, 1_000)
     backup.write()
     peer = Cluster().start("keeper", disk=backup.disk)
-    assert peer.engine._assignments.moves.resolve(source) == backup.shard_id  # pyright: ignore[reportPrivateUsage]
+    assert peer.engine._context.assignments.moves.resolve(source) == backup.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
 def test_restarted_backup_remembers_shard_merges_that_preceded_its_snapshot() -> None:
@@ -535,7 +535,7 @@ def test_restarted_backup_remembers_shard_merges_that_preceded_its_snapshot() ->
     backup.journal.flush(None, 1_000)
     backup.write()
     peer = Cluster().start("keeper", disk=backup.disk)
-    assert peer.engine._assignments.moves.resolve(source) == backup.shard_id  # pyright: ignore[reportPrivateUsage]
+    assert peer.engine._context.assignments.moves.resolve(source) == backup.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
 def test_dead_letter_order_survives_a_restart() -> None:

@@ -11,12 +11,12 @@ now full or the task has been removed.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 
-from ..dispatch.unique import KeyFunctions, UniqueUpkeep, append_successors
+from ..dispatch.unique import append_successors
 from ..jobs.batches import split_batch
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
@@ -26,15 +26,11 @@ from ..limits import (
     FULL_PERCENT,
     KEY_MAX_LENGTH,
     PRIORITY_MAX,
-    Limits,
 )
 from ..membership.lifecycle import Stage
-from ..membership.majority import Majority
-from ..membership.member_list import MemberList
-from ..replication.log import LocalShards, ShardLog
+from ..replication.log import ShardLog
 from ..schema.constraints import UniqueRule
-from ..schema.definitions import Definition, parse_definition
-from ..schema.effects import Outbox
+from ..schema.definitions import parse_definition
 from ..schema.entries import DeadLetterRemoved, Put
 from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId
@@ -42,8 +38,9 @@ from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_unique
-from ..schema.values import Header, TaskSpec
+from ..schema.values import Header
 from ..schema.workflows import WORKFLOW_TASK
+from .context import Context
 from .flows import flow_entries, total_params_bytes, validate_flow
 from .job_options import check_job_options, with_job_options
 from .unique import deduplicate
@@ -56,41 +53,12 @@ _ID = itemgetter(0)
 class Admission:
     """Checks new jobs against the node's limits, and then either stores the jobs in a shard or refuses them."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        specs: Mapping[str, TaskSpec],
-        majority: Majority,
-        limits: Limits,
-        outbox: Outbox,
-        disk_is_full: Callable[[], bool],
-        full_backup: Callable[[ShardLog], str],
-        incoming_shards: Callable[[], list[Shard]] = list,
-        unique: UniqueUpkeep | None = None,
-        signatures: Mapping[str, Definition] | None = None,
-    ) -> None:
-        """Initialize the admission checks for new jobs.
-
-        Args:
-            incoming_shards: Returns the shards of other nodes whose jobs this node is still merging into its own
-                shards.
-            unique: Computes the deduplication keys of jobs.
-            signatures: Maps a task's name to all parameters that the task has on any member. Only tasks whose
-                parameters differ between members are included.
-        """
-        self._signatures: Mapping[str, Definition] = {} if signatures is None else signatures
-        self._unique = unique or UniqueUpkeep(KeyFunctions())
-        self._incoming_shards = incoming_shards
-        self._disk_is_full = disk_is_full
-        self._full_backup = full_backup
-        self._majority = majority
-        self._member_list = member_list
-        self._name = member_list.local.info.name
-        self._shards = shards
-        self._specs = specs
-        self._limits = limits
-        self._outbox = outbox
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._name = context.members.local.info.name
+        self._shards = context.shards
+        self._specs = context.members.specs
+        self._outbox = context.outbox
         # Shared headers, one for each combination of task, priority, announce, function and definition.
         self._headers: dict[tuple[str, int | None, bool | None, str, str], Header] = {}
         self.chosen_queues: dict[str, None] = {}  # The queues that callers have recently chosen, oldest first.
@@ -99,13 +67,13 @@ class Admission:
     @property
     def is_draining(self) -> bool:
         """Whether the node is stopping. Until it has left, it accepts jobs from its own process and from members."""
-        return self._member_list.lifecycle.stage is not Stage.RUNNING
+        return self._context.members.lifecycle.stage is not Stage.RUNNING
 
     @property
     def has_stopped(self) -> bool:
         """Whether the node accepts no more jobs. A node that stops before it has joined has no peer to take them."""
-        stage = self._member_list.lifecycle.stage
-        return stage is Stage.LEFT or (stage is not Stage.RUNNING and not self._member_list.local.join_number)
+        stage = self._context.members.lifecycle.stage
+        return stage is Stage.LEFT or (stage is not Stage.RUNNING and not self._context.members.local.join_number)
 
     def handle_shard_moved(self, shard: Shard, now_ms: int) -> None:
         """Remember the job ids of a shard that was handed off to another member, to detect repeated enqueues."""
@@ -128,12 +96,12 @@ class Admission:
 
         Return a refusal, or None if the call is valid.
         """
-        limits = self._limits
-        fenced = not self._majority.has_lease
+        limits = self._context.limits
+        fenced = not self._context.majority.has_lease
         if (fenced or call.task not in self._specs) and self._new_jobs(call.jobs):
             if call.task not in self._specs:
                 return Refused(Refusal.UNKNOWN_TASK, call.task)
-            return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
+            return Refused(Refusal.NO_MAJORITY, self._context.majority.describe_missing_quorum())
         if not 0 < len(call.jobs) <= limits.batch_max_count:
             return Refused(
                 Refusal.TOO_LARGE, f"the call has {len(call.jobs)} jobs; the limit is {limits.batch_max_count}"
@@ -193,7 +161,7 @@ class Admission:
         """
         if not (call.steps or call.task == WORKFLOW_TASK) or not self._new_jobs(call.jobs):
             return None
-        return validate_flow(call, self._specs, self._limits.payload_max_bytes)
+        return validate_flow(call, self._specs, self._context.limits.payload_max_bytes)
 
     def put(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, int]:
         """Append all jobs of a validated enqueue call to the log, or refuse the call and append nothing.
@@ -264,8 +232,8 @@ class Admission:
         self, log: ShardLog, call: Enqueue, rule: UniqueRule, new: dict[JobId, bytes], now_ms: int
     ) -> tuple[Accepted | Refused, int]:
         header = self._header(call, now_ms)
-        self._unique.process_pending(log, now_ms)
-        merged = deduplicate(log.shard, header, rule, call, new, self._unique.keys, now_ms)
+        self._context.unique.process_pending(log, now_ms)
+        merged = deduplicate(log.shard, header, rule, call, new, self._context.codec, now_ms)
         if isinstance(merged, Refused):
             return merged, 0
         size = sum([len(params) + carried_size(call.carried) for _, params in merged.puts.values()])
@@ -286,13 +254,13 @@ class Admission:
 
     def check_capacity(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:
         """Return a refusal if `count` new jobs with a total of `size` bytes cannot be accepted now, or else None."""
-        limits = self._limits
-        if not self._majority.has_lease:
-            return Refused(Refusal.NO_MAJORITY, self._majority.describe_missing_quorum())
-        if self._member_list.lifecycle.stage is not Stage.RUNNING and self.has_stopped:
+        limits = self._context.limits
+        if not self._context.majority.has_lease:
+            return Refused(Refusal.NO_MAJORITY, self._context.majority.describe_missing_quorum())
+        if self._context.members.lifecycle.stage is not Stage.RUNNING and self.has_stopped:
             return self._stopping_refusal()
         is_steady = not self._outbox.pending_work.cluster  # In a steady cluster, no disk and no backup is full.
-        if not is_steady and self._disk_is_full():
+        if not is_steady and self._context.replicas.disk_is_full:
             return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
         if _exceeds(self._shards.jobs_count, count, limits.jobs_max):
             return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max} jobs (max_jobs)")
@@ -300,7 +268,7 @@ class Admission:
             return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max_bytes} bytes of arguments (max_bytes)")
         # A backup never refuses replicated jobs. If a backup is nearly full and cannot be replaced, the primary must
         # refuse new jobs instead.
-        backup = "" if is_steady or log is None else self._full_backup(log)
+        backup = "" if is_steady or log is None else self._context.replication.full_backup_name(log)
         if backup:
             text = f"the backup {backup} is more than {FULL_PERCENT} % full and no other member can replace it"
             return Refused(Refusal.QUEUE_FULL, f"{text} (max_jobs, max_bytes, or its journal disk)")
@@ -328,12 +296,14 @@ class Admission:
         shards = [
             *[log.shard for log in self._shards],
             *[shard for _, shard in self._handed_off],
-            *self._incoming_shards(),
+            *self._context.placement.imports.shards(),
         ]
         return [job for shard in shards for job in shard.known_jobs(jobs)]
 
     def _header(self, call: Enqueue, now_ms: int) -> Header:
-        definition = self._definition_in_deploy(call) if call.task in self._signatures else call.definition
+        definition = (
+            self._definition_in_deploy(call) if call.task in self._context.members.signatures else call.definition
+        )
         cache_key = (call.task, call.priority, call.announce, call.function, definition)
         header = self._headers.get(cache_key)
         if header is None:
@@ -358,7 +328,7 @@ class Admission:
             if len(self.chosen_queues) > CHOSEN_QUEUES_MAX_COUNT:
                 del self.chosen_queues[next(iter(self.chosen_queues))]
         if call.queue or call.expires_ms or header.expires_ms:
-            header = with_job_options(header, call, self._member_list.pauses.wall_clock_ms(now_ms))
+            header = with_job_options(header, call, self._context.members.pauses.wall_clock_ms(now_ms))
         return header
 
     def _definition_in_deploy(self, call: Enqueue) -> str:
@@ -369,7 +339,9 @@ class Admission:
         # A job is assigned only to members whose task accepts the stored parameters. Leaving out the unused parameters
         # lets members with old code run the job too. At other times, jobs store the task's whole signature, which costs
         # nothing per job and keeps all jobs of a task in one queue.
-        definition = parse_definition(call.definition) if call.definition else self._signatures[call.task]
+        definition = (
+            parse_definition(call.definition) if call.definition else self._context.members.signatures[call.task]
+        )
         return definition.called_with(b"".join([params for _, params in call.jobs])).text
 
 

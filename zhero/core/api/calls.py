@@ -11,21 +11,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from ..dispatch.limit_pauses import LimitPauses
-from ..dispatch.scheduler import Scheduler
-from ..dispatch.waiters import Waiters
-from ..failover.owner import Ownership
-from ..limits import NAME_MAX_LENGTH, Limits, Profile
-from ..membership.member_list import MemberList
-from ..membership.membership import Membership
-from ..replication.log import LocalShards
-from ..replication.primary import Replicator
+from ..limits import NAME_MAX_LENGTH
 from ..replication.roles import Role
-from ..schema.effects import Caller, Outbox, PeerCaller
-from ..schema.exports import CommitRestore, DecodePart, FindRestore, StageRestore
+from ..schema.effects import Caller, PeerCaller
+from ..schema.exports import CommitRestore, FindRestore, StageRestore
 from ..schema.history import AskHistory
 from ..schema.ids import JobId
-from ..schema.members import Incarnation, ShardId
+from ..schema.members import Incarnation
 from ..schema.requests import (
     AwaitResult,
     Call,
@@ -46,18 +38,19 @@ from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.timestamps import earliest
 from .admission import Admission
 from .cluster_calls import ClusterCalls
+from .context import Context
 from .enqueue_calls import EnqueueCalls
 from .exports import Exports
-from .gather import CLUSTER_QUERIES, EXPORT_QUERIES, Gather
+from .gather import CLUSTER_QUERIES
 from .history_calls import HistoryCalls
 from .inspection import Inspection
 from .job_calls import JobCalls
-from .listing import PagedAnswers
-from .queues import NamedQueues
 from .replies import Replies
 from .restores import Restores
 from .routing import Routing
 from .schedule_calls import ScheduleCalls
+from .tasks import TaskTables
+from .transfers import Transfers
 
 _RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)
 _OWNER_CALLS = (Enqueue, StopTask, StartTask, PauseJobs, *_RESTORE_CALLS)
@@ -77,86 +70,24 @@ class Calls:
     """Receives the calls to the engine (enqueue, cancel, list and so on), and passes each call to its handler."""
 
     def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        membership: Membership,
-        ownership: Ownership,
-        replication: Replicator,
-        scheduler: Scheduler,
-        admission: Admission,
-        waiters: Waiters,
-        inspection: Inspection,
-        queues: NamedQueues,
-        limit_pauses: LimitPauses,
-        profile: Profile,
-        limits: Limits,
-        outbox: Outbox,
-        shard_of: Callable[[JobId], ShardId | None],
-        is_moving: Callable[[JobId], bool],
-        may_be_outdated: Callable[[], bool],
-        on_paused: Callable[[int], None],
-        stop: Callable[[JobId], None],
-        exports: Exports,
-        decode_part: DecodePart,
-        has_all_jobs: Callable[[], bool],
+        self, context: Context, admission: Admission, inspection: Inspection, task_tables: TaskTables, exports: Exports
     ) -> None:
-        self._member_list = member_list
+        self._context = context
         self._exports = exports
-        self._shards = shards
-        self._membership = membership
-        self._ownership = ownership
-        self._scheduler = scheduler
+        self._shards = context.shards
         self._admission = admission
-        self._waiters = waiters
-        self._limits = limits
-        self._outbox = outbox
-        self._is_moving = is_moving
-        self._may_be_outdated = may_be_outdated
+        self._outbox = context.outbox
         self._deferred: list[tuple[Caller, Call]] = []
         self._deferred_count = self._deferred_bytes = 0  # The number of deferred jobs, and the size of their arguments.
-        self._gather = Gather(member_list, profile, outbox)
-        self._pages = PagedAnswers()
-        replies = self._replies = Replies(
-            member_list, limits, outbox, lambda caller, answer: self.routing.correct_refusal(caller, answer)
-        )
-        routing = self.routing = Routing(
-            member_list,
-            limits,
-            outbox,
-            lambda: ownership.owner,
-            self._try_locally,
-            self._has_job,
-            shard_of,
-            replies.send,
-        )
-        jobs = self.jobs = JobCalls(member_list, shards, scheduler, waiters, routing, replies, limits, outbox, stop)
-        enqueues = EnqueueCalls(member_list, shards, ownership, scheduler, admission, waiters, routing, replies, limits)
-        self._enqueues = enqueues
-        schedules = ScheduleCalls(member_list, shards, scheduler, routing, replies)
-        cluster = self._cluster = ClusterCalls(
-            member_list,
-            membership,
-            ownership,
-            replication,
-            scheduler,
-            inspection,
-            queues,
-            exports,
-            shards,
-            limit_pauses,
-            routing,
-            self._gather,
-            self._pages,
-            replies,
-            limits,
-            outbox,
-            on_paused,
-        )
-        self.history = HistoryCalls(member_list, replies, profile, outbox)
-        self._restores = Restores(
-            member_list, shards, admission, replies, decode_part, has_all_jobs, cluster.set_pauses
-        )
+        replies = self._replies = Replies(context, lambda caller, answer: self.routing.correct_refusal(caller, answer))
+        routing = self.routing = Routing(context, self._try_locally, self._has_job, replies.send)
+        jobs = self.jobs = JobCalls(context, routing, replies)
+        enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies)
+        schedules = ScheduleCalls(context, replies)
+        cluster = self._cluster = ClusterCalls(context, inspection, exports, task_tables, routing, replies)
+        self.history = HistoryCalls(context, replies)
+        self.transfers = Transfers(context, self.reroute)
+        self._restores = Restores(context, admission, replies, task_tables)
         # The first step for a call from this process or a client. It may forward the call to other members.
         self._entry_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {
             Enqueue: enqueues.enqueue,
@@ -165,13 +96,12 @@ class Calls:
             DiscardDeadLetter: jobs.route,
             AwaitResult: jobs.route_await_result,
             SaveCheckpoint: jobs.route,
-            StopTask: schedules.route,
-            StartTask: schedules.route,
+            StopTask: self._route_to_owner,
+            StartTask: self._route_to_owner,
             PauseJobs: cluster.pause,
             AskHistory: self.history.ask,
             **dict.fromkeys(CLUSTER_QUERIES, cluster.query),
-            **dict.fromkeys(EXPORT_QUERIES, cluster.query),
-            **dict.fromkeys(_RESTORE_CALLS, self._route_restore),
+            **dict.fromkeys(_RESTORE_CALLS, self._route_to_owner),
         }
         # The second step, on the member that is the owner or the job's primary.
         self._local_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {
@@ -194,7 +124,7 @@ class Calls:
         if type(call) not in _FAST_PATH_CALLS:
             pending_work.cluster = True
         if pending_work.cluster and self._must_defer(call):
-            self._membership.founding.handle_waiting_call(now_ms)
+            self._context.membership.founding.handle_waiting_call(now_ms)
             self._defer(caller, call)
         else:
             self._entry_handlers[type(call)](caller, call, now_ms)
@@ -204,18 +134,18 @@ class Calls:
         refused = self._enqueues.foresee_refusal(call)
         return None if refused is None or self._must_defer(call) else refused
 
-    def _route_restore(self, caller: Caller, call: Call, now_ms: int) -> None:
+    def _route_to_owner(self, caller: Caller, call: Call, now_ms: int) -> None:
         self.routing.route(caller, call, now_ms, to_owner=True)
 
     def _must_defer(self, call: Call) -> bool:
         """Return whether the call must be postponed, because this node is still joining or its shard is suspended."""
-        majority = self._membership.majority
+        majority = self._context.majority
         if self._admission.is_draining:  # Only an enqueue waits, for the handoff of this node's shard.
             may_accept = majority.has_lease and not self._admission.has_stopped
             return isinstance(call, Enqueue) and may_accept and self._shards.own.role is not Role.SERVING
         will_refuse = not majority.has_lease and isinstance(call, Enqueue)
         is_not_ready = (
-            not self._membership.is_member
+            not self._context.membership.is_member
             or majority.is_awaiting_first_lease
             or (self._shards.own.role is not Role.SERVING and not will_refuse and not _is_scheduled_run(call))
         )
@@ -223,7 +153,7 @@ class Calls:
 
     def _defer(self, caller: Caller, call: Call) -> None:
         """Store a call until the node is ready to handle it. Refuse the call if too many calls are already waiting."""
-        limits, count, size = self._limits, self._deferred_count, self._deferred_bytes
+        limits, count, size = self._context.limits, self._deferred_count, self._deferred_bytes
         if isinstance(call, Enqueue):
             count += len(call.jobs)
             size += sum([len(params) for _, params in call.jobs])
@@ -255,7 +185,7 @@ class Calls:
         members.
         """
         if not self.routing.handle_response(sender, message, now_ms):
-            self._gather.handle_response(sender, message, now_ms)
+            self._cluster.gather.handle_response(sender, message, now_ms)
             self.history.handle_response(sender, message)
             self._outbox.pending_work.cluster = True
 
@@ -278,7 +208,7 @@ class Calls:
                 is meant for the primary of the job that the call names.
         """
         if to_owner:
-            if not self._ownership.is_local:
+            if not self._context.ownership.is_local:
                 return False
         else:
             job = JobId(getattr(call, "job", 0))
@@ -291,10 +221,10 @@ class Calls:
             if isinstance(call, CancelJob) and log is not None and log.shard.is_transferring(job):
                 return False
             # A reply would confirm a change to a job that may have finished or been reassigned elsewhere.
-            if log is not None and not isinstance(call, AwaitResult) and self._may_be_outdated():
+            if log is not None and not isinstance(call, AwaitResult) and self._context.may_be_outdated:
                 return False
             if (log is not None and log.role is not Role.SERVING) or not (
-                is_known or self._scheduler.next_occurrence(job) is not None
+                is_known or self._context.scheduler.next_occurrence(job) is not None
             ):
                 return False
         self._local_handlers[type(call)](caller, call, now_ms)
@@ -303,7 +233,8 @@ class Calls:
     def _has_job(self, job: JobId) -> bool:
         """Return whether the job or its result is in a local shard, or in one that is moving to or from this node."""
         has_result = any(log.shard.results.outcome(job) is not None for log in self._shards)
-        return has_result or self._shards.find_job(job) is not None or self._is_moving(job)
+        is_moving = self._context.placement.is_moving(job) or self.transfers.has_just_moved(job)
+        return has_result or is_moving or self._shards.find_job(job) is not None
 
     def abandon(self, caller: Caller) -> None:
         """Cancel the pending calls of a caller that no longer waits for answers.
@@ -311,7 +242,7 @@ class Calls:
         Enqueue calls that were postponed until the node is ready are not cancelled.
         """
         self._deferred = [item for item in self._deferred if item[0] != caller or isinstance(item[1], Enqueue)]
-        self._waiters.remove(caller)
+        self._context.waiters.remove(caller)
         self.routing.abandon(caller)
         self._replies.forget_caller(caller)
 
@@ -342,7 +273,7 @@ class Calls:
 
     def tick(self, now_ms: int) -> None:
         """Time out the enqueue calls that wait for replication, and continue job listings and restores."""
-        self._pages.tick(now_ms)
+        self._cluster.pages.tick(now_ms)
         self._replies.tick(now_ms)
         self._exports.tick(now_ms)
         self._restores.tick(now_ms)
@@ -354,7 +285,9 @@ class Calls:
             others += [self._exports.deadline_ms(), self._restores.deadline_ms()]
         if self.history.queries:
             others.append(self.history.deadline_ms())
-        return earliest(self.routing.deadline_ms(), self._gather.deadline_ms(), self._pages.deadline_ms(), *others)
+        return earliest(
+            self.routing.deadline_ms(), self._cluster.gather.deadline_ms(), self._cluster.pages.deadline_ms(), *others
+        )
 
     @property
     def owes_answers(self) -> bool:
@@ -367,7 +300,7 @@ class Calls:
         Drop the calls that the member sent to this node, and stop waiting for answers from the member.
         """
         self._replies.forget_member(incarnation)
-        self._waiters.forget_member(incarnation)
+        self._context.waiters.forget_member(incarnation)
         self.routing.handle_member_removed(incarnation, now_ms)
 
     def reset_after_rejoin(self, now_ms: int) -> None:
@@ -377,4 +310,4 @@ class Calls:
         answers that have arrived so far.
         """
         self.routing.reset_after_rejoin(now_ms)
-        self._gather.reset_after_rejoin()
+        self._cluster.gather.reset_after_rejoin()

@@ -10,18 +10,15 @@ many callers to the owner, which gives each job the answer that it would have go
 
 from __future__ import annotations
 
-from ..dispatch.scheduler import Scheduler
-from ..dispatch.waiters import Waiters
-from ..failover.owner import Ownership
-from ..limits import LARGE_BYTES, MIB, Limits
-from ..membership.member_list import MemberList
-from ..replication.log import LocalShards, ShardLog
+from ..limits import LARGE_BYTES, MIB
+from ..replication.log import ShardLog
 from ..schema.effects import Caller
 from ..schema.merged_enqueues import check_merged, single_call, split_by_delay
 from ..schema.payloads import NO_PARAMS
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
+from .context import Context
 from .flows import has_at_most_once_job, total_params_bytes
 from .replies import Replies
 from .routing import Routing
@@ -37,28 +34,14 @@ RELAYED_CHUNKED_MAX_BYTES = 1024 * MIB
 class EnqueueCalls:
     """The handler of `Enqueue` calls."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        ownership: Ownership,
-        scheduler: Scheduler,
-        admission: Admission,
-        waiters: Waiters,
-        routing: Routing,
-        replies: Replies,
-        limits: Limits,
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._ownership = ownership
-        self._scheduler = scheduler
+    def __init__(self, context: Context, admission: Admission, routing: Routing, replies: Replies) -> None:
+        self._context = context
+        self._member_list = context.members
+        self._shards = context.shards
         self._admission = admission
-        self._waiters = waiters
-        self._runtime_schedules = RuntimeScheduleCalls(scheduler.runtime, admission, replies)
+        self._runtime_schedules = RuntimeScheduleCalls(context.scheduler.runtime, admission, replies)
         self._routing = routing
         self._replies = replies
-        self._limits = limits
 
     def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Validate an enqueue call, and store its jobs on this node or forward the call to the elected leader.
@@ -86,7 +69,7 @@ class EnqueueCalls:
         ):
             size = _relayed_bytes(call) - self._chunked_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
-            if not self._ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
+            if not self._context.ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
                 text = (
                     f"this call has {size} bytes, but the limit for the delayed queue is {RELAYED_MAX_BYTES} per call; "
                     "it also holds workflows, unique jobs and jobs with limits: enqueue fewer jobs in each call"
@@ -127,7 +110,7 @@ class EnqueueCalls:
 
     def _may_not_know_all_tasks(self) -> bool:
         """Return whether this node has just joined, so that the owner knows better which tasks the cluster has."""
-        return not self._ownership.is_local and self._member_list.awaits_task_tables
+        return not self._context.ownership.is_local and self._member_list.awaits_task_tables
 
     def _can_relay(self, call: Enqueue) -> bool:
         """Return whether this node can forward an enqueue call to the elected leader while this node shuts down.
@@ -135,7 +118,7 @@ class EnqueueCalls:
         The leader must be another member that is responsive and is not shutting down. All jobs in the call must be new,
         and the call must fit into one network frame.
         """
-        owner = self._ownership.owner
+        owner = self._context.ownership.owner
         member = None if owner is None else self._member_list.get(owner)
         if member is None or member is self._member_list.local or member.is_leaving or member.is_lagging:
             return False
@@ -212,9 +195,9 @@ class EnqueueCalls:
     def _store(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, ShardLog]:
         """Append the jobs of an enqueue call to the log. Return the answer, and the log that has the jobs."""
         answer, count = self._admission.put(log, call, now_ms)
-        self._waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
+        self._context.waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
         for step in call.steps if count else ():
-            self._waiters.by_task[step.task]["enqueued"] += 1
+            self._context.waiters.by_task[step.task]["enqueued"] += 1
         # The first call may have gone to the other shard, if a deploy has changed the task since.
         if not count and type(answer) is Accepted:
             log = next(filter(None, map(self._shards.find_job, answer.jobs)), log)
@@ -223,7 +206,7 @@ class EnqueueCalls:
     def _backups_for(self, call: Enqueue) -> int:
         spec = self._member_list.specs.get(call.task)
         if spec is None or spec.backups is None or (spec.is_periodic and not call.is_extra):
-            return self._limits.backups
+            return self._context.limits.backups
         return spec.backups
 
     def _enqueue_periodic(self, call: Enqueue, now_ms: int) -> Accepted | Refused:
@@ -245,7 +228,7 @@ class EnqueueCalls:
         refused = self._admission.check_capacity(0, 0)
         if refused is not None:
             return refused
-        job = self._scheduler.start(self._member_list.specs[call.task], call.delay_ms, now_ms)
+        job = self._context.scheduler.start(self._member_list.specs[call.task], call.delay_ms, now_ms)
         return Refused(Refusal.ALREADY_QUEUED, call.task) if job is None else Accepted([job])
 
 

@@ -18,8 +18,7 @@ from ..jobs.copy_on_write import Snapshot
 from ..jobs.late_jobs import LateJobs
 from ..jobs.lineage import INDEX_BITS, INDEX_MASK, log_id_of
 from ..lazy_dataclass import dataclass
-from ..membership.member_list import MemberList
-from ..replication.log import LocalShards, ShardLog
+from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.entries import Entry, Imported
 from ..schema.exports import (
@@ -33,6 +32,7 @@ from ..schema.exports import (
 from ..schema.ids import JobId
 from ..schema.members import ShardName
 from ..schema.records import Chunk
+from .context import Context
 
 PAGE_BYTES = 64 * 1024
 """The approximate size of one page. Building and encoding it takes a few milliseconds."""
@@ -100,13 +100,14 @@ class Exports:
     """Answers the calls of an export from this member's shards.
 
     Args:
-        has_settled: Returns whether no takeover, handoff or recovery is in progress on this node.
+        is_recovering: Returns whether this node is still recovering from its journal.
     """
 
-    def __init__(self, member_list: MemberList, shards: LocalShards, has_settled: Callable[[], bool]) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._has_settled = has_settled
+    def __init__(self, context: Context, is_recovering: Callable[[], bool]) -> None:
+        self._member_list = context.members
+        self._shards = context.shards
+        self._context = context
+        self._is_recovering = is_recovering
         self.by_id: dict[JobId, _Export] = {}
 
     def begin(self, call: BeginExport, now_ms: int) -> ExportState:
@@ -142,9 +143,13 @@ class Exports:
         return ExportState([MemberSnapshot(local.incarnation, local.info.name, is_usable, members, shards, job_count)])
 
     def _has_all_jobs(self) -> bool:
-        return self._has_settled() and all(
-            log.role is Role.SERVING and not log.shard.restores.committed_rows() for log in self._shards
-        )
+        """Return whether this node is a member on which no takeover, handoff, recovery or restore is in progress."""
+        context = self._context
+        if not (context.membership.is_member and context.majority.has_lease) or context.may_be_outdated:
+            return False
+        if self._is_recovering() or not context.placement.takeover.is_idle or context.placement.offers.pending:
+            return False
+        return all(log.role is Role.SERVING and not log.shard.restores.committed_rows() for log in self._shards)
 
     def read(self, call: ReadExport, now_ms: int) -> ExportPage:
         """Return a page of the snapshots, or an empty page if the call is for another member."""

@@ -13,9 +13,7 @@ from dataclasses import field, replace
 from itertools import zip_longest
 
 from ..lazy_dataclass import dataclass
-from ..limits import Profile
-from ..membership.member_list import MemberList
-from ..schema.effects import Caller, Outbox
+from ..schema.effects import Caller
 from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, ReadExport
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState
@@ -39,6 +37,7 @@ from ..schema.requests import (
 )
 from ..schema.timestamps import earliest
 from ..schema.values import JobInfo, JobState
+from .context import Context
 
 EXPORT_QUERIES = (BeginExport, CheckExport, ReadExport)
 CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus, *EXPORT_QUERIES)
@@ -80,10 +79,9 @@ class _Query:
 class Gather:
     """Sends queries, such as job listings and counts, to all members, and merges their answers."""
 
-    def __init__(self, member_list: MemberList, profile: Profile, outbox: Outbox) -> None:
-        self._member_list = member_list
-        self._profile = profile
-        self._outbox = outbox
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._member_list = context.members
         self._ref = 0
         self._queries: dict[int, _Query] = {}
         self._complete: list[tuple[Caller, Answer]] = []
@@ -104,7 +102,7 @@ class Gather:
             departed = self._member_list.departed.get(call.member)
             if departed is not None:
                 others[call.member] = departed.info.name
-        query = _Query(caller, call, now_ms + self._profile.answer_ms, others.copy(), [])
+        query = _Query(caller, call, now_ms + self._context.profile.answer_ms, others.copy(), [])
         query.add(own, more)
         if more:
             local = self._member_list.local
@@ -120,7 +118,7 @@ class Gather:
         self._ref += 1
         self._queries[self._ref] = query
         for incarnation in filter(self._member_list.__contains__, others):
-            self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call))
+            self._context.outbox.send_reliable(incarnation, PeerRequest(self._ref, call))
         return self._ref
 
     def is_listing(self, caller: Caller) -> bool:
@@ -135,7 +133,7 @@ class Gather:
         query.add(message.answer, message.more)
         if message.more:
             # The member is making progress.
-            query.until_ms = max(query.until_ms, now_ms + self._profile.answer_ms)
+            query.until_ms = max(query.until_ms, now_ms + self._context.profile.answer_ms)
         else:
             del query.awaiting[sender]
 

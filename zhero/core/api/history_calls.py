@@ -6,13 +6,12 @@ The local history replies later than the call, because it reads its files in a t
 from __future__ import annotations
 
 from ..lazy_dataclass import dataclass
-from ..limits import Profile
-from ..membership.member_list import MemberList
-from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.effects import Caller, PeerCaller
 from ..schema.history import AskHistory, HistoryHooks, HistoryReplies, HistoryReply
 from ..schema.members import Incarnation
 from ..schema.requests import PeerRequest, PeerResponse
 from ..schema.timestamps import earliest
+from .context import Context
 from .replies import Replies
 from .routing import FIRST_REF
 
@@ -37,11 +36,10 @@ class HistoryCalls:
         hooks: The history of this node, or None if it has none, as in the simulator.
     """
 
-    def __init__(self, member_list: MemberList, replies: Replies, profile: Profile, outbox: Outbox) -> None:
-        self._member_list = member_list
+    def __init__(self, context: Context, replies: Replies) -> None:
+        self._context = context
+        self._member_list = context.members
         self._replies = replies
-        self._profile = profile
-        self._outbox = outbox
         self.hooks: HistoryHooks | None = None
         self.queries: dict[int, _Query] = {}
         self._ref = _FIRST_REF
@@ -56,7 +54,7 @@ class HistoryCalls:
             self._replies.send(caller, HistoryReplies([], sorted(names.values())))
             return
         # A request to one member is a search, which can take longer than a reply from memory.
-        timeout_ms = self._profile.answer_ms * (1 if target is None else 2)
+        timeout_ms = self._context.profile.answer_ms * (1 if target is None else 2)
         self._ref += 1
         query = self.queries[self._ref] = _Query(caller, now_ms + timeout_ms, names, HistoryReplies([]))
         for incarnation in list(names):
@@ -94,7 +92,7 @@ class HistoryCalls:
 
     def _send(self, ref: int, query: _Query, to: Incarnation, request: bytes) -> None:
         if to != self._member_list.local.incarnation:
-            self._outbox.send_reliable(to, PeerRequest(ref, AskHistory(request, to)), 100 + len(request))
+            self._context.outbox.send_reliable(to, PeerRequest(ref, AskHistory(request, to)), 100 + len(request))
         elif self.hooks is None:
             del query.awaiting[to]
         else:

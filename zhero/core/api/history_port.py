@@ -6,8 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from ..dispatch.waiters import COUNTERS
 from ..limits import NUMBER_MAX
-from ..membership.member_list import MemberList
-from ..schema.members import Incarnation
+from .context import Context
 from .history_calls import HistoryCalls
 
 INHERITED_MAX_COUNT = 10_000
@@ -60,20 +59,9 @@ class HistoryPort:
         wait_times: The wait time histogram of each task; see `WaitTimes`.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        calls: HistoryCalls,
-        counters: ClusterCounters,
-        wait_times: Mapping[str, Sequence[int]],
-    ) -> None:
-        self._member_list = member_list
+    def __init__(self, context: Context, calls: HistoryCalls, counters: ClusterCounters) -> None:
         self.calls = calls
         self.counters = counters
-        self.task_specs = member_list.specs
-        self.wait_times = wait_times
-
-    def name_of(self, incarnation: Incarnation) -> str:
-        """Return the name of a current or departed member, or a prefix of its id if the name is unknown."""
-        member = self._member_list.get(incarnation) or self._member_list.departed.get(incarnation)
-        return incarnation.node.hex()[:8] if member is None else member.info.name
+        self.name_of = context.members.name_of
+        self.task_specs = context.members.specs
+        self.wait_times: Mapping[str, Sequence[int]] = context.dispatcher.wait_times.by_task

@@ -13,21 +13,21 @@ jobs of a dead primary are counted by the member that will take them over.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
-from ..membership.member_list import MemberList
-from ..membership.reachability import Reachability
-from ..replication.log import BackupState, LocalShards
+from ..replication.log import BackupState
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.members import Incarnation
 from ..schema.payloads import NO_PARAMS
 from ..schema.requests import (
     ClusterStatus,
+    CountJobs,
     FindJob,
     GetStats,
+    GetStatus,
     JobCounts,
     JobList,
     ListJobs,
@@ -35,15 +35,15 @@ from ..schema.requests import (
     MemberStatus,
     Refusal,
     Refused,
-    ScheduleInfo,
     Stats,
 )
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.search import BytesSearch, ParamsSearch
-from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Pause, Queue
+from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Queue
+from .context import Context
 from .history_port import ClusterCounters
 from .listing import Pages, list_pages
 from .minutes import MinuteHistory
+from .queues import NamedQueues
 from .selection import Selection
 from .waits import WaitExplainer, limit_usage
 
@@ -60,55 +60,34 @@ class Inspection:
             seconds.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        reachability: Reachability,
-        shards: LocalShards,
-        counters: Mapping[str, Mapping[str, int]],
-        now_ms: int,
-        orphaned_shards: Callable[[], Iterable[Shard]] = tuple,
-        search_params: Callable[[str], ParamsSearch] = BytesSearch,
-    ) -> None:
-        """Initialize the view of this node's jobs and counters.
-
-        Args:
-            counters: Maps each task's name to its counters, such as "succeeded". Counting starts at `now_ms`.
-            orphaned_shards: Returns the shards whose primary has died and whose jobs this node must report.
-            search_params: Creates the search for a text in encoded arguments.
-        """
-        self._member_list = member_list
-        self._reachability = reachability
-        self._shards = shards
-        self.counters = ClusterCounters(counters)
+    def __init__(self, context: Context, queues: NamedQueues, now_ms: int) -> None:
+        self._context = context
+        self._member_list = context.members
+        self._shards = context.shards
+        self._queues = queues
+        self.counters = ClusterCounters(context.waiters.by_task)
         self._since_ms = now_ms
-        self._orphans = orphaned_shards
-        self._search_params = search_params
         self.dropped: dict[str, int] = {}
-        self.is_disk_full: Callable[[], bool] = bool
         self.stack_of: Callable[[JobId], str] = lambda job: ""
-        self.waits: Mapping[str, Sequence[int]] = {}
         self.loop_lags_ms: Sequence[int] = ()
-        self.minutes = MinuteHistory(counters, now_ms)
+        self.minutes = MinuteHistory(context.waiters.by_task, now_ms)
         self.durations: Mapping[str, Sequence[float]] = {}
 
     def _orphaned_shards(self) -> list[Shard]:
         """Return the shards of dead primaries. They get the task policies, so that they redact the same arguments."""
-        shards = list(self._orphans())
+        shards = list(self._context.placement.takeover.shards_without_primary())
         for shard in shards:
             shard.policies = self._shards.own.shard.policies
         return shards
 
     # --- lists ----------------------------------------------------------------------------------------------------
 
-    def find(self, call: FindJob, upcoming: JobInfo | None) -> JobList | Refused:
-        """Look up one job by its id.
-
-        Args:
-            upcoming: The future scheduled run of a periodic task that has the requested id, or None. Such a run is not
-                stored in any shard yet.
-        """
-        info = upcoming or self._find(call.job)
+    def find(self, call: FindJob, now_ms: int) -> JobList | Refused:
+        """Look up a job by its id or its custom id."""
+        if call.key:
+            return self._find_by_key(call.key)
+        # The next run of a periodic task is not stored in any shard yet.
+        info = self._context.scheduler.next_occurrence(call.job) or self._find(call.job)
         stack = self.stack_of(call.job) if call.stack else ""
         if info is None and not stack:
             return Refused(Refusal.UNKNOWN_JOB, f"{call.job:032x}")
@@ -124,7 +103,7 @@ class Inspection:
         orphan = next((shard for shard in self._orphaned_shards() if job in shard), None)
         return None if orphan is None else orphan.info(job, explain(orphan, job))
 
-    def find_by_key(self, key: str) -> JobList | Refused:
+    def _find_by_key(self, key: str) -> JobList | Refused:
         """Find the jobs whose user-chosen id is `key`. Each task can have one such job.
 
         A finished job is returned with the state `JobState.ABSENT`.
@@ -148,17 +127,18 @@ class Inspection:
                     found[row] = info
         return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
 
-    def list_pages(self, call: ListJobs, upcoming: list[JobInfo], page_bytes: int, owner: Incarnation | None) -> Pages:
+    def list_pages(self, call: ListJobs) -> Pages:
         """Return the pages of a job listing, which shows either unfinished jobs or dead letters."""
         # Orphaned shards come first, so a job that is imported meanwhile is listed twice and not missed.
         shards = [*self._orphaned_shards(), *[log.shard for log in self._shards]]
-        local = self._member_list.local.incarnation
+        local, owner = self._member_list.local.incarnation, self._context.ownership.owner
         if call == ListJobs(SCHEDULE_TASK) and owner is not None and owner != local and owner in self._member_list:
             # A delayed shard from before a restart or a failover may have schedules that the owner has since removed.
             current = [log.shard for log in self._shards if log.primary == local]
             shards = [shard for shard in shards if shard.name != "delayed" or shard in current]
         explain = WaitExplainer(self._member_list, self._shards).explain
-        return list_pages(Selection(call, self._search_params), shards, upcoming, page_bytes, explain)
+        upcoming, page_bytes = self._context.scheduler.next_occurrences(), self._context.limits.answer_max_bytes
+        return list_pages(Selection(call, self._context.codec.values.search), shards, upcoming, page_bytes, explain)
 
     def _all_shards(self) -> list[Shard]:
         """Return the shards whose jobs this node reports in queries.
@@ -169,18 +149,18 @@ class Inspection:
 
     # --- counts ---------------------------------------------------------------------------------------------------
 
-    def count(self, upcoming_count: int) -> JobCounts:
-        """Count the jobs in each queue.
+    def count(self, call: CountJobs, now_ms: int) -> JobCounts:
+        named_queues = {name: queue.waiting for name, queue in self._queues.statuses(now_ms).items()}
+        return JobCounts(self._count_by_queue(), named_queues=named_queues)
 
-        `upcoming_count` is the number of future scheduled runs. They are counted as delayed jobs.
-        """
+    def _count_by_queue(self) -> dict[str, int]:
         queues = {queue.value: 0 for queue in Queue}
         for shard in self._all_shards():
             for state, queue in QUEUE_BY_STATE.items():
                 queues[queue.value] += shard.count(state)
             queues[Queue.DELAYED.value] -= len(shard.hidden_rows())
-        queues[Queue.DELAYED.value] += upcoming_count
-        return JobCounts(queues)
+        queues[Queue.DELAYED.value] += len(self._context.scheduler.next_occurrences())
+        return queues
 
     def stats(self, call: GetStats, now_ms: int) -> Stats:
         counters, durations = self.counters.current(), self.durations
@@ -190,13 +170,14 @@ class Inspection:
             durations = {task: counts for task, counts in durations.items() if task == call.task}
         tasks = {task: dict(counts) for task, counts in counters.items()}
         members: list[MemberStats] = []
-        reported = self._member_list.losses.reported_count, self._reachability.reported_count
+        reported = self._member_list.losses.reported_count, self._context.membership.reachability.reported_count
         if call.per_member:
             durations_ms = {
                 task: [round(total * 1000), *map(int, counts)] for task, (total, *counts) in durations.items()
             }
             backlog = self._backlog(now_ms) if call.task is None else None
-            waits = {task: list(cells) for task, cells in self.waits.items() if task in tasks}
+            wait_times = self._context.dispatcher.wait_times.by_task
+            waits = {task: list(cells) for task, cells in wait_times.items() if task in tasks}
             lag_ms = max(self.loop_lags_ms, default=0)
             own = {task: dict(counts) for task, counts in self.counters.own.items() if task in tasks}
             members.append(
@@ -213,34 +194,32 @@ class Inspection:
                 totals[:] = totals[0] + ready, totals[1] + paused, totals[2] + limited, max(totals[3], age_ms)
         return backlog
 
-    def status(
-        self,
-        members: list[MemberStatus],
-        schedules: list[ScheduleInfo],
-        paused_limits: list[Pause],
-        upcoming_count: int,
-        now_ms: int,
-    ) -> ClusterStatus:
-        waits = WaitExplainer(self._member_list, self._shards)
+    def members(self, now_ms: int) -> list[MemberStatus]:
+        context = self._context
+        return context.membership.statuses(context.ownership.owner, context.replication.degraded_count(), now_ms)
+
+    def status(self, call: GetStatus, now_ms: int) -> ClusterStatus:
+        context, waits = self._context, WaitExplainer(self._member_list, self._shards)
         return ClusterStatus(
-            members=members,
-            queues=self.count(upcoming_count).queues,
+            members=self.members(now_ms),
+            queues=self._count_by_queue(),
             dead=sum(shard.count(JobState.DEAD) for shard in self._all_shards()),
-            schedules=schedules,
+            schedules=context.scheduler.schedule_infos(now_ms),
             missing=sorted(self.missing()),
             uptime_ms=now_ms - self._since_ms,
             mixed=sorted(self._member_list.mismatch_counts),
             pauses=[
                 *[redact_filter(pause, self._shards.policies) for pause in self._member_list.pauses.active],
-                *paused_limits,
+                *context.limit_pauses.as_rules(now_ms),
             ],
             waits_ms=max((shard.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
             limited={name: count for log in self._shards for name, count in waits.count_by_limit(log.shard).items()},
             losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
-            unreachable_nodes=self._reachability.unreachable_nodes(now_ms),
+            unreachable_nodes=self._context.membership.reachability.unreachable_nodes(now_ms),
             held=sum(log.shard.count(JobState.DOUBTFUL) for log in self._shards),
-            full_disks=[self._member_list.local.info.name] if self.is_disk_full() else [],
+            full_disks=[self._member_list.local.info.name] if context.replicas.disk_is_full else [],
             limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
+            named_queues=self._queues.statuses(now_ms),
         )
 
     def count_lost_on_leave(self, *, has_journal: bool) -> int:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from ..dispatch.flows import has_nothing_to_retry, remove_dead_letter, revive_flow
-from ..dispatch.scheduler import Scheduler
 from ..dispatch.unique import newer_duplicate
-from ..dispatch.waiters import Waiters
-from ..limits import CHECKPOINT_MAX_BYTES, Limits
-from ..membership.member_list import MemberList
-from ..replication.log import LocalShards, ShardLog
+from ..limits import CHECKPOINT_MAX_BYTES
+from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.effects import Caller, Outbox
+from ..schema.effects import Caller
 from ..schema.entries import CancelRequested, CheckpointSaved, DeadLetterRemoved, Done, DoubtCleared, Revived
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -21,6 +17,7 @@ from ..schema.messages import RecallJobs
 from ..schema.requests import (
     ActionResult,
     AwaitResult,
+    Call,
     CancelJob,
     DiscardDeadLetter,
     Refusal,
@@ -29,6 +26,7 @@ from ..schema.requests import (
     SaveCheckpoint,
 )
 from ..schema.values import JobState, Outcome, Status
+from .context import Context
 from .replies import Replies
 from .routing import Routing
 
@@ -36,40 +34,16 @@ _CANCELLED = Outcome(Status.CANCELLED)
 
 
 class JobCalls:
-    """The handlers of calls about a single job. The calls are carried out on the job's primary.
+    """The handlers of calls about a single job. The calls are carried out on the job's primary."""
 
-    Args:
-        stop: Stops a job that is assigned to this node.
-    """
-
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        scheduler: Scheduler,
-        waiters: Waiters,
-        routing: Routing,
-        replies: Replies,
-        limits: Limits,
-        outbox: Outbox,
-        stop: Callable[[JobId], None],
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._scheduler = scheduler
-        self._waiters = waiters
+    def __init__(self, context: Context, routing: Routing, replies: Replies) -> None:
+        self._context = context
+        self._shards = context.shards
+        self._waiters = context.waiters
         self._routing = routing
         self._replies = replies
-        self._limits = limits
-        self._outbox = outbox
-        self._stop = stop
 
-    def route(
-        self,
-        caller: Caller,
-        call: CancelJob | RetryDeadLetter | DiscardDeadLetter | AwaitResult | SaveCheckpoint,
-        now_ms: int,
-    ) -> None:
+    def route(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Pass a call about one job to the job's primary, which may be this node."""
         self._routing.route(caller, call, now_ms, to_owner=False)
 
@@ -91,7 +65,7 @@ class JobCalls:
         job = call.job
         log = self._shards.find_job(job)
         if log is None:
-            skipped = self._scheduler.skip(job, now_ms)
+            skipped = self._context.scheduler.skip(job, now_ms)
             delayed = self._shards.delayed
             if skipped and delayed is not None:
                 self._replies.send_when_replicated(delayed, caller, ActionResult(True))
@@ -99,7 +73,7 @@ class JobCalls:
                 self._replies.send_when_replicated(holder, caller, ActionResult(True))
             else:
                 self._replies.send(caller, ActionResult(False))
-        elif self._scheduler.runtime.remove_by_row(log, job, now_ms):
+        elif self._context.scheduler.runtime.remove_by_row(log, job, now_ms):
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif not log.shard.allows(job, Done) or job in log.shard.steps.completed:
             self._replies.send(caller, ActionResult(False))
@@ -133,10 +107,10 @@ class JobCalls:
                 self.cancel_now(log, child, now_ms)
             return False
         worker = shard.records[job].worker
-        if worker == self._member_list.local.incarnation:
-            self._stop(job)
+        if worker == self._context.members.local.incarnation:
+            self._context.assignments.start_gate.stop(job)
         elif worker is not None:
-            self._outbox.send_reliable(worker, RecallJobs(log.id, [job]))
+            self._context.outbox.send_reliable(worker, RecallJobs(log.id, [job]))
         return False
 
     def await_result(self, caller: Caller, call: AwaitResult, now_ms: int) -> None:
@@ -147,13 +121,13 @@ class JobCalls:
             if log.shard.is_live(call.job) and call.job not in log.shard.results:  # The common case.
                 self._waiters.wait(caller, call.job, cancel=False)
                 return
-        is_next_occurrence = self._scheduler.next_occurrence(call.job) is not None
+        is_next_occurrence = self._context.scheduler.next_occurrence(call.job) is not None
         holder = next((log for log in self._shards if call.job in log.shard.results), None)
-        if holder is not None and not holder.is_committed(self._limits.backups):
+        if holder is not None and not holder.is_committed(self._context.limits.backups):
             # Register the caller, so that it is redirected if the shard moves before the commit.
             self._waiters.wait(caller, call.job, cancel=False)
             resume = partial(self._waiters.resume_await, caller, call.job, is_next_occurrence=is_next_occurrence)
-            holder.add_commit_waiter(self._limits.backups, resume)
+            holder.add_commit_waiter(self._context.limits.backups, resume)
             return
         self._waiters.handle_await(caller, call.job, is_next_occurrence=is_next_occurrence)
 
@@ -161,7 +135,7 @@ class JobCalls:
         """Store a running job's checkpoint (its saved progress), but only if the caller is the job's current worker."""
         log = self._shards.find_job(call.job)
         record = None if log is None else log.shard.record(call.job)
-        worker = self._member_list.local.incarnation if isinstance(caller, int) else caller[0]
+        worker = self._context.members.local.incarnation if isinstance(caller, int) else caller[0]
         if len(call.state) > CHECKPOINT_MAX_BYTES:
             self._replies.send(
                 caller,
@@ -173,7 +147,7 @@ class JobCalls:
             self._replies.send(caller, ActionResult(False))
         else:
             log.append(CheckpointSaved(call.job, call.state))
-            self._outbox.pacing.must_flush = True
+            self._context.outbox.pacing.must_flush = True
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryDeadLetter, now_ms: int) -> None:
@@ -222,11 +196,11 @@ class JobCalls:
         has left the cluster. Other jobs have no target member.
         """
         dead = log.shard.dead[job]
-        if dead.target is None or dead.target in self._member_list:
+        if dead.target is None or dead.target in self._context.members:
             return None
         candidates = [
             member.incarnation
-            for member in self._member_list
+            for member in self._context.members
             if dead.header.task in member.specs and member.has_workers
         ]
-        return candidates[0] if candidates else self._member_list.local.incarnation
+        return candidates[0] if candidates else self._context.members.local.incarnation

@@ -4,44 +4,31 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from ..dispatch.assignments import Assignments
-from ..membership.member_list import MemberList
-from ..replication.log import LocalShards
-from ..schema.effects import Outbox
 from ..schema.events import QueueUnserved
 from ..schema.policies import work_of
 from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QueueStatus
 from ..schema.values import WorkKey
 from .admission import Admission
+from .context import Context
 
 
 class NamedQueues:
     """Counts the jobs of each named queue, and reports the jobs that wait for a queue that no member serves."""
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        assignments: Assignments,
-        admission: Admission,
-        outbox: Outbox,
-    ) -> None:
+    def __init__(self, context: Context, admission: Admission) -> None:
+        self._context = context
         self._admission = admission
-        self._member_list = member_list
-        self._shards = shards
-        self._assignments = assignments
-        self._outbox = outbox
         self._reported: set[tuple[str, str]] = set()
         self._knows_local_slots = False
 
     def handle_local_slots(self) -> None:
         """Record that the executor has offered its slots, which may be none."""
         if not self._knows_local_slots:
-            self._knows_local_slots = self._member_list.has_new_matches = True
+            self._knows_local_slots = self._context.members.has_new_matches = True
 
     def statuses(self, now_ms: int) -> dict[str, QueueStatus]:
         """Return the waiting jobs of this node's shards and the jobs that run here, for each queue that is in use."""
-        members, policies = self._member_list, self._shards.policies
+        members, policies = self._context.members, self._context.shards.policies
         queues = defaultdict[str, QueueStatus](QueueStatus)
         for name in (
             *[spec.queue for spec in members.specs.values()],
@@ -49,19 +36,19 @@ class NamedQueues:
             *self._admission.chosen_queues,
         ):
             queues[name or DEFAULT_QUEUE].add(QueueStatus())
-        for log in self._shards:
+        for log in self._context.shards:
             for work, (ready, paused, limited, age_ms) in log.shard.backlog(members.pauses.is_paused, now_ms):
                 is_unserved = ready > 0 and self._is_unserved(work)
                 queues[work[2] or DEFAULT_QUEUE].add(QueueStatus(ready, paused, limited, 0, age_ms, is_unserved))
-        for run in self._assignments.runs():
+        for run in self._context.assignments.runs():
             queues[run.pool or work_of(run.header, policies)[2] or DEFAULT_QUEUE].running += 1
         return dict(queues)
 
     def _is_unserved(self, work: WorkKey) -> bool:
         """Return whether members have the task of these jobs, but none of them serves their queue."""
         task, _, queue = work
-        members = [member for member in self._member_list if task in member.specs]
-        if queue == ANY_QUEUE or not members or self._member_list.awaits_task_tables:
+        members = [member for member in self._context.members if task in member.specs]
+        if queue == ANY_QUEUE or not members or self._context.members.awaits_task_tables:
             return False
         workers = [member for member in members if not member.lacks_workers]
         # Without any worker, the jobs of the default queue are not waiting because of their queue.
@@ -70,14 +57,14 @@ class NamedQueues:
     def report_unserved(self) -> None:
         """Emit `QueueUnserved` for each task whose jobs have begun to wait for a queue that no member serves."""
         # A node can recover its journal and found a cluster before its executor has offered any slot.
-        if not (self._member_list.local.join_number and self._knows_local_slots):
+        if not (self._context.members.local.join_number and self._knows_local_slots):
             return
         counts = defaultdict[tuple[str, str], int](int)
-        for log in self._shards:
+        for log in self._context.shards:
             for work, count in log.shard.waiting_work().items():
                 if self._is_unserved(work):
                     counts[work[2], work[0]] += count
         for key, count in counts.items():
             if key not in self._reported:
-                self._outbox.emit(QueueUnserved(*key, count))
+                self._context.outbox.emit(QueueUnserved(*key, count))
         self._reported = set(counts)

@@ -11,7 +11,6 @@ becomes the owner therefore finishes step 3, without the caller.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 from ..dispatch.occurrences import drop_silently
@@ -19,20 +18,11 @@ from ..failover.schedule_merge import drop_duplicate_occurrences, prepare_schedu
 from ..jobs.lineage import log_id_of
 from ..jobs.restores import PartKey
 from ..jobs.shard import Shard
-from ..membership.member_list import MemberList
-from ..replication.log import LocalShards, ShardLog
+from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Caller
 from ..schema.entries import Imported, Put
-from ..schema.exports import (
-    RESTORE_TASK,
-    CommitRestore,
-    DecodePart,
-    FindRestore,
-    RestorePart,
-    RestoreState,
-    StageRestore,
-)
+from ..schema.exports import RESTORE_TASK, CommitRestore, FindRestore, RestorePart, RestoreState, StageRestore
 from ..schema.ids import JobId, keyed_id
 from ..schema.records import Chunk, RestoreReceipt, ScheduleState
 from ..schema.requests import Refusal, Refused
@@ -40,7 +30,9 @@ from ..schema.validation import is_valid_restore_part
 from ..schema.values import Header, Pause
 from ..schema.workflows import NEVER_MS
 from .admission import Admission
+from .context import Context
 from .replies import Replies
+from .tasks import TaskTables
 
 STAGED_TTL_MS = 60_000
 """How long after its last part an upload that is not committed is removed."""
@@ -50,41 +42,25 @@ EXPIRY_INTERVAL_MS = 1_000
 
 
 class Restores:
-    """Handles the calls of a restore, and adds the committed parts to the delayed shard. Only the owner does either.
+    """Handles the calls of a restore on the owner, and adds the committed parts to the delayed shard."""
 
-    Args:
-        has_all_jobs: Returns whether this node has finished merging in the jobs that it took over from other nodes.
-        set_pauses: Applies pause rules on this node, and sends them to the other members.
-    """
-
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        admission: Admission,
-        replies: Replies,
-        decode: DecodePart,
-        has_all_jobs: Callable[[], bool],
-        set_pauses: Callable[[list[Pause], int], None],
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
+    def __init__(self, context: Context, admission: Admission, replies: Replies, task_tables: TaskTables) -> None:
+        self._context = context
         self._admission = admission
         self._replies = replies
-        self._decode = decode
-        self._has_all_jobs = has_all_jobs
-        self._set_pauses = set_pauses
+        self._task_tables = task_tables
         self._next_at_ms = 0
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
     def handle(self, caller: Caller, call: StageRestore | CommitRestore | FindRestore, now_ms: int) -> None:
         """Handle a call of a restore. Each call can be repeated, and changes nothing once the export is imported."""
-        log = self._shards.delayed
+        log = self._context.shards.delayed
         assert log is not None
         table = log.shard.restores
         refused = None
-        if not self._has_all_jobs():  # The rows of an upload may be in the part of a replica that is not merged yet.
+        # The rows of an upload may be in the part of a replica that is not merged yet.
+        if not self._context.placement.imports.is_idle:
             refused = Refused(Refusal.NOT_ACCEPTED, "a failover is in progress")
         if refused is None and not isinstance(call, FindRestore) and not table.upload_of(call.export):
             refused = (
@@ -103,7 +79,7 @@ class Restores:
         row = keyed_id(RESTORE_TASK, key.text)
         if row in log.shard:
             return None
-        part = self._decode(call.part)
+        part = self._context.codec.decode_part(call.part)
         if part is None or not is_valid_restore_part(part) or not (call.export and call.upload) or call.number < 0:
             return Refused(Refusal.PARAMS_INVALID, f"part {call.number} of the export is invalid")
         if call.number == 0:  # Free the capacity that an interrupted attempt still uses.
@@ -121,7 +97,7 @@ class Restores:
         # The jobs take no more bytes than the rows that they replace.
         refused = self._admission.check_capacity(call.job_count, 0, log)
         if refused is None:
-            receipt = RestoreReceipt(self._member_list.pauses.wall_clock_ms(now_ms), call.export, call.upload)
+            receipt = RestoreReceipt(self._context.members.pauses.wall_clock_ms(now_ms), call.export, call.upload)
             log.append(Imported(log.id, Chunk(restores=[receipt])))
             self._next_at_ms = now_ms
         return refused
@@ -130,13 +106,13 @@ class Restores:
 
     def deadline_ms(self) -> int | None:
         """Return when `tick` must examine the rows next, or None if it has nothing to do."""
-        log = self._shards.delayed
-        has_work = log is not None and log.role is Role.SERVING and log.shard.restores.indexed and self._has_all_jobs()
-        return self._next_at_ms if has_work else None
+        log = self._context.shards.delayed
+        has_work = log is not None and log.role is Role.SERVING and log.shard.restores.indexed
+        return self._next_at_ms if has_work and self._context.placement.imports.is_idle else None
 
     def tick(self, now_ms: int) -> None:
         """Add the next committed part to the shard. If there is none, remove the uploads that have expired."""
-        log, at_ms = self._shards.delayed, self.deadline_ms()
+        log, at_ms = self._context.shards.delayed, self.deadline_ms()
         if log is None or at_ms is None or now_ms < at_ms:
             return
         committed = log.shard.restores.committed_rows()
@@ -147,14 +123,14 @@ class Restores:
         self._next_at_ms = now_ms + (PART_INTERVAL_MS if committed else EXPIRY_INTERVAL_MS)
 
     def _apply_row(self, log: ShardLog, row: JobId, now_ms: int) -> None:
-        pauses = self._member_list.pauses
-        part = self._decode(log.shard.record_of(row).params)
+        pauses = self._context.members.pauses
+        part = self._context.codec.decode_part(log.shard.record_of(row).params)
         if part is None or not is_valid_restore_part(part):  # Only a faulty peer can have stored such a row.
             part = RestorePart([])
         if part.pauses or part.paused_tasks:
             pauses.merge(part.pauses, now_ms)
             new = [pauses.make_update(task, Pause(task).where, 0, now_ms, lifted=False) for task in part.paused_tasks]
-            self._set_pauses(new, now_ms)
+            self._task_tables.set_pauses(new, now_ms)
         for chunk in part.chunks:
             self._add_chunk(log, chunk.shifted(-pauses.wall_clock_offset_ms))
         # The row goes last. If the next owner has only some of these entries, it applies the row again.
@@ -162,7 +138,7 @@ class Restores:
 
     def _add_chunk(self, log: ShardLog, chunk: Chunk) -> None:
         ids = [*chunk.jobs, *[record.job for record in chunk.dead]]
-        known = {job for local in self._shards for job in local.shard.known_jobs(ids)}
+        known = {job for local in self._context.shards for job in local.shard.known_jobs(ids)}
         new = chunk.filtered(lambda job: job not in known, ())
         live = new.jobs
         prepare_schedule_import(log, chunk, new, set(live))

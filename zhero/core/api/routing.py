@@ -17,12 +17,10 @@ from collections.abc import Callable
 from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
-from ..limits import Limits
-from ..membership.member_list import MemberList
-from ..schema.effects import Caller, Outbox, PeerCaller
+from ..schema.effects import Caller, PeerCaller
 from ..schema.exports import StageRestore
 from ..schema.ids import JobId, parse_job_id
-from ..schema.members import Incarnation, MemberState, ShardId
+from ..schema.members import Incarnation, MemberState
 from ..schema.merged_enqueues import not_accepted, results_fit, shorten_delay
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import (
@@ -41,6 +39,7 @@ from ..schema.requests import (
     Refused,
     SaveCheckpoint,
 )
+from .context import Context
 from .flows import has_at_most_once_job
 
 UNSURE_MS = 6_000
@@ -115,31 +114,23 @@ class Routing:
     """Forwards each API call to the member that can answer it: the job's primary, or the elected leader.
 
     Args:
-        owner: Returns the elected leader, which owns the delayed queue, or None if the leader is unknown.
         try_locally: Handles a call on this node if possible, and returns whether the call was handled.
         has_job: Returns whether this node stores a job, even if the job's primary is not decided yet.
-        shard_of: Returns the shard of a job that runs on this node, or None.
         reply: Sends an answer to a caller.
     """
 
     def __init__(
         self,
-        member_list: MemberList,
-        limits: Limits,
-        outbox: Outbox,
-        owner: Callable[[], Incarnation | None],
+        context: Context,
         try_locally: Callable[[Caller, Call, bool, int], bool],
         has_job: Callable[[JobId], bool],
-        shard_of: Callable[[JobId], ShardId | None],
         reply: Callable[[Caller, Answer], None],
     ) -> None:
-        self._member_list = member_list
-        self._limits = limits
-        self._outbox = outbox
-        self._owner = owner
+        self._context = context
+        self._member_list = context.members
+        self._outbox = context.outbox
         self._try_locally = try_locally
         self._has_job = has_job
-        self._shard_of = shard_of
         self._reply = reply
         self._ref = FIRST_REF
         self._requests: dict[int, _PendingRequest] = {}
@@ -189,7 +180,7 @@ class Routing:
 
     def _could_run_twice(self, request: _PendingRequest) -> bool:
         """Return whether resending the call could give an at-most-once job to two owners, which would both start it."""
-        call, owner = request.call, self._owner()
+        call, owner = request.call, self._context.ownership.owner
         if not isinstance(call, Enqueue) or not has_at_most_once_job(call, self._member_list.specs):
             return False
         process = None if owner is None else (owner.node, owner.boot)
@@ -209,13 +200,13 @@ class Routing:
         """Return the member that has assigned the job of a checkpoint, or None if all members must be asked."""
         if type(call) is not SaveCheckpoint or self._outbox.pending_work.cluster:
             return None
-        shard_id = self._shard_of(call.job)
+        shard_id = self._context.assignments.shard_of(call.job)
         member = None if shard_id is None else self._member_list.get(shard_id.primary)
         return None if member is None or member is self._member_list.local or member.is_lagging else member.incarnation
 
     def _remote_owner(self) -> list[Incarnation]:
         """Return the owner if it is another member, and otherwise an empty list."""
-        owner = self._owner()
+        owner = self._context.ownership.owner
         member = None if owner is None else self._member_list.get(owner)
         # This node may still count as the owner while it hands the shard off. Another owner follows soon.
         if member is None or member is self._member_list.local:
@@ -276,7 +267,7 @@ class Routing:
             request.retry_at_ms = now_ms + RETRY_MS
             return
         if request.to_owner:
-            if now_ms - request.since_ms < self._limits.accept_timeout_ms:
+            if now_ms - request.since_ms < self._context.limits.accept_timeout_ms:
                 request.retry_at_ms = now_ms + RETRY_MS
                 return
             problem = "the owner of the delayed queue is unknown or does not respond"
@@ -393,7 +384,7 @@ class Routing:
             elif (
                 request.to_owner
                 and request.retry_at_ms is None
-                and now_ms - request.since_ms >= self._limits.accept_timeout_ms
+                and now_ms - request.since_ms >= self._context.limits.accept_timeout_ms
             ):
                 request.awaiting.clear()
                 self._retry_or_refuse(ref, request, now_ms)
@@ -412,7 +403,7 @@ class Routing:
         for request in self._requests.values():
             at_ms = request.retry_at_ms
             if at_ms is None and request.to_owner:
-                at_ms = request.since_ms + self._limits.accept_timeout_ms
+                at_ms = request.since_ms + self._context.limits.accept_timeout_ms
             if at_ms is not None and (earliest_ms is None or at_ms < earliest_ms):
                 earliest_ms = at_ms
         return earliest_ms

@@ -20,16 +20,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ..dispatch.limit_pauses import redact_filter
-from ..dispatch.scheduler import Scheduler
-from ..failover.owner import Ownership
-from ..membership.member_list import MemberList
-from ..replication.log import LocalShards
-from ..schema.effects import Outbox
 from ..schema.events import TaskMissing, TaskMixed, TaskPaused
 from ..schema.payloads import NO_PARAMS
 from ..schema.timestamps import deadline_after, earliest
 from ..schema.values import Pause, TaskSpec
 from .admission import Admission
+from .context import Context
 from .inspection import Inspection
 from .policies import current_policies
 
@@ -43,35 +39,35 @@ class TaskTables:
     This class also reports tasks that no member defines, and tasks that members define differently.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        ownership: Ownership,
-        admission: Admission,
-        scheduler: Scheduler,
-        inspection: Inspection,
-        outbox: Outbox,
-    ) -> None:
-        self._member_list = member_list
-        self._ownership = ownership
+    def __init__(self, context: Context, admission: Admission, inspection: Inspection) -> None:
+        self._context = context
+        self._member_list = context.members
         self._admission = admission
-        self._scheduler = scheduler
         self._inspection = inspection
-        self._outbox = outbox
+        self._outbox = context.outbox
         self._mixed: set[str] = set()
         self._paused: dict[tuple[str, bytes], Pause] = {}  # The pauses that were reported.
         self._missing: set[str] = set()
-        self._shards = shards
         self._remind_at_ms: int | None = None  # None while nothing is paused.
         self.may_have_missing_tasks = False  # Jobs may be waiting for a task that no member has.
 
     def set_local_tasks(self, specs: Iterable[TaskSpec], now_ms: int) -> None:
-        """Set the tasks of this node."""
+        """Set the tasks of this node, and send them to the other members."""
         old_specs = self._member_list.set_local_tasks(specs)
         self._update_policies()
         self._apply_specs(old_specs, now_ms)
         self._report_mixed()
+        self._announce()
+
+    def set_pauses(self, updates: list[Pause], now_ms: int) -> None:
+        """Apply pause rules on this node, and send them to the other members."""
+        self._member_list.pauses.merge(updates, now_ms)
+        self.refresh(now_ms)
+        self._announce()
+
+    def _announce(self) -> None:
+        for member in self._member_list.others:
+            self._context.membership.send_task_table(member.incarnation)
 
     def refresh(self, now_ms: int) -> None:
         """Rebuild the cluster's list of tasks, and apply the pauses that users have set with `pause()`.
@@ -87,9 +83,9 @@ class TaskTables:
             self._apply_pauses(now_ms)
 
     def _update_policies(self) -> None:
-        policies = current_policies(self._member_list, self._shards.policies)
-        if policies != self._shards.policies:
-            self._shards.set_policies(policies)
+        policies = current_policies(self._member_list, self._context.shards.policies)
+        if policies != self._context.shards.policies:
+            self._context.shards.set_policies(policies)
 
     # --- pauses -------------------------------------------------------------------------------------------------------
 
@@ -101,11 +97,11 @@ class TaskTables:
         pauses.has_changed = False
         member_list.update_tasks_hash()
         member_list.clear_matches()
-        self._shards.set_paused(*pauses.partial_pauses)
+        self._context.shards.set_paused(*pauses.partial_pauses)
         active = {(item.task, item.where): item for item in pauses.active}
         lifted = [key for key in self._paused if key not in active]
-        if self._ownership.is_local:
-            self._scheduler.handle_resumed({task for task, where in lifted if where == NO_PARAMS}, now_ms)
+        if self._context.ownership.is_local:
+            self._context.scheduler.handle_resumed({task for task, where in lifted if where == NO_PARAMS}, now_ms)
         for key in lifted:
             self._emit_paused(self._paused.pop(key), now_ms, is_lifted=True)
         for key, pause in active.items():
@@ -117,7 +113,7 @@ class TaskTables:
     def _emit_paused(self, pause: Pause, now_ms: int, *, is_lifted: bool = False) -> None:
         now = self._member_list.pauses.wall_clock_ms(now_ms)
         ends_in_ms = max(1, pause.until_ms - now) if pause.until_ms else 0
-        where = redact_filter(pause, self._shards.policies).where
+        where = redact_filter(pause, self._context.shards.policies).where
         self._outbox.emit(TaskPaused(pause.task, where, max(0, now - pause.at_ms), ends_in_ms, is_lifted))
 
     def tick(self, now_ms: int) -> None:
@@ -130,7 +126,7 @@ class TaskTables:
             self._apply_pauses(now_ms)
         if self._remind_at_ms is not None and now_ms >= self._remind_at_ms:
             self._remind_at_ms = deadline_after(now_ms, REMIND_MS)
-            for pause in self._paused.values() if self._ownership.is_local else ():
+            for pause in self._paused.values() if self._context.ownership.is_local else ():
                 self._emit_paused(pause, now_ms)
 
     def deadline_ms(self) -> int | None:
@@ -141,8 +137,8 @@ class TaskTables:
 
     def _apply_specs(self, old_specs: dict[str, TaskSpec], now_ms: int) -> None:
         self._admission.clear_header_cache()
-        if self._ownership.is_local:
-            self._scheduler.handle_tasks_changed(old_specs, now_ms)
+        if self._context.ownership.is_local:
+            self._context.scheduler.handle_tasks_changed(old_specs, now_ms)
         self._missing.clear()
         self.may_have_missing_tasks = True
 

@@ -20,15 +20,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from ..dispatch.waiters import Waiters
-from ..failover.awaited_journals import AwaitedJournals
-from ..failover.owner import Ownership
 from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
-from ..membership.member_list import MemberList
-from ..replication.log import LocalShards, ShardLog
+from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.effects import Caller, Outbox
+from ..schema.effects import Caller
 from ..schema.entries import Imported, Moved, TransferStarted
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -38,6 +34,7 @@ from ..schema.records import Chunk
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk
 from ..schema.values import JobState
+from .context import Context
 
 BATCH_COUNT = 200
 BATCH_BYTES = 128 * 1024
@@ -70,22 +67,9 @@ class Transfers:
         reroute: Redirects a caller that waits for a job to the job's new primary.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        ownership: Ownership,
-        journals: AwaitedJournals,
-        waiters: Waiters,
-        outbox: Outbox,
-        reroute: Callable[[Caller, JobId, bool, int], None],
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._ownership = ownership
-        self._journals = journals
-        self._waiters = waiters
-        self._outbox = outbox
+    def __init__(self, context: Context, reroute: Callable[[Caller, JobId, bool, int], None]) -> None:
+        self._context = context
+        self._shards = context.shards
         self._reroute = reroute
         self._batch: _Batch | None = None
         self._recent: deque[tuple[int, set[JobId]]] = deque()  # the jobs that have left, each batch with its expiry
@@ -119,7 +103,7 @@ class Transfers:
             self._send(batch, now_ms)
         if self._shards.delayed is not None:
             is_sending = self._batch is not None and self._batch.is_ordered
-            self._shards.delayed.shard.expects_older_jobs = is_sending or self._journals.is_waiting
+            self._shards.delayed.shard.expects_older_jobs = is_sending or self._context.awaited_journals.is_waiting
         return is_due or log.last_index != last_index
 
     def _start_batch(self, log: ShardLog, send_at_ms: int) -> _Batch | None:
@@ -138,17 +122,17 @@ class Transfers:
         batch.send_at_ms = send_at_ms
 
     def _send(self, batch: _Batch, now_ms: int) -> None:
-        shard, owner, local = batch.log.shard, self._ownership.owner, self._member_list.local.incarnation
+        shard, owner, local = batch.log.shard, self._context.ownership.owner, self._context.members.local.incarnation
         batch.send_at_ms = now_ms + RESEND_MS
         records = [replace(shard.records[job]) for job in batch.jobs if shard.is_transferring(job)]
         chunk = Chunk(records=records, epoch=shard.epoch)
         if not records:  # a merge has finished the jobs
             self._batch = self._start_batch(batch.log, now_ms + 1)
-        elif self._ownership.is_local:
+        elif self._context.ownership.is_local:
             self._import(local, chunk)
-        elif owner is not None and owner != local and owner in self._member_list:
+        elif owner is not None and owner != local and owner in self._context.members:
             size = sum([300 + record.size for record in records])
-            self._outbox.send_reliable(owner, TransferJobs(chunk, now_ms), size)
+            self._context.outbox.send_reliable(owner, TransferJobs(chunk, now_ms), size)
 
     def handle_transferred(self, sender: Incarnation, message: JobsTransferred, now_ms: int) -> None:
         """Remove the jobs that the owner has stored, and start the next batch."""
@@ -156,7 +140,7 @@ class Transfers:
         moved = [job for job in dict.fromkeys(message.jobs) if log.shard.is_transferring(job)]
         if log.role is not Role.SERVING or not moved:
             return
-        waiters = self._waiters.take_waiters_of(moved)
+        waiters = self._context.waiters.take_waiters_of(moved)
         log.append(Moved(moved))
         self._recent.append((now_ms + RECENT_MS, set(moved)))
         for caller, job, cancel in waiters:
@@ -164,7 +148,7 @@ class Transfers:
         if batch is not None and not any(map(log.shard.is_transferring, batch.jobs)):
             # The application gets the event loop between two batches.
             self._batch = self._start_batch(log, now_ms + 1)
-        self._outbox.pending_work.cluster = True
+        self._context.outbox.pending_work.cluster = True
 
     # --- owner --------------------------------------------------------------------------------------------------------
 
@@ -173,7 +157,7 @@ class Transfers:
         chunk = Chunk(records=message.chunk.records, epoch=message.chunk.epoch)
         if not is_valid_chunk(chunk) or any(item.state not in _WAITING or item.target for item in chunk.records):
             raise ValueError("the peer transferred jobs that are invalid or are not waiting")
-        if not self._ownership.is_local:
+        if not self._context.ownership.is_local:
             return
         self._offsets = {source: item for source, item in self._offsets.items() if item[0] > now_ms}
         # The offset includes the transit time, so no retry is early. A smaller offset than that of the previous batch
@@ -198,7 +182,7 @@ class Transfers:
         log.when_committed(log.shard.limits.backups, partial(self._confirm, source, jobs))
 
     def _confirm(self, source: Incarnation, jobs: list[JobId]) -> None:
-        if source == self._member_list.local.incarnation:
+        if source == self._context.members.local.incarnation:
             self.handle_transferred(source, JobsTransferred(jobs), self._now_ms)
-        elif source in self._member_list:
-            self._outbox.send_reliable(source, JobsTransferred(jobs), 60 + 20 * len(jobs))
+        elif source in self._context.members:
+            self._context.outbox.send_reliable(source, JobsTransferred(jobs), 60 + 20 * len(jobs))

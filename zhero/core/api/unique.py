@@ -13,8 +13,9 @@ from collections.abc import Container
 from dataclasses import replace
 from typing import NamedTuple
 
-from ..dispatch.unique import KeyFunctions, rule_hash
+from ..dispatch.unique import rule_hash
 from ..jobs.shard import Shard
+from ..schema.codec import Codec
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
 from ..schema.entries import Entry, Put, Replaced
 from ..schema.ids import JobId, format_job_id
@@ -64,7 +65,7 @@ def deduplicate(
     rule: UniqueRule,
     call: Enqueue,
     new: Container[JobId],
-    keys: KeyFunctions,
+    codec: Codec,
     now_ms: int,
 ) -> Deduplication | Refused:
     """Decide which jobs of an enqueue call are new and which are duplicates, without changing the shard.
@@ -82,7 +83,7 @@ def deduplicate(
         if (target := shard.resolve(job)) != job or job not in new:
             result.jobs.append(target)
             continue
-        key = _choose_key(shard, call, rule, params, keys, now_ms)
+        key = _choose_key(shard, call, rule, params, codec, now_ms)
         existing = by_key.get(key) or _find_existing(shard, rule, key, now_ms)
         if existing is not None and rule.then == "raise":
             return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
@@ -106,9 +107,9 @@ def deduplicate(
     return result
 
 
-def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, keys: KeyFunctions, now_ms: int) -> bytes:
+def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, codec: Codec, now_ms: int) -> bytes:
     """Return the deduplication key of a new job, or the earlier form of that key that an existing job still has."""
-    key = keys.current(call.task, params, rule)
+    key = codec.key_of(call.task, params, rule)
     # The keys of other jobs follow the task's definition. Those of finished jobs and of a caller's own rule cannot.
     if not rule.per_ms and call.unique is None:
         return key
@@ -119,7 +120,7 @@ def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, ke
 
     if is_used(key) or shard.unique.has_key(key):
         return key
-    return next(filter(is_used, keys.earlier(call.task, params, rule)), key)
+    return next(filter(is_used, codec.earlier_keys_of(call.task, params, rule)), key)
 
 
 def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int) -> JobId | None:

@@ -102,16 +102,10 @@ class Assignments:
     """
 
     def __init__(
-        self,
-        member_list: MemberList,
-        majority: Majority,
-        outbox: Outbox,
-        shards: LocalShards,
-        replicas: Replicas,
-        start_gate: StartGate,
+        self, member_list: MemberList, majority: Majority, outbox: Outbox, shards: LocalShards, replicas: Replicas
     ) -> None:
         self._replicas = replicas
-        self.start_gate = start_gate
+        self.start_gate = StartGate(outbox, replicas.is_acked)
         self.moves = ShardMoves()
         self.unreported_jobs: Callable[[], Collection[JobId]] = tuple
         self._flows = {name: FlowControl(pool, outbox) for name, pool in member_list.local.pools.items()}

@@ -11,8 +11,8 @@ from __future__ import annotations
 from hashlib import blake2b
 
 from ...errors import TaskInvalid
-from ..jobs.schedule_rules import NextCronTime as NextCronTime
 from ..jobs.schedule_rules import latest_cron_time
+from ..schema.codec import NextCronTime
 from ..schema.values import TaskSpec
 
 CLOCK_ROLLBACK_MAX_MS = 3 * 3600 * 1000
@@ -96,11 +96,3 @@ def _jitter_ms(max_ms: int, task: str, time_ms: int) -> int:
         return 0
     hashed = blake2b(f"{task} {time_ms}".encode("utf-8", "backslashreplace"), digest_size=8)
     return int.from_bytes(hashed.digest()) % (max_ms + 1)
-
-
-def no_cron_times(cron: str, time_ms: int) -> int | None:
-    """Return None for every cron expression.
-
-    An engine without cron support uses this function in place of one that computes the next run time.
-    """
-    return None

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from ..jobs.shard import Shard
+from ..schema.codec import NextCronTime
 from ..schema.effects import Outbox
 from ..schema.entries import Entry, ScheduleAdvanced, ScheduleSet
 from ..schema.events import OccurrenceSkipped, TaskScheduled, TaskUnscheduled
@@ -29,7 +30,7 @@ from ..schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
 from ..schema.schedules import CRON_FREQUENCY_MS, scheduled_at_ms
 from ..schema.timestamps import time_until
 from ..schema.values import Header, Status, TaskSpec
-from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar, NextCronTime
+from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar
 
 
 class CronScheduler:

@@ -31,7 +31,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from ...errors import Bug
-from ..jobs.permits import ReadParam
 from ..limits import LARGE_BYTES
 from ..membership.lifecycle import SERVING_STAGES
 from ..membership.majority import Majority
@@ -39,6 +38,7 @@ from ..membership.member_list import Member, MemberList
 from ..membership.slot_pools import SlotPool, WorkerKey
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
+from ..schema.codec import ReadParam
 from ..schema.effects import Outbox
 from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.events import FunctionMissing

@@ -31,6 +31,7 @@ from ..limits import STEPS_MAX_COUNT, Limits
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
+from ..schema.codec import ValueCodec
 from ..schema.entries import (
     Adopted,
     DeadLettered,
@@ -48,7 +49,7 @@ from ..schema.values import SUCCEEDED, Failure, Header, JobState, Outcome, Statu
 from ..schema.workflows import NEVER_MS, PROVISIONAL, StepSpec
 from .failure_handlers import append_final
 from .graph import MappedStep, WorkflowGraph, record_of, step_of
-from .step_inputs import InputTooLarge, StepInputs, ValueCodec, describe_failure
+from .step_inputs import InputTooLarge, StepInputs, describe_failure
 from .step_results import CANNOT_START, could_not_start, is_not_kept, not_kept, unusable
 from .waiters import Waiters
 

@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 
-from ..jobs.permits import VALUE_MAX_BYTES, ReadParam, pool_key
+from ..jobs.permits import VALUE_MAX_BYTES, pool_key
 from ..membership.pauses import Pauses
 from ..replication.log import LocalShards, ShardLog
+from ..schema.codec import ReadParam
 from ..schema.constraints import ALL_TASKS, LimitHistory, LimitPause, LimitSpec, RateLimiterState
 from ..schema.effects import Outbox
 from ..schema.entries import Imported

@@ -19,13 +19,14 @@ from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Outbox
-from ..schema.events import DeadLetterDropped, JobFinished, JobQueued
+from ..schema.events import DeadLetterDropped, JobFinished, JobQueued, ReportIgnored
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
 from ..schema.records import FinishedBatch, JobRecord
 from ..schema.validation import is_valid_progress
 from ..schema.values import Header, Outcome, Progress, RunReport, Status
+from .assignments import Assignments
 from .dispatcher import Dispatcher
 from .dispositions import Dispositions
 from .fanout import FanOut
@@ -51,6 +52,7 @@ class ReportRouter:
         self,
         member_list: MemberList,
         shards: LocalShards,
+        assignments: Assignments,
         dispositions: Dispositions,
         dispatcher: Dispatcher,
         waiters: Waiters,
@@ -61,6 +63,7 @@ class ReportRouter:
     ) -> None:
         self._member_list = member_list
         self._shards = shards
+        self._assignments = assignments
         self._dispositions = dispositions
         self._dispatcher = dispatcher
         self._waiters = waiters
@@ -74,19 +77,40 @@ class ReportRouter:
 
     # --- reports from the local executor ------------------------------------------------------------------------------
 
+    # `Assignments` sends the reports for other primaries, and returns those for this node's own shards.
+
     def handle_local_started(self, jobs: Sequence[JobId], now_ms: int) -> None:
-        """Record that `jobs`, from this node's own shards, have started on this node."""
-        for log in self._shards:
-            self._dispositions.handle_started(log, self._member_list.local.incarnation, jobs, now_ms)
+        if own := self._assignments.handle_started(jobs, now_ms):
+            for log in self._shards.logs:
+                self._dispositions.handle_started(log, self._member_list.local.incarnation, own, now_ms)
 
     def handle_local_progress(self, updates: Mapping[JobId, Progress]) -> None:
-        """Record the progress of jobs from this node's own shards that run on this node."""
-        for log in self._shards:
-            for job, progress in updates.items():
+        for job, progress in self._assignments.handle_progress(updates).items():
+            for log in self._shards.logs:
                 log.shard.set_progress(job, self._member_list.local.incarnation, progress)
 
-    def handle_local_reports(self, reports: Mapping[ShardId, list[RunReport]], now_ms: int) -> None:
-        """Apply the results of jobs that have finished on this node. `reports` groups the results by shard."""
+    def handle_local_finished(self, reports: Sequence[RunReport], now_ms: int) -> None:
+        own, unknown = self._assignments.handle_finished(reports)
+        if own:
+            self._apply_local_reports(own, now_ms)
+        for report in unknown:
+            self._outbox.emit(ReportIgnored(report.job, report.attempt))
+
+    def handle_local_returned(self, jobs: Sequence[JobId], now_ms: int) -> None:
+        for log, own in self._assignments.return_unstarted(jobs):
+            self._dispositions.handle_returned(log, self._member_list.local.incarnation, own, now_ms)
+
+    def handle_local_cannot_stop(self, job: JobId) -> None:
+        if self._assignments.handle_cannot_stop(job):
+            self._waiters.handle_cannot_cancel(job)
+
+    def repeat_local_reports(self, now_ms: int) -> None:
+        """Repeat the starts and results that the new primary of a shard, which may be this node, has not received."""
+        for report in self._assignments.send_repeated_starts(now_ms):
+            self.handle_started(self._member_list.local.incarnation, report, now_ms)
+        self._apply_local_reports(self._assignments.take_local_reports(), now_ms)
+
+    def _apply_local_reports(self, reports: Mapping[ShardId, list[RunReport]], now_ms: int) -> None:
         for shard_id, shard_reports in reports.items():
             log = self._shards.get_active(shard_id)
             if log is not None:

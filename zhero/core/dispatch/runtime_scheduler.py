@@ -16,14 +16,14 @@ from functools import reduce
 
 from ...errors import TaskInvalid
 from ..jobs import schedule_rules as rules
-from ..jobs.schedule_rules import NextCronTime
 from ..replication.log import ShardLog
+from ..schema.codec import Codec
 from ..schema.effects import Outbox
 from ..schema.entries import CancelRequested, Put
 from ..schema.events import OccurrenceSkipped
 from ..schema.ids import JobId, keyed_id
 from ..schema.records import JobRecord
-from ..schema.schedule_records import ScheduleCodec, ScheduleRecord, ScheduleRequest
+from ..schema.schedule_records import ScheduleRecord, ScheduleRequest
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, JobState, TaskSpec
@@ -55,15 +55,14 @@ class RuntimeScheduler:
         specs: Mapping[str, TaskSpec],
         paused: Container[str],
         outbox: Outbox,
-        codec: ScheduleCodec,
-        next_cron_time: NextCronTime,
+        codec: Codec,
         wall_ms: Callable[[int], int],
     ) -> None:
         self._specs = specs
         self._paused = paused
         self._outbox = outbox
-        self._codec = codec
-        self._next_cron_time = next_cron_time
+        self._codec = codec.schedules
+        self._next_cron_time = codec.calendar
         self._wall_ms = wall_ms
 
     # --- requests -----------------------------------------------------------------------------------------------------

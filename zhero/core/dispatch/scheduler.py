@@ -21,8 +21,10 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 
 from ...errors import Bug
+from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
+from ..schema.codec import Codec
 from ..schema.effects import Outbox
 from ..schema.entries import Due, Entry, ScheduleAdvanced, ScheduleSet, ScheduleStopped
 from ..schema.events import TaskScheduled, TaskUnscheduled
@@ -30,11 +32,9 @@ from ..schema.ids import NO_JOB, JobId, occurrence_id
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import FinishedJob, ScheduleState
 from ..schema.requests import ScheduleInfo
-from ..schema.schedule_records import NO_SCHEDULE_CODEC, ScheduleCodec
 from ..schema.schedules import CRON_FREQUENCY_MS, scheduled_at_ms
 from ..schema.timestamps import deadline_after, earliest, time_until
 from ..schema.values import JobInfo, JobState, Status, TaskSpec
-from .calendar import NextCronTime, no_cron_times
 from .cron_scheduler import CronScheduler
 from .occurrences import give_up_retries, is_failing_for_long
 from .runtime_scheduler import SCHEDULES_PER_ITERATION, RuntimeScheduler
@@ -50,7 +50,6 @@ class Scheduler:
     Args:
         last_occurrences: For each periodic task, the highest run number that this node has seen. A new schedule
             continues from that number.
-        paused: The tasks for which no runs are enqueued.
 
     Attributes:
         skipped: The job ids of scheduled runs that were skipped. The engine reads and clears this list.
@@ -59,17 +58,15 @@ class Scheduler:
 
     def __init__(
         self,
+        members: MemberList,
         shards: LocalShards,
-        specs: Mapping[str, TaskSpec],
         outbox: Outbox,
         last_occurrences: Mapping[str, int],
-        next_cron_time: NextCronTime = no_cron_times,
-        paused: Container[str] = (),
-        codec: ScheduleCodec = NO_SCHEDULE_CODEC,
+        codec: Codec,
     ) -> None:
-        self._paused = paused
+        self._paused = members.pauses.tasks
         self._shards = shards
-        self._specs = specs
+        self._specs = members.specs
         self._outbox = outbox
         self._last_occurrences = last_occurrences
         self.skipped: list[JobId] = []
@@ -80,10 +77,10 @@ class Scheduler:
             outbox,
             last_occurrences,
             self.skipped,
-            next_cron_time,
+            codec.calendar,
         )
         self.runtime = RuntimeScheduler(
-            specs, paused, outbox, codec, next_cron_time, lambda now_ms: now_ms + self._cron.wall_offset_ms
+            self._specs, self._paused, outbox, codec, lambda now_ms: now_ms + self._cron.wall_offset_ms
         )
 
     @property

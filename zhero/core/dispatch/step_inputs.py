@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from ..lazy_dataclass import dataclass
 from ..limits import STEPS_MAX_COUNT
+from ..schema.codec import ValueCodec as ValueCodec
 from ..schema.ids import JobId, format_job_id, step_id
 from ..schema.payloads import ENCODED_NONE
-from ..schema.search import BytesSearch, ParamsSearch
 from ..schema.values import Failure, Outcome, Status
 from ..schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
 from .graph import WorkflowGraph, step_of
@@ -21,31 +20,6 @@ FAILURES_MAX_COUNT = 1_000
 FAILURE_TEXT_MAX_LENGTH = 500
 """The maximum length of the error message in each of these failures."""
 _MISSING = "was cancelled or discarded, or it expired, or it was an at-most-once job and its worker died"
-
-
-@dataclass(frozen=True, slots=True)
-class ValueCodec:
-    """Operations on encoded values. The runtime supplies them, because the core cannot decode values.
-
-    Attributes:
-        fill: Adds `(name, encoded value)` pairs to encoded arguments.
-        join: Combines encoded values into an encoded list.
-        split: Returns the encoded elements of an encoded list, or None if the value is not a list.
-        encode: Encodes a plain value.
-        search: Creates the search for a text in encoded arguments.
-    """
-
-    fill: Callable[[bytes, Sequence[tuple[str, bytes]]], bytes]
-    join: Callable[[Sequence[bytes]], bytes]
-    split: Callable[[bytes], list[bytes] | None]
-    encode: Callable[[object], bytes]
-    search: Callable[[str], ParamsSearch] = BytesSearch
-
-
-NO_VALUE_CODEC = ValueCodec(
-    lambda params, step_input: params, lambda values: ENCODED_NONE, lambda value: None, lambda value: ENCODED_NONE
-)
-"""The default `ValueCodec` of an engine that cannot decode values. It passes no results between workflow steps."""
 
 
 class InputTooLarge(Exception):

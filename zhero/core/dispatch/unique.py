@@ -7,16 +7,16 @@ and its id becomes an alias of the newer job.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain
-from typing import NamedTuple
 
 from ..jobs.aliases import unpack_aliases
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..replication.roles import Role
+from ..schema.codec import Codec
 from ..schema.constraints import CALLERS_RULE, UNKNOWN_RULE, UniqueKey, UniqueRule
 from ..schema.entries import Done
 from ..schema.ids import NO_JOB, JobId, format_job_id, is_derived
@@ -24,33 +24,6 @@ from ..schema.records import JobRecord
 from ..schema.values import Failure, JobState, Outcome, Status
 
 SUCCESSORS_PER_ENTRY = 1_000
-
-
-def key_of_bytes(task: str, params: bytes, rule: UniqueRule) -> bytes:
-    """Return a deduplication key that consists of the task name and the encoded arguments.
-
-    With this key, two jobs are duplicates only if their arguments have identical bytes. The engine uses this function
-    unless it is given another key function.
-    """
-    return task.encode() + b"\0" + params
-
-
-def no_earlier_keys(task: str, params: bytes, rule: UniqueRule) -> Iterator[bytes]:
-    """Yield no keys. This goes with `key_of_bytes`, which does not depend on default values."""
-    yield from ()
-
-
-KeyOf = Callable[[str, bytes, UniqueRule], bytes]
-"""A function that computes `UniqueKey.key` from the task name, the encoded arguments and the rule."""
-EarlierKeysOf = Callable[[str, bytes, UniqueRule], Iterator[bytes]]
-"""A function that yields the keys that equal arguments had before the task got parameters with default values."""
-
-
-class KeyFunctions(NamedTuple):
-    """The functions that decode arguments for deduplication. The core itself treats arguments as opaque bytes."""
-
-    current: KeyOf = key_of_bytes
-    earlier: EarlierKeysOf = no_earlier_keys
 
 
 @lru_cache(maxsize=1_000)
@@ -69,8 +42,8 @@ def append_successors(log: ShardLog, successors: Sequence[tuple[JobId, JobId]], 
 class UniqueUpkeep:
     """Keeps the deduplication keys of a shard current, and merges its superseded jobs into their successors."""
 
-    def __init__(self, keys: KeyFunctions) -> None:
-        self.keys = keys
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
 
     def process_pending(self, log: ShardLog, now_ms: int) -> None:
         """Bring the index of unique jobs up to date. Call this before jobs are dispatched or deduplicated."""
@@ -130,10 +103,10 @@ class UniqueUpkeep:
         if stored is not None and stored.rule_hash == current_hash:
             key = stored.key
         else:
-            key = self.keys.current(header.task, record.params, rule)
+            key = self._codec.key_of(header.task, record.params, rule)
         # zhero 0.2.0 did not record whether the caller chose the rule. If the task's rule does not explain the key,
         # keep the key, so that an enqueue under the task's rule cannot replace unrelated work.
-        explained = chain([key], self.keys.earlier(header.task, record.params, rule))
+        explained = chain([key], self._codec.earlier_keys_of(header.task, record.params, rule))
         if stored is not None and is_from_old_version and stored.key not in explained:
             return stored
         return UniqueKey(key, rule.per_ms, rule.then == "again", current_hash)

@@ -33,6 +33,9 @@ class AwaitedJournals:
         self._until_ms: int | None = None  # None until this node has founded a cluster
         self._check_at_ms: int | None = None
 
+    def handle_all_open(self) -> None:
+        self.are_open = True
+
     def process_pending(self, now_ms: int) -> None:
         join_number = self._members.local.join_number
         if not (self.is_waiting and join_number):

@@ -31,6 +31,7 @@ from heapq import heappop, heappush
 from typing import Protocol
 
 from ...errors import Bug
+from ..schema.codec import NO_CODEC, ReadParam
 from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, TAKE_TASK_PREFIX, LimitSpec, PoolKey, RateLimiterState
 from ..schema.ids import JobId
 from ..schema.policies import Policies, limits_of, priority_of, work_of
@@ -38,7 +39,7 @@ from ..schema.values import Header, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .fifo import FifoOrder
 from .limiter_states import LimiterStates
-from .permits import Lane, PermitPool, ReadParam, WorkClass, pool_key, read_no_param
+from .permits import Lane, PermitPool, WorkClass, pool_key
 
 
 class Arrival(Enum):
@@ -83,7 +84,7 @@ class Limiter:
         self._changed: dict[PermitPool, None] = {}  # pools that may have a permit for a waiting lane
         self._denial_count = 0
         self._is_initialized = False  # False until the jobs that are already assigned have been counted
-        self._read_param: ReadParam = read_no_param
+        self._read_param: ReadParam = NO_CODEC.read_param
         self._now_ms = 0
         self._taken_over_at_ms = 0  # when this primary replaced an earlier one; 0 if there was none
         self._timers: list[tuple[int, PoolKey]] = []  # a heap of the times at which pools are checked again

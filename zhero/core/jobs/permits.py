@@ -11,20 +11,14 @@ timestamp may run ahead of the clock by the burst size.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
 from hashlib import blake2b
 from typing import NamedTuple
 
+from ..schema.codec import ReadParam
 from ..schema.constraints import LimitHistory, LimitSpec, PoolKey, RateLimiterState
 from ..schema.ids import NO_JOB, JobId
 from ..schema.values import WorkKey
 from ..schema.waits import Wait
-
-ReadParam = Callable[[bytes, str], bytes | None]
-"""A function that extracts one argument, by name or by dotted path, from a job's encoded arguments.
-
-The function returns the encoded value, or None if the job has no such argument. Equal values have equal encodings.
-"""
 
 VALUE_MAX_BYTES = 32
 """The maximum length of a value of a limit's `by` argument, such as a customer id. A longer value is hashed."""
@@ -47,15 +41,6 @@ _TOLERANCE_US_PER_MS = 5
 
 If a job starts late by less than the tolerance (0.5% of the period), the following jobs are not delayed.
 """
-
-
-def read_no_param(params: bytes, name: str) -> bytes | None:
-    """Return None, as if the job had no argument called `name`.
-
-    An engine that cannot decode arguments uses this function as its `ReadParam`. A limit with a `by` argument then
-    applies to all its jobs together, and not to each argument value separately.
-    """
-    return None
 
 
 def pool_key(limit: LimitSpec, params: bytes, read_param: ReadParam) -> PoolKey:

@@ -26,6 +26,7 @@ from dataclasses import replace
 from itertools import groupby
 
 from ..limits import Limits
+from ..schema.codec import ReadParam
 from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec, RateLimiterState, UniqueKey
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId
@@ -38,7 +39,6 @@ from .crashes import is_suspect
 from .due import DueQueue
 from .limiter import Arrival, Limiter
 from .lineage import INDEX_MASK
-from .permits import ReadParam
 from .ready import ReadyQueues
 from .store import JobStore
 from .uncommitted import UncommittedGroup, UncommittedJobs

@@ -9,9 +9,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from ..limits import DURATION_MAX_MS
+from ..schema.codec import NextCronTime
 from ..schema.schedule_records import (
     UNKNOWN_DURATION,
     ScheduleCursor,
@@ -21,13 +20,6 @@ from ..schema.schedule_records import (
     ScheduleRequest,
     Timing,
 )
-
-NextCronTime = Callable[[str, int], int | None]
-"""A function that returns the first time after a given time that matches a cron expression, or None.
-
-The expression includes its time zone, and times are milliseconds since the epoch. The function raises `TaskInvalid`,
-naming what is missing, if this process cannot evaluate the expression.
-"""
 
 START_GRACE_MS = 5_000
 """How long after its due time a run may start even if the schedule has ended meanwhile.

@@ -18,6 +18,7 @@ from hashlib import blake2b
 from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT
+from ..schema.codec import NO_CODEC, ParamsMatcher
 from ..schema.definitions import Definition, parse_definition
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
@@ -25,7 +26,7 @@ from ..schema.queues import ANY_QUEUE, PoolSlots
 from ..schema.values import Pause, TaskSpec, WorkKey
 from .lifecycle import Lifecycle
 from .losses import LossList
-from .pauses import ParamsMatcher, Pauses, never_matches
+from .pauses import Pauses
 from .slot_pools import SlotPool
 
 LARGE_CLUSTER_COUNT = 16
@@ -189,7 +190,7 @@ class MemberList:
     """
 
     def __init__(
-        self, local_info: MemberInfo, matches: ParamsMatcher = never_matches, pools: Sequence[str] = (ANY_QUEUE,)
+        self, local_info: MemberInfo, matches: ParamsMatcher = NO_CODEC.matches, pools: Sequence[str] = (ANY_QUEUE,)
     ) -> None:
         self.pauses = Pauses(matches)
         self.losses = LossList()

@@ -17,20 +17,10 @@ from collections.abc import Callable, Iterable
 from heapq import nsmallest
 
 from ..limits import PAUSES_MAX_COUNT
+from ..schema.codec import NO_CODEC, ParamsMatcher
 from ..schema.payloads import NO_PARAMS
 from ..schema.queues import QUEUE_PAUSE_PREFIX
 from ..schema.values import Pause, WorkKey
-
-ParamsMatcher = Callable[[bytes, bytes], bool]
-"""A function `(params, where)` that returns whether a job matches the argument filter of a pause rule.
-
-The job matches if its encoded arguments, `params`, contain every name and value in `where`.
-"""
-
-
-def never_matches(params: bytes, where: bytes) -> bool:
-    """Return False for every job. This is the default `ParamsMatcher` of an engine that cannot decode arguments."""
-    return False
 
 
 def _rank(pause: Pause) -> tuple[int, bool, bool, int]:
@@ -49,7 +39,7 @@ class Pauses:
         has_changed: Whether the active rules have changed. The caller resets this flag after handling the change.
     """
 
-    def __init__(self, matches: ParamsMatcher = never_matches) -> None:
+    def __init__(self, matches: ParamsMatcher = NO_CODEC.matches) -> None:
         self._matches = matches
         self._active: dict[tuple[str, bytes], Pause] = {}
         self._tombstones: dict[tuple[str, bytes], Pause] = {}

@@ -6,7 +6,6 @@ The code calls the import of an export file a *restore*, because "import" alread
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
@@ -109,15 +108,6 @@ class RestorePart:
     chunks: list[Chunk]
     pauses: list[Pause] = field(default_factory=list[Pause])
     paused_tasks: list[str] = field(default_factory=list[str])
-
-
-DecodePart = Callable[[bytes], RestorePart | None]
-"""A function that decodes a `RestorePart`, or returns None for invalid bytes. The core cannot decode records itself."""
-
-
-def decodes_no_part(data: bytes) -> RestorePart | None:
-    """Return None. This is the default `DecodePart` of an engine, which then refuses every restore."""
-    return None
 
 
 @dataclass(slots=True)

@@ -136,8 +136,5 @@ class ScheduleCodec:
     run_key: Callable[[ScheduleRecord, int], str]
 
 
-NO_SCHEDULE_CODEC = ScheduleCodec(lambda record: NO_PARAMS, lambda data, version: None, lambda record, time_ms: "")
-"""The default codec of an engine that cannot decode values. Such an engine refuses runtime schedules."""
-
 INACTIVE_PREFIX = b"\x81\xa5ended"
 """The first bytes of the stored form of a schedule that has ended or was removed."""

@@ -22,6 +22,7 @@ from ...codec.splicing import VALUES
 from ...core.engine import Engine
 from ...core.limits import PROFILES
 from ...core.replication.log import ShardLog
+from ...core.schema.codec import NO_CODEC, Codec
 from ...core.schema.effects import (
     Caller,
     Connect,
@@ -93,6 +94,7 @@ _MORE_SHARE = 0.25
 _DISK_FAILURE_CALL_REF = -1
 """The id of the `Leave` call that a node sends to its own engine in order to shut down after a disk failure."""
 _NETWORK_INPUTS = ("receive", "heartbeat", "peer_lost", "probed", "seeds")
+CODEC = Codec(next_cron_time, matches, read_param, unique_key, NO_CODEC.earlier_keys_of, VALUES, SCHEDULES, decode_part)
 
 
 class SimObserver(Protocol):
@@ -224,13 +226,7 @@ class SimNode:
             seeds=seeds,
             has_older_local_node=has_older_node,
             journal=has_journal,
-            calendar=next_cron_time,
-            matches=matches,
-            read_param=read_param,
-            key_of=unique_key,
-            values=VALUES,
-            schedules=SCHEDULES,
-            decode_part=decode_part,
+            codec=CODEC,
             pools=pools.names,
         )
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine

@@ -10,9 +10,9 @@ import pytest
 from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
 from zhero.codec.schedules import decode_request, request_call
 from zhero.codec.values import decode, encode
-from zhero.core.dispatch.calendar import no_cron_times
 from zhero.core.jobs.schedule_rules import new_record
 from zhero.core.limits import Limits
+from zhero.core.schema.codec import NO_CODEC
 from zhero.core.schema.ids import NO_JOB, JobId, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
@@ -38,7 +38,7 @@ HOURLY = Timing(every_ms=3_600_000)
 
 
 def call_for(peer: Peer, action: Action, timing: Timing = HOURLY, name: str = "it") -> Enqueue:
-    record = new_record(name, ScheduleDefinition(0, timing, T.name), peer.clock_ms, no_cron_times)
+    record = new_record(name, ScheduleDefinition(0, timing, T.name), peer.clock_ms, NO_CODEC.calendar)
     return request_call(ScheduleRequest(action, record), peer.cluster.new_id())
 
 

@@ -272,7 +272,9 @@ def test_primary_does_not_ask_a_worker_about_jobs_that_were_not_yet_sent(
     assert unwritten
     with monkeypatch.context() as view:
         if is_unconfirmed:
-            view.setattr(Membership, "is_unconfirmed", property(lambda item: item is primary.engine._membership))
+            view.setattr(
+                Membership, "is_unconfirmed", property(lambda item: item is primary.engine._context.membership)
+            )
             primary.engine._pending_work.cluster = True  # as a real process pause would do
             primary.do(primary.engine.tick)
         for persist in unwritten:
@@ -294,7 +296,7 @@ def test_worker_rejects_jobs_from_a_primary_whose_shard_is_being_taken_over() ->
     a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     shard_id = a.engine.shards.own.id
-    b.engine._assignments.answer_recovery_query(c.incarnation, shard_id, ActiveAssignments(1, [], None, False))  # pyright: ignore[reportPrivateUsage]
+    b.engine._context.assignments.answer_recovery_query(c.incarnation, shard_id, ActiveAssignments(1, [], None, False))  # pyright: ignore[reportPrivateUsage]
     jobs = a.put("t", 20)
     cluster.run(1_000)
     assert cluster.sent(ReturnJobs)

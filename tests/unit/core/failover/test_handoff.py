@@ -993,7 +993,7 @@ def test_successor_serves_a_large_delayed_queue_only_after_receiving_all_of_it(
 
 
 def has_offer(peer: Peer) -> bool:
-    return bool(peer.engine._placement.offers.pending)
+    return bool(peer.engine._context.placement.offers.pending)
 
 
 @pytest.mark.parametrize("is_recovery_node", [True, False])

@@ -135,7 +135,7 @@ def test_member_that_rejoins_is_not_assumed_to_have_crashed() -> None:
     a.do(lambda now_ms: a.engine.receive(Frame(b.incarnation, before, [MemberUpdates([dead])]), now_ms))
     cluster.run(2_000)
     assert a.incarnation != before
-    member_list = b.engine._member_list  # pyright: ignore[reportPrivateUsage]
+    member_list = b.engine._context.members  # pyright: ignore[reportPrivateUsage]
     assert before in member_list.departed
     assert not member_list.has_stopped_for_certain(before)
     last = a.incarnation

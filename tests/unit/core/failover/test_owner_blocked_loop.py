@@ -198,6 +198,6 @@ def test_stalled_backup_reads_its_pending_messages_before_it_replaces_the_leader
 
 
 def _is_taking_over(peer: Peer) -> bool:
-    takeover = peer.engine._placement.takeover  # pyright: ignore[reportPrivateUsage]
+    takeover = peer.engine._context.placement.takeover  # pyright: ignore[reportPrivateUsage]
     assert isinstance(takeover, Takeover)
     return takeover.is_pending("delayed")

@@ -1,0 +1,118 @@
+"""The components below the API, which the handlers of calls, recovery and graceful shutdown share."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from random import Random
+from typing import Protocol
+
+from ..dispatch.assignments import Assignments
+from ..dispatch.dispatcher import Dispatcher
+from ..dispatch.dispositions import Dispositions
+from ..dispatch.fanout import FanOut
+from ..dispatch.limit_pauses import LimitPauses
+from ..dispatch.results import ReportRouter
+from ..dispatch.scheduler import Scheduler
+from ..dispatch.unique import UniqueUpkeep
+from ..dispatch.waiters import Waiters
+from ..failover.awaited_journals import AwaitedJournals
+from ..failover.context import FailoverContext
+from ..failover.placement import Placement
+from ..jobs.shard import Shard
+from ..journal.writer import JournalWriter
+from ..limits import Limits, Profile
+from ..membership.member_list import MemberList
+from ..membership.membership import Membership
+from ..replication.backup import Replicas
+from ..replication.log import LocalShards, ShardLog
+from ..replication.primary import Replicator
+from ..schema.codec import Codec
+from ..schema.effects import Outbox
+from ..schema.members import Incarnation, MemberInfo
+
+
+class ClusterListener(Protocol):
+    """The receiver of the changes that also concern the components above a `Context`."""
+
+    def handle_joined(self, now_ms: int) -> None: ...
+    def handle_rejoined(self, old_incarnation: Incarnation, now_ms: int) -> None: ...
+    def handle_tasks_changed(self, now_ms: int) -> None: ...
+    def handle_owner_changed(self, now_ms: int) -> None: ...
+    def handle_shard_moved(self, log: ShardLog, now_ms: int) -> None: ...
+    def handle_shard_resumed(self, log: ShardLog, now_ms: int) -> None: ...
+
+
+class Context:
+    """The membership, replication, dispatch, failover and journal of one node, created in dependency order.
+
+    A component that needs a later component gets a callback. `Engine` describes the arguments.
+    """
+
+    def __init__(
+        self,
+        listener: ClusterListener,
+        me: MemberInfo,
+        limits: Limits,
+        now_ms: int,
+        rng: Random,
+        profile: Profile,
+        codec: Codec,
+        pools: Sequence[str],
+        has_journal: bool,
+    ) -> None:
+        self.limits = limits
+        self.profile = profile
+        self.codec = codec
+        outbox = self.outbox = Outbox(limits.warm_up_count)
+
+        members = self.members = MemberList(me, codec.matches, pools)
+        self.membership = Membership(
+            *(members, profile, outbox, rng, now_ms),
+            *(listener.handle_joined, listener.handle_rejoined, listener.handle_tasks_changed),
+            lambda: self.assignments.in_flight_count,
+            limits,
+        )
+        majority = self.majority = self.membership.majority
+
+        shards = self.shards = LocalShards(ShardLog(Shard("own", me.incarnation, 1, limits)))
+        self.replication = Replicator(
+            *(members, shards, majority, limits, outbox, self.membership.link.has_capacity),
+            lambda: sum(map(len, self.placement.takeover.shards_without_primary())),
+        )
+        replicas = self.replicas = Replicas(shards, limits, outbox)
+
+        assignments = self.assignments = Assignments(members, majority, outbox, shards, replicas)
+        self.unique = UniqueUpkeep(codec)
+        self.scheduler = Scheduler(members, shards, outbox, assignments.last_occurrences, codec)
+        self.dispatcher = Dispatcher(
+            members, shards, majority, assignments, outbox, self.replication.flush, codec.read_param
+        )
+        self.fanout = FanOut(members, shards)
+        self.waiters = Waiters(members, shards, limits, outbox)
+        self.limit_pauses = LimitPauses(shards, members.pauses, outbox, codec.read_param)
+        self.dispositions = Dispositions(members, self.waiters, self.limit_pauses, outbox)
+        self.reports = ReportRouter(
+            *(members, shards, assignments, self.dispositions, self.dispatcher),
+            *(self.waiters, self.fanout, self.scheduler, outbox, limits.backups),
+        )
+
+        self.placement = Placement(
+            FailoverContext(
+                *(members, majority, self.membership.departures, shards, replicas, self.replication),
+                *(assignments, assignments.moves, self.dispatcher, self.dispositions, limits, outbox),
+            ),
+            *(listener.handle_owner_changed, listener.handle_shard_moved, listener.handle_shard_resumed),
+            self.membership.send_task_table,
+        )
+        self.ownership = self.placement.ownership
+        self.awaited_journals = AwaitedJournals(members)
+        self.journal = JournalWriter(
+            *(members, shards, replicas, outbox, assignments.moves.sources_of, limits.journal_wait_ms),
+            is_enabled=has_journal,
+        )
+
+    @property
+    def may_be_outdated(self) -> bool:
+        """Whether this node is waiting to learn what its peers have done while it was stalled or alone."""
+        isolation = self.placement.isolation
+        return isolation.must_wait or (not isolation.is_idle and self.membership.is_unconfirmed)
