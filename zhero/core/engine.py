@@ -406,7 +406,7 @@ class Engine:
 
     def handle_history_reply(self, ticket: int, data: bytes, now_ms: int) -> list[Effect]:
         """Handle the reply of this node's history to a request from `HistoryHooks.serve`."""
-        return self._cluster_input(now_ms, self.history.calls.handle_local_reply, ticket, data)
+        return self._cluster_input(now_ms, self.history.calls.handle_local_reply, ticket, data, now_ms)
 
     def handle_history_handed_over(self, now_ms: int) -> list[Effect]:
         """Continue the graceful shutdown, which `HistoryHooks.may_leave` has delayed."""

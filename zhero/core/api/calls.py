@@ -42,7 +42,7 @@ from .context import Context
 from .enqueue_calls import EnqueueCalls
 from .exports import Exports
 from .gather import CLUSTER_QUERIES
-from .history_calls import HistoryCalls
+from .history_port import HistoryCalls
 from .inspection import Inspection
 from .job_calls import JobCalls
 from .replies import Replies
@@ -85,7 +85,7 @@ class Calls:
         enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies)
         schedules = ScheduleCalls(context, replies)
         cluster = self._cluster = ClusterCalls(context, inspection, exports, task_tables, routing, replies)
-        self.history = HistoryCalls(context, replies)
+        self.history = HistoryCalls(context.members, cluster.gather)
         self.transfers = Transfers(context, self.reroute)
         self._restores = Restores(context, admission, replies, task_tables)
         # The first step for a call from this process or a client. It may forward the call to other members.
@@ -186,7 +186,6 @@ class Calls:
         """
         if not self.routing.handle_response(sender, message, now_ms):
             self._cluster.gather.handle_response(sender, message, now_ms)
-            self.history.handle_response(sender, message)
             self._outbox.pending_work.cluster = True
 
     def _handle_forwarded(self, caller: PeerCaller, call: Call, now_ms: int) -> None:
@@ -269,7 +268,6 @@ class Calls:
     def process_pending(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""
         self._cluster.process_pending(now_ms)
-        self.history.process_pending(now_ms)
 
     def tick(self, now_ms: int) -> None:
         """Time out the enqueue calls that wait for replication, and continue job listings and restores."""
@@ -283,8 +281,6 @@ class Calls:
         delayed = self._shards.delayed
         if self._exports.by_id or (delayed is not None and delayed.shard.restores.indexed):
             others += [self._exports.deadline_ms(), self._restores.deadline_ms()]
-        if self.history.queries:
-            others.append(self.history.deadline_ms())
         return earliest(
             self.routing.deadline_ms(), self._cluster.gather.deadline_ms(), self._cluster.pages.deadline_ms(), *others
         )

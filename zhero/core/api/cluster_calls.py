@@ -95,7 +95,7 @@ class ClusterCalls:
             elif ref is None:
                 ref = self.gather.start(caller, call, page, now_ms, more=more)
             else:
-                self.gather.handle_response(self._member_list.local.incarnation, PeerResponse(ref, page, more), now_ms)
+                self.gather.handle_own_answer(ref, page, now_ms, more=more)
 
         self.pages.send(self._inspection.list_pages(call), add_page, now_ms)
 

@@ -15,6 +15,7 @@ from itertools import zip_longest
 from ..lazy_dataclass import dataclass
 from ..schema.effects import Caller
 from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, ReadExport
+from ..schema.history import AskHistory, HistoryReplies
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState
 from ..schema.queues import QueueStatus
@@ -43,6 +44,8 @@ EXPORT_QUERIES = (BeginExport, CheckExport, ReadExport)
 CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus, *EXPORT_QUERIES)
 """The types of calls that are sent to every member of the cluster, and whose answers are merged."""
 QUERIES_MAX_COUNT = 10_000
+HISTORY_QUERIES_MAX_COUNT = 1_000
+"""The limit for requests to the job history, which reads files for them."""
 
 
 @dataclass(slots=True)
@@ -87,22 +90,19 @@ class Gather:
         self._complete: list[tuple[Caller, Answer]] = []
 
     def start(self, caller: Caller, call: Call, own: Answer, now_ms: int, *, more: bool = False) -> int:
-        """Send a query to every other member.
+        """Send a query to every other member, or only to the member that the call names.
 
         Args:
             own: This node's own answer.
-            more: Whether `own` is only the first page. The remaining pages arrive through `handle_response`.
+            more: Whether `own` is incomplete. The rest of it arrives through `handle_own_answer`.
 
         Returns:
             The request id of the query, or 0 if it is already complete.
         """
-        others = {member.incarnation: member.info.name for member in self._member_list.others}
-        if isinstance(call, ReadExport):
-            others = {incarnation: name for incarnation, name in others.items() if incarnation == call.member}
-            departed = self._member_list.departed.get(call.member)
-            if departed is not None:
-                others[call.member] = departed.info.name
-        query = _Query(caller, call, now_ms + self._context.profile.answer_ms, others.copy(), [])
+        others, timeout_ms = self._recipients(call), self._context.profile.answer_ms
+        if isinstance(call, AskHistory) and call.member is not None:
+            timeout_ms *= 2  # A request to one member is a search, which can take longer than a reply from memory.
+        query = _Query(caller, call, now_ms + timeout_ms, others.copy(), [])
         query.add(own, more)
         if more:
             local = self._member_list.local
@@ -111,24 +111,47 @@ class Gather:
             # A repeated query replaces the earlier one, but keeps its deadline. In seed 7000368, answers from before a
             # job was accepted were returned for a query made after it.
             query.until_ms = min(query.until_ms, self._queries.pop(ref).until_ms)
-        if not query.awaiting or len(self._queries) >= QUERIES_MAX_COUNT:
+        if not query.awaiting or self._is_full(call):
             query.unreachable += query.awaiting.values()
             self._finish(query)
             return 0
         self._ref += 1
         self._queries[self._ref] = query
+        size = 100 + len(call.request) if isinstance(call, AskHistory) else 64
         for incarnation in filter(self._member_list.__contains__, others):
-            self._context.outbox.send_reliable(incarnation, PeerRequest(self._ref, call))
+            self._context.outbox.send_reliable(incarnation, PeerRequest(self._ref, call), size)
         return self._ref
+
+    def _recipients(self, call: Call) -> dict[Incarnation, str]:
+        """Return the names of the other members that must answer a query."""
+        target = call.member if isinstance(call, ReadExport | AskHistory) else None
+        if isinstance(call, ReadExport) and call.member in self._member_list.departed:
+            return {call.member: self._member_list.departed[call.member].info.name}
+        others = self._member_list.others
+        return {member.incarnation: member.info.name for member in others if target in (None, member.incarnation)}
+
+    def _is_full(self, call: Call) -> bool:
+        if isinstance(call, AskHistory):
+            return sum(type(item.call) is AskHistory for item in self._queries.values()) >= HISTORY_QUERIES_MAX_COUNT
+        return len(self._queries) >= QUERIES_MAX_COUNT
+
+    def has_query(self, caller: Caller) -> bool:
+        return any(item.caller == caller for item in self._queries.values())
 
     def is_listing(self, caller: Caller) -> bool:
         """Return whether this node is still collecting its local jobs for a job listing that `caller` has requested."""
         local = self._member_list.local.incarnation
         return any(item.caller == caller and local in item.awaiting for item in self._queries.values())
 
+    def handle_own_answer(self, ref: int, answer: Answer, now_ms: int, *, more: bool = False) -> None:
+        self.handle_response(self._member_list.local.incarnation, PeerResponse(ref, answer, more), now_ms)
+
     def handle_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
         query = self._queries.get(message.ref)
         if query is None or sender not in query.awaiting:
+            return
+        if isinstance(query.call, AskHistory) and (message.more or not isinstance(message.answer, HistoryReplies)):
+            query.unreachable.append(query.awaiting.pop(sender))  # The member has refused the request, or is faulty.
             return
         query.add(message.answer, message.more)
         if message.more:
@@ -195,6 +218,11 @@ def _merge_answers(query: _Query) -> Answer:
     if isinstance(query.call, ReadExport):
         pages = [answer for answer in answers if isinstance(answer, ExportPage) and answer.chunk is not None]
         return pages[0] if pages else ExportPage(None, unreachable=unreachable)
+    if isinstance(query.call, AskHistory):
+        # Each member answers only for itself. It lists itself as unreachable if its history has not replied in time.
+        histories = [item for item in answers if isinstance(item, HistoryReplies)]
+        unreachable += [name for item in histories for name in item.unreachable[:1]]
+        return HistoryReplies([reply for item in histories for reply in item.replies[:1]], sorted(unreachable))
     if isinstance(query.call, CountJobs):
         counts = [item for item in answers if isinstance(item, JobCounts)]
         named_queues = _sum([item.named_queues for item in counts])
