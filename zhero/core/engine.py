@@ -158,7 +158,6 @@ class Engine:
         The runtime adds the sequence number and the lag of the event loop.
         """
         context = self._context
-        self._components.inspection.minutes.advance(now_ms)
         slots = context.members.local.slots if context.assignments.accepts_jobs else 0
         local = context.members.local
         local.shards = summarize(context.shards)

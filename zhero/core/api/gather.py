@@ -10,7 +10,6 @@ this node's answer, which lists the other members as unreachable.
 from __future__ import annotations
 
 from dataclasses import field, replace
-from itertools import zip_longest
 
 from ..lazy_dataclass import dataclass
 from ..schema.effects import Caller
@@ -258,14 +257,12 @@ def _merge_stats(stats: list[Stats], unreachable: list[str]) -> Stats:
         for task, counters in item.tasks.items():
             tasks[task] = _sum([tasks.get(task, {}), counters])
     members = [member for item in stats for member in item.members]
-    minutes = [sum(counts) for counts in zip_longest(*[item.minutes for item in stats], fillvalue=0)]
     return Stats(
         _sum([item.totals for item in stats]),
         tasks,
         unreachable,
         _sum([item.dropped for item in stats]),
         members,
-        minutes,
         lost_shards=sum(item.lost_shards for item in stats),
         unreachable_nodes=sum(item.unreachable_nodes for item in stats),
     )

@@ -42,7 +42,6 @@ from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Queue
 from .context import Context
 from .history_port import ClusterCounters
 from .listing import Pages, list_pages
-from .minutes import MinuteHistory
 from .queues import NamedQueues
 from .selection import Selection
 from .waits import WaitExplainer, limit_usage
@@ -70,7 +69,6 @@ class Inspection:
         self.dropped: dict[str, int] = {}
         self.stack_of: Callable[[JobId], str] = lambda job: ""
         self.loop_lags_ms: Sequence[int] = ()
-        self.minutes = MinuteHistory(context.waiters.by_task, now_ms)
         self.durations: Mapping[str, Sequence[float]] = {}
 
     def _orphaned_shards(self) -> list[Shard]:
@@ -183,8 +181,7 @@ class Inspection:
             members.append(
                 MemberStats(self._member_list.local.info, own, durations_ms, backlog, waits, lag_ms, *reported)
             )
-        minutes = [] if call.task is None else self.minutes.counts_for(call.task, now_ms)
-        return Stats(totals, tasks, [], dict(self.dropped), members, minutes, *reported)
+        return Stats(totals, tasks, [], dict(self.dropped), members, [], *reported)
 
     def _backlog(self, now_ms: int) -> dict[str, list[int]]:
         backlog: dict[str, list[int]] = {}

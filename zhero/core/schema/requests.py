@@ -272,8 +272,7 @@ class GetStats:
 
     Attributes:
         per_member: Also return the counters of each member separately.
-        task: If set to a task name, return only that task's counters, and add its counts per minute. If set to "", add
-            the counts per minute of all tasks together.
+        task: If set to a task name, return only that task's counters. If set to "", return only the totals.
     """
 
     per_member: bool = False
@@ -484,8 +483,7 @@ class Stats:
         tasks: The counters of each task.
         dropped: The number of rejected connections and dropped frames, by reason.
         members: The statistics of each member, if requested.
-        minutes: If requested, a flat list with two numbers per minute: the succeeded jobs and the failed jobs. The
-            current minute comes first.
+        minutes: Unused. The field keeps its position in the wire format.
         lost_shards: The number of lost shards that were reported.
         unreachable_nodes: How often a member has reported a node that it cannot reach.
     """

@@ -8,7 +8,6 @@ import pytest
 
 from tests.support.conversations import FAILURE, ME, START_MS, SUCCESS, Node
 from zhero.core.api.listing import SCAN_COUNT
-from zhero.core.api.minutes import MINUTES_COUNT
 from zhero.core.limits import Limits
 from zhero.core.schema.effects import Reply, Send
 from zhero.core.schema.events import TaskMissing
@@ -411,24 +410,13 @@ def test_member_statistics_are_returned_on_request() -> None:
     assert own_stats.durations == {"mail": [1500, 2, 1]}
 
 
-def test_finished_jobs_are_counted_per_minute() -> None:
-    def minutes(task: str) -> list[int]:
-        answer = node.ask(GetStats(task=task))
-        assert set(answer.tasks) <= {task}
-        return answer.minutes
-
-    node = Node(MAIL, SMS, capacity=5, start_ms=60_000 * 1_000)
-    good, bad = node.enqueue("mail", 2)
-    node.finished(good)
-    node.now_ms += 60_000
-    node.engine.make_heartbeat(node.now_ms)
-    node.finished(bad, Disposition.DEAD)
-    node.finished(*node.enqueue("sms"))
-    assert (minutes("mail"), minutes("sms"), minutes("")) == ([0, 1, 1, 0], [1, 0, 0, 0], [1, 1, 1, 0])
-    node.now_ms += 3 * 60_000
-    assert minutes("") == [0, 0, 0, 0, 0, 0, 1, 1, 1, 0]
-    node.now_ms += 100 * 60_000
-    assert minutes("") == [0, 0] * MINUTES_COUNT
+@pytest.mark.parametrize(("task", "listed"), [("mail", ["mail"]), ("", [])])
+def test_statistics_of_one_task_keep_the_totals(task: str, listed: list[str]) -> None:
+    node = Node(MAIL, SMS, capacity=5)
+    node.enqueue("mail")
+    node.enqueue("sms")
+    answer = node.ask(GetStats(task=task))
+    assert (list(answer.tasks), answer.totals["enqueued"]) == (listed, 2)
 
 
 def test_statistics_count_the_child_jobs_of_a_broadcast() -> None:
