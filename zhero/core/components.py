@@ -8,8 +8,7 @@ from .api.admission import Admission
 from .api.calls import Calls
 from .api.context import ClusterListener, Context
 from .api.exports import Exports
-from .api.inspection import Inspection
-from .api.queues import NamedQueues
+from .api.inspection import Inspection, NamedQueues
 from .api.tasks import TaskTables
 from .draining import Draining
 from .jobs.shard import Shard

@@ -48,9 +48,8 @@ from .membership.lifecycle import Stage
 from .membership.member_list import definition_of
 from .message_router import MessageRouter
 from .replication.backup import Replicas
-from .replication.log import LocalShards
+from .replication.log import LocalShards, summarize
 from .replication.roles import Role
-from .replication.summaries import summarize
 from .schema.codec import NO_CODEC, Codec
 from .schema.definitions import parse_definition
 from .schema.effects import Effect

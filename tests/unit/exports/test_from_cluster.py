@@ -10,7 +10,7 @@ from tests.support.engine_cluster import Cluster, T, form_cluster, owner_of
 from tests.support.exports import asking, export, load, other_than_owner, stored_count
 from tests.support.flows import FLOW, enqueue_call, step
 from zhero.core.api import exports
-from zhero.core.jobs import late_jobs
+from zhero.core.jobs import copy_on_write
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.exports import BeginExport, CheckExport, ExportState, ReadExport
@@ -85,7 +85,7 @@ def test_jobs_enqueued_between_the_snapshots_and_their_check_are_exported_as_the
 
 
 def test_export_starts_again_if_too_many_jobs_are_enqueued_before_the_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(late_jobs, "CHUNKS_MAX_COUNT", 2)
+    monkeypatch.setattr(copy_on_write, "CHUNKS_MAX_COUNT", 2)
     cluster, jobs = cluster_with_jobs()
     peer, checks = cluster.peers["a"], list[Call]()
 

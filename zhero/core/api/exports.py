@@ -7,15 +7,14 @@
 A job that moves is stored at its destination before it leaves its source. It can be missing from both snapshots only if
 it arrived after the destination's snapshot and before the source's. Step 2 detects that, and the caller starts again.
 A job that is in both snapshots has the same id in both. The jobs that are enqueued between steps 1 and 2 are added to
-the snapshots (see `jobs/late_jobs.py`). The export therefore has every job that existed at one moment between them.
+the snapshots (see `LateJobs`). The export therefore has every job that existed at one moment between them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from ..jobs.copy_on_write import Snapshot
-from ..jobs.late_jobs import LateJobs
+from ..jobs.copy_on_write import LateJobs, Snapshot
 from ..jobs.lineage import INDEX_BITS, INDEX_MASK, log_id_of
 from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog

@@ -13,15 +13,19 @@ jobs of a dead primary are counted by the member that will take them over.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 
 from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
 from ..replication.log import BackupState
+from ..schema.events import QueueUnserved
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.members import Incarnation
 from ..schema.payloads import NO_PARAMS
+from ..schema.policies import work_of
+from ..schema.queues import ANY_QUEUE, DEFAULT_QUEUE, QueueStatus
 from ..schema.requests import (
     ClusterStatus,
     CountJobs,
@@ -38,11 +42,11 @@ from ..schema.requests import (
     Stats,
 )
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Queue
+from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Queue, WorkKey
+from .admission import Admission
 from .context import Context
 from .history_port import ClusterCounters
 from .listing import Pages, list_pages
-from .queues import NamedQueues
 from .selection import Selection
 from .waits import WaitExplainer, limit_usage
 
@@ -280,3 +284,61 @@ def _finished_info(job: JobId, task: str, key: str, shard: Shard) -> JobInfo:
         outcome=None if outcome is None else Outcome(outcome.status, failure=outcome.failure),
         key=key,
     )
+
+
+class NamedQueues:
+    """Counts the jobs of each named queue, and reports the jobs that wait for a queue that no member serves."""
+
+    def __init__(self, context: Context, admission: Admission) -> None:
+        self._context = context
+        self._admission = admission
+        self._reported: set[tuple[str, str]] = set()
+        self._knows_local_slots = False
+
+    def handle_local_slots(self) -> None:
+        """Record that the executor has offered its slots, which may be none."""
+        if not self._knows_local_slots:
+            self._knows_local_slots = self._context.members.has_new_matches = True
+
+    def statuses(self, now_ms: int) -> dict[str, QueueStatus]:
+        """Return the waiting jobs of this node's shards and the jobs that run here, for each queue that is in use."""
+        members, policies = self._context.members, self._context.shards.policies
+        queues = defaultdict[str, QueueStatus](QueueStatus)
+        for name in (
+            *[spec.queue for spec in members.specs.values()],
+            *members.local.pools,
+            *self._admission.chosen_queues,
+        ):
+            queues[name or DEFAULT_QUEUE].add(QueueStatus())
+        for log in self._context.shards:
+            for work, (ready, paused, limited, age_ms) in log.shard.backlog(members.pauses.is_paused, now_ms):
+                is_unserved = ready > 0 and self._is_unserved(work)
+                queues[work[2] or DEFAULT_QUEUE].add(QueueStatus(ready, paused, limited, 0, age_ms, is_unserved))
+        for run in self._context.assignments.runs():
+            queues[run.pool or work_of(run.header, policies)[2] or DEFAULT_QUEUE].running += 1
+        return dict(queues)
+
+    def _is_unserved(self, work: WorkKey) -> bool:
+        """Return whether members have the task of these jobs, but none of them serves their queue."""
+        task, _, queue = work
+        members = [member for member in self._context.members if task in member.specs]
+        if queue == ANY_QUEUE or not members or self._context.members.awaits_task_tables:
+            return False
+        workers = [member for member in members if not member.lacks_workers]
+        # Without any worker, the jobs of the default queue are not waiting because of their queue.
+        return not any(member.serves(queue) for member in workers) and (bool(workers) or queue != DEFAULT_QUEUE)
+
+    def report_unserved(self) -> None:
+        """Emit `QueueUnserved` for each task whose jobs have begun to wait for a queue that no member serves."""
+        # A node can recover its journal and found a cluster before its executor has offered any slot.
+        if not (self._context.members.local.join_number and self._knows_local_slots):
+            return
+        counts = defaultdict[tuple[str, str], int](int)
+        for log in self._context.shards:
+            for work, count in log.shard.waiting_work().items():
+                if self._is_unserved(work):
+                    counts[work[2], work[0]] += count
+        for key, count in counts.items():
+            if key not in self._reported:
+                self._context.outbox.emit(QueueUnserved(*key, count))
+        self._reported = set(counts)

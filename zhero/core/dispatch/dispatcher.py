@@ -51,9 +51,8 @@ from ..schema.records import PREFIX_BYTES, InFlightBatch, JobRecord
 from ..schema.timestamps import earliest
 from ..schema.values import SUCCEEDED, Outcome, Run, Status, WorkKey
 from .assignments import Assignments
-from .balancing import RESPONSIVE_MS, STRIDE, WorkerStates
+from .balancing import RESPONSIVE_MS, STRIDE, PoolUsage, WorkerStates
 from .host_limits import HostLimits
-from .pool_usage import PoolUsage
 from .reruns import Reruns
 from .run_batches import batch_runs, split_into_messages, without_params_above
 from .wait_times import WaitTimes

@@ -17,9 +17,8 @@ from ..jobs.crashes import is_suspect, scaled_by_deaths
 from ..jobs.shard import Shard
 from ..membership.member_list import Member, MemberList
 from ..membership.slot_pools import SlotPool
-from ..replication.log import LocalShards
+from ..replication.log import LocalShards, summarize
 from ..replication.roles import Role
-from ..replication.summaries import summarize
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState
 from ..schema.pending_work import PendingWork

@@ -38,8 +38,7 @@ from ..schema.policies import Policies, limits_of, priority_of, work_of
 from ..schema.values import Header, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .fifo import FifoOrder
-from .limiter_states import LimiterStates
-from .permits import Lane, PermitPool, WorkClass, pool_key
+from .permits import Lane, LimiterStates, PermitPool, WorkClass, pool_key
 
 
 class Arrival(Enum):

@@ -39,8 +39,8 @@ from ..schema.values import Failure, Header, JobInfo, JobState, Outcome, Progres
 from ..schema.waits import Wait
 from .headers import HeaderTable
 from .limiter import Limiter
-from .limiter_states import LimiterStates
 from .lineage import Lineage
+from .permits import LimiterStates
 from .restores import RestoreTable
 from .result_store import TOMBSTONE_MIN_MS, ResultStore
 from .schedule_index import ScheduleIndex, sensitive_in_schedule

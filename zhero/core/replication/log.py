@@ -18,9 +18,10 @@ from ..jobs.lineage import log_id_of
 from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
+from ..limits import SUMMARY_BACKUPS_MAX_COUNT
 from ..schema.entries import Entry, PrimaryRejoined, Put, Revived, ScheduleAdvanced
 from ..schema.ids import JobId
-from ..schema.members import Incarnation, ShardId, ShardName
+from ..schema.members import Incarnation, ShardId, ShardName, ShardSummary
 from ..schema.messages import AppendEntries
 from ..schema.payloads import params_bytes
 from ..schema.policies import Policies
@@ -470,3 +471,14 @@ class LocalShards:
     @property
     def jobs_bytes(self) -> int:
         return self.own.shard.bytes + (0 if self.delayed is None else self.delayed.shard.live_bytes)
+
+
+def summarize(shards: LocalShards) -> tuple[ShardSummary, ...]:
+    """Return a summary of each shard whose primary is this node."""
+    return tuple(map(_summarize, shards.logs))
+
+
+def _summarize(log: ShardLog) -> ShardSummary:
+    jobs = len(log.shard) + len(log.shard.dead) - log.shard.runtime_schedules.inactive_count
+    backups = [incarnation.node for incarnation, backup in log.backups.items() if backup.acked_index >= 0]
+    return ShardSummary(log.id, jobs, tuple(backups[:SUMMARY_BACKUPS_MAX_COUNT]))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.engine_cluster import Cluster, T
-from zhero.core.dispatch.pool_usage import PoolUsage
+from zhero.core.dispatch.balancing import PoolUsage
 
 QUEUES = {"default": 2, "video": 1}
 
