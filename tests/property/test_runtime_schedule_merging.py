@@ -1,4 +1,4 @@
-"""Properties of runtime schedules: requests are idempotent, merges are order-independent, and later changes win."""
+"""Properties of dynamic schedules: requests are idempotent, merges are order-independent, and later changes win."""
 
 from __future__ import annotations
 

@@ -80,7 +80,7 @@ def test_merge_is_commutative_associative_and_idempotent(a: ScheduleState, b: Sc
 
 @given(changes, changes, st.integers(0, 3), st.booleans())
 @search_settings(200)
-def test_restarted_former_leader_does_not_overwrite_a_newer_schedule(
+def test_restarted_former_owner_does_not_overwrite_a_newer_schedule(
     before: list[tuple[int, bool, str] | None],
     after: list[tuple[int, bool, str] | None],
     restart_count: int,

@@ -11,7 +11,7 @@ import pytest
 from tests.support.patching import Patch, wrap
 from zhero.codec.schedules import request_call
 from zhero.codec.values import encode
-from zhero.core.dispatch.runtime_scheduler import RuntimeScheduler
+from zhero.core.dispatch.dynamic_scheduler import DynamicScheduler
 from zhero.core.engine import Engine
 from zhero.core.jobs import schedule_rules
 from zhero.core.jobs.shard import Shard
@@ -76,7 +76,7 @@ def keep_old_arguments(shard: Shard, entry: Entry) -> Entry:
 
 
 def run_despite_pause(
-    original: Any, scheduler: RuntimeScheduler, log: ShardLog, record: ScheduleRecord, now_ms: int, *, may_run: bool
+    original: Any, scheduler: DynamicScheduler, log: ShardLog, record: ScheduleRecord, now_ms: int, *, may_run: bool
 ) -> None:
     """Run a due schedule, and with it every paused schedule."""
     original(scheduler, log, record, now_ms, may_run=may_run)
@@ -155,7 +155,7 @@ CHANGES: dict[str, tuple[Callable[[Simulation, Callable[[], None]], None], Patch
     "checkpoint": (save_checkpoint, skip_replicated(CheckpointSaved)),
     "cancellation": (cancel_job, change_replicated(skip_cancellation)),
     "schedule change": (stop_task, skip_replicated(ScheduleStopped)),
-    "change of a runtime schedule": (change_period, skip_replicated(Put, Moved)),
+    "change of a dynamic schedule": (change_period, skip_replicated(Put, Moved)),
 }
 """For each kind of change, a script that makes it, and a bug that keeps it from reaching the backups."""
 
@@ -184,12 +184,12 @@ def test_change_that_a_takeover_undoes_is_detected(name: str, simulation: Simula
         kill_owner_and_finish(simulation)
 
 
-def test_paused_runtime_schedule_that_keeps_running_is_detected(
+def test_paused_dynamic_schedule_that_keeps_running_is_detected(
     simulation: Simulation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     change_schedule(simulation, "set", "paused")
     change_schedule(simulation, "set", "running")
     change_schedule(simulation, "pause", "paused")
-    wrap(RuntimeScheduler, "_run", run_despite_pause)(monkeypatch)
+    wrap(DynamicScheduler, "_run", run_despite_pause)(monkeypatch)
     with pytest.raises(InvariantViolation, match="ran after it was paused or removed"):
         simulation.run_until(simulation.now_us + 5 * SECOND_US)

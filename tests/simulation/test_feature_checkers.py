@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.patching import Patch, wrap
 from zhero.codec.schedules import request_call
-from zhero.core.dispatch.runtime_scheduler import RuntimeScheduler
+from zhero.core.dispatch.dynamic_scheduler import DynamicScheduler
 from zhero.core.engine import Engine
 from zhero.core.jobs.lineage import Lineage
 from zhero.core.replication.log import ShardLog
@@ -18,7 +18,7 @@ from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.effects import Effect, Reply
 from zhero.core.schema.requests import ActionResult, Answer, Call, Enqueue, PauseJobs, SaveCheckpoint
 from zhero.core.schema.values import TaskSpec
-from zhero.sim.checkers.runtime_schedules import parse_request
+from zhero.sim.checkers.dynamic_schedules import parse_request
 from zhero.sim.features import Feature
 from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
@@ -66,7 +66,7 @@ def change_scheduled_arguments(call: Call) -> Call:
 
 
 def postpone_run(
-    original: Any, scheduler: RuntimeScheduler, log: ShardLog, name: str, now_ms: int, *, may_run: bool
+    original: Any, scheduler: DynamicScheduler, log: ShardLog, name: str, now_ms: int, *, may_run: bool
 ) -> None:
     original(scheduler, log, name, now_ms, may_run=False)
 
@@ -110,11 +110,11 @@ BUGS = {
         ("pauses",),
         "applies a pause that is older",
     ),
-    "a runtime schedule gets other arguments": Bug(
+    "a dynamic schedule gets other arguments": Bug(
         change_calls(change_scheduled_arguments), ("schedules",), "'set' was confirmed, but had no effect"
     ),
-    "a runtime schedule is never due": Bug(
-        wrap(RuntimeScheduler, "handle_due", postpone_run), ("schedules",), "has been due for"
+    "a dynamic schedule is never due": Bug(
+        wrap(DynamicScheduler, "handle_due", postpone_run), ("schedules",), "has been due for"
     ),
     "a deploy keeps the old periods": Bug(wrap(Engine, "set_tasks", keep_old_periods), ("deploys",), "the period is"),
     "an old journal brings back finished jobs": Bug(

@@ -114,7 +114,7 @@ def test_number_of_flow_control_messages_does_not_grow_with_the_backlog() -> Non
     assert flow_control_counts[1] <= flow_control_counts[0] + 20
 
 
-def test_enqueuing_a_delayed_job_sends_one_request_to_the_leader() -> None:
+def test_enqueuing_a_delayed_job_sends_one_request_to_the_owner() -> None:
     cluster = form_cluster("a", "b", "c")
     caller = next(peer for peer in cluster.peers.values() if not peer.is_owner)
     take_message_counts(cluster)

@@ -342,7 +342,7 @@ class Draining:
 
         The backup must have a complete replica and must not be leaving.
         """
-        # The delayed queue must go to the best successor, even if another member has a complete replica.
+        # The delayed shard must go to the best successor, even if another member has a complete replica.
         if log.name == "delayed":
             return None
         candidates = [

@@ -139,7 +139,7 @@ class Engine:
 
     @property
     def owner(self) -> Incarnation | None:
-        """The elected leader, which manages the delayed queue, or None while the leader is unknown."""
+        """The owner, or None while the owner is unknown."""
         return self._context.ownership.owner
 
     def members(self, now_ms: int) -> list[MemberStatus]:
@@ -643,7 +643,7 @@ class Engine:
             return
         self._pause_checked_at_ms = now_ms
         # After a stall, this node has not read its peers' messages yet, so it must not suspect the peers of being dead.
-        # The cluster might also have elected a new leader meanwhile.
+        # The cluster might also have elected a new owner meanwhile.
         paused_ms = self._context.membership.detector.detect_pause(now_ms)
         if self._context.majority.is_enabled:
             self._context.majority.update_lease(now_ms)

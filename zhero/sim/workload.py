@@ -147,7 +147,7 @@ class Workload:
             of a task.
         features: The features whose tasks and calls are added.
         long_delay_ms: A very long delay that a few jobs get, or 0 for none.
-        wall_clock_ms: Returns the time of day. Needed for runtime schedules.
+        wall_clock_ms: Returns the time of day. Needed for dynamic schedules.
     """
 
     def __init__(
@@ -180,7 +180,7 @@ class Workload:
         self.sim_tasks += feature_tasks
         self._long_delay_ms = long_delay_ms
         self._wall_clock_ms = wall_clock_ms
-        self._definitions: dict[str, ScheduleDefinition] = {}  # runtime schedule -> its last definition
+        self._definitions: dict[str, ScheduleDefinition] = {}  # dynamic schedule -> its last definition
         self._long_delays_left = _LONG_DELAYS_MAX_COUNT
         handlers = [task.spec.on_failure.task for task in feature_tasks if task.spec.on_failure is not None]
         self._enqueued_tasks = [
@@ -399,7 +399,7 @@ class Workload:
         return CancelJob(self._rng.choice(self._long_delayed)) if self._long_delayed else self._cancel(ids)
 
     def _change_schedule(self, ids: IdSource) -> Call:
-        """Return a random call that creates, changes, pauses, resumes, removes or looks up a runtime schedule."""
+        """Return a random call that creates, changes, pauses, resumes, removes or looks up a dynamic schedule."""
         rng = self._rng
         name, action = rng.choice(_SCHEDULE_NAMES), rng.choice(_SCHEDULE_ACTIONS)
         record = ScheduleRecord(name)

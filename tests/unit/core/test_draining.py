@@ -65,7 +65,7 @@ def test_draining_node_accepts_jobs(is_owner, after_ms):
 
 
 @pytest.mark.parametrize("disks", [True, False])
-def test_leader_waits_for_the_other_node_when_both_shut_down(disks):
+def test_owner_waits_for_the_other_node_when_both_shut_down(disks):
     cluster = form_cluster("a", "b", disks=disks)
     owner, worker = sorted(cluster.peers.values(), key=lambda peer: not peer.is_owner)
     start_long_job(cluster, worker)

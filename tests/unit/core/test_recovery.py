@@ -629,7 +629,7 @@ def test_node_without_a_journal_persists_nothing() -> None:
     assert not any(isinstance(item, Persist) for item in effects)
 
 
-def test_leader_releases_the_delayed_job_queue_if_it_shuts_down_during_recovery() -> None:
+def test_owner_releases_the_delayed_job_queue_if_it_shuts_down_during_recovery() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=5, disks=True)
     cluster.kill("b")
     cluster.kill("c")

@@ -4,7 +4,7 @@
 `cluster_calls.py`. The handlers answer through `replies.py`.
 
 - `admission.py` checks new jobs against the limits and appends them to a shard.
-- `routing.py` forwards a call to the job's primary, or to the elected leader, which owns the delayed queue.
+- `routing.py` forwards a call to the job's primary, or to the owner.
 - `gather.py` sends a query to all members. Each member builds its answer with `inspection.py`.
 - `tasks.py` reacts to changes in the tasks that the members can run.
 """

@@ -61,7 +61,7 @@ _FAST_PATH_CALLS = (Enqueue, AwaitResult, SaveCheckpoint)
 
 
 def _is_scheduled_run(call: Call) -> bool:
-    """Return whether a call enqueues the job of a runtime schedule, which does not need this node's own shard."""
+    """Return whether a call enqueues the job of a dynamic schedule, which does not need this node's own shard."""
     # The job goes to the owner. While the call waited for a recovering shard, the owner would skip the following runs.
     return isinstance(call, Enqueue) and call.keyed and scheduled_run_of(call.carried) is not None
 
@@ -203,8 +203,7 @@ class Calls:
         """Handle the call if this node is responsible for it, and return whether the call was handled.
 
         Args:
-            to_owner: True if the call is meant for the elected leader, which owns the delayed queue. False if the call
-                is meant for the primary of the job that the call names.
+            to_owner: Whether the call is meant for the owner, and not for the primary of the job that it names.
         """
         if to_owner:
             if not self._context.ownership.is_local:

@@ -158,7 +158,7 @@ class ClusterCalls:
         return task in self._context.shards.policies and bool(self._context.shards.policies[task].limits)
 
     def resume_limits(self, caller: Caller, call: PauseJobs, now_ms: int) -> None:
-        """Lift the pauses that `TooMany` has caused for a task. Call this method only on the elected leader."""
+        """Lift the pauses that `TooMany` has caused for a task. Call this method only on the owner."""
         log = self._context.shards.delayed
         assert log is not None
         is_resumed = call.is_lifted and self._context.limit_pauses.resume(log, call.task, call.where, now_ms)

@@ -1,8 +1,8 @@
 """The handler of `Enqueue` calls, which chooses the shard for new jobs.
 
-An ordinary job goes to this node's own shard. A job that needs cluster-wide coordination goes to the *delayed queue*, a
-shard on the elected leader. A job needs coordination if it has a delay, a custom id, a rate or concurrency limit, a
-deduplication rule, a schedule or workflow steps.
+An ordinary job goes to this node's own shard. A job that needs cluster-wide coordination goes to the *delayed shard*,
+on the owner. A job needs coordination if it has a delay, a custom id, a rate or concurrency limit, a deduplication
+rule, a schedule or workflow steps.
 
 The caller receives `Accepted` once the job is replicated. A merged call that needs coordination carries the jobs of
 many callers to the owner, which gives each job the answer that it would have got alone.
@@ -39,14 +39,14 @@ class EnqueueCalls:
         self._member_list = context.members
         self._shards = context.shards
         self._admission = admission
-        self._runtime_schedules = RuntimeScheduleCalls(context.scheduler.runtime, admission, replies)
+        self._dynamic_schedules = RuntimeScheduleCalls(context.scheduler.dynamic, admission, replies)
         self._routing = routing
         self._replies = replies
 
     def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Validate an enqueue call, and store its jobs on this node or forward the call to the elected leader.
+        """Validate an enqueue call, and store its jobs on this node or forward the call to the owner.
 
-        The leader, which owns the delayed queue, gets the jobs that need cluster-wide coordination.
+        The owner gets the jobs that need cluster-wide coordination.
         """
         refused = (call.merged and check_merged(call)) or self._admission.validate(call)
         if refused is None and type(caller) is tuple:
@@ -113,9 +113,9 @@ class EnqueueCalls:
         return not self._context.ownership.is_local and self._member_list.awaits_task_tables
 
     def _can_relay(self, call: Enqueue) -> bool:
-        """Return whether this node can forward an enqueue call to the elected leader while this node shuts down.
+        """Return whether this node can forward an enqueue call to the owner while this node shuts down.
 
-        The leader must be another member that is responsive and is not shutting down. All jobs in the call must be new,
+        The owner must be another member that is responsive and is not shutting down. All jobs in the call must be new,
         and the call must fit into one network frame.
         """
         owner = self._context.ownership.owner
@@ -125,9 +125,9 @@ class EnqueueCalls:
         return _relayed_bytes(call) <= RELAYED_MAX_BYTES and self._admission.is_new(call)
 
     def enqueue_at_owner(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Append the jobs of an enqueue call to the cluster's delayed queue.
+        """Append the jobs of an enqueue call to the cluster's delayed shard.
 
-        Call this method only on the elected leader, which stores that queue.
+        Call this method only on the owner.
         """
         log = self._shards.delayed
         assert log is not None
@@ -136,7 +136,7 @@ class EnqueueCalls:
         elif (refused := self._validate_at_owner(call)) is not None:
             self._replies.send(caller, refused)
         elif call.replaces and not self._starts_schedule(call):
-            self._runtime_schedules.handle(log, caller, call, now_ms)
+            self._dynamic_schedules.handle(log, caller, call, now_ms)
         else:
             answer, log = self._store_at_owner(log, call, now_ms)
             self._replies.accept(log, caller, answer, self._backups_for(call), now_ms)

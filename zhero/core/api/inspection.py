@@ -124,7 +124,7 @@ class Inspection:
             if info is not None:
                 found[job] = info
         for shard in self._all_shards():
-            for row in shard.runtime_schedules.active_rows(key):
+            for row in shard.dynamic_schedules.active_rows(key):
                 if (info := shard.info(row)) is not None:
                     found[row] = info
         return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
@@ -237,7 +237,7 @@ class Inspection:
             len(shard)
             - sum(len(broadcast.pending) for broadcast in shard.broadcasts.values())
             - shard.finished_step_count()
-            - len(shard.runtime_schedules.inactive_rows())
+            - len(shard.dynamic_schedules.inactive_rows())
             for shard in unreplicated
         )
 
@@ -251,12 +251,12 @@ class Inspection:
         return not member.is_leaving or member.info.durable_disk or (is_older and not has_journal)
 
     def missing(self) -> dict[str, int]:
-        """Return the number of ready jobs and due runtime schedules for each task that no member defines."""
+        """Return the number of ready jobs and due dynamic schedules for each task that no member defines."""
         # The counts can include cancelled jobs.
         missing: dict[str, int] = {}
         for log in self._shards:
             waiting = [(task, count) for (task, _, _), count in log.shard.waiting_work().items()]
-            for task, count in (*waiting, *[(task, 1) for task in log.shard.runtime_schedules.blocked.values()]):
+            for task, count in (*waiting, *[(task, 1) for task in log.shard.dynamic_schedules.blocked.values()]):
                 if count and task not in self._member_list.specs:
                     missing[task] = missing.get(task, 0) + count
         return missing

@@ -60,7 +60,7 @@ class JobCalls:
     def cancel(self, caller: Caller, call: CancelJob, now_ms: int) -> None:
         """Cancel a job whose primary is this node. If the job is the next run of a schedule, skip that run.
 
-        Cancelling the row of a runtime schedule removes the schedule.
+        Cancelling the row of a dynamic schedule removes the schedule.
         """
         job = call.job
         log = self._shards.find_job(job)
@@ -73,7 +73,7 @@ class JobCalls:
                 self._replies.send_when_replicated(holder, caller, ActionResult(True))
             else:
                 self._replies.send(caller, ActionResult(False))
-        elif self._context.scheduler.runtime.remove_by_row(log, job, now_ms):
+        elif self._context.scheduler.dynamic.remove_by_row(log, job, now_ms):
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif not log.shard.allows(job, Done) or job in log.shard.steps.completed:
             self._replies.send(caller, ActionResult(False))

@@ -116,13 +116,13 @@ def paginate(jobs: Sequence[JobInfo], page_bytes: int) -> Iterator[tuple[list[Jo
 
 
 def _list_schedules(shards: Sequence[Shard], page_bytes: int) -> Pages:
-    """Yield pages with the rows of the runtime schedules that have neither ended nor been removed."""
+    """Yield pages with the rows of the dynamic schedules that have neither ended nor been removed."""
     page: list[JobInfo] = []
     total = size = 0
     for shard in shards:
         # Iterate over names and not over job ids, because a schedule that advances between two pages gets a new row.
-        for name in shard.runtime_schedules.names():
-            rows = [info for row in shard.runtime_schedules.active_rows(name) if (info := shard.info(row)) is not None]
+        for name in shard.dynamic_schedules.names():
+            rows = [info for row in shard.dynamic_schedules.active_rows(name) if (info := shard.info(row)) is not None]
             page += rows
             total += len(rows)
             size += sum(map(estimate_job_bytes, rows))

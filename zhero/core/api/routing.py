@@ -1,9 +1,8 @@
 """Forwarding of API calls to the member that can answer them.
 
-A call about the delayed queue goes to the elected leader, which owns that queue. A call about a job goes to all
-members, because no index records which member is the job's primary. The primary answers the call, and the other members
-reply "unknown job". If the responsible member dies or hands its shard off, the call is sent again with a new request
-id.
+A call about the delayed shard goes to the owner. A call about a job goes to all members, because no index records which
+member is the job's primary. The primary answers the call, and the other members reply "unknown job". If the responsible
+member dies or hands its shard off, the call is sent again with a new request id.
 
 If all members reply "unknown job", the caller normally gets that answer at once. But shortly after a member has joined
 or left, the job might be moving to a new primary. The call is then repeated for a few seconds.
@@ -58,7 +57,7 @@ FIRST_REF = 1 << 48
 _TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_PRIMARY, Refusal.LEAVING)
 """The refusal reasons after which a forwarded call is sent again, because another member may accept the call.
 
-`LEAVING` is included because an elected leader that is shutting down will soon be replaced.
+`LEAVING` is included because an owner that is shutting down will soon be replaced.
 """
 
 
@@ -111,7 +110,7 @@ def _as_uncertain(refused: Refused, job: JobId) -> Refused:
 
 
 class Routing:
-    """Forwards each API call to the member that can answer it: the job's primary, or the elected leader.
+    """Forwards each API call to the member that can answer it: the job's primary, or the owner.
 
     Args:
         try_locally: Handles a call on this node if possible, and returns whether the call was handled.
@@ -142,8 +141,8 @@ class Routing:
     def route(self, caller: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
         """Handle the call on this node if possible, and otherwise forward the call to another member.
 
-        If `to_owner` is true, the call goes to the elected leader. Otherwise it goes to the primary of the job that the
-        call names.
+        If `to_owner` is true, the call goes to the owner. Otherwise it goes to the primary of the job that the call
+        names.
         """
         if not isinstance(caller, int):  # A client may repeat a request.
             self.abandon(caller)
@@ -351,7 +350,7 @@ class Routing:
         self._gone_at_ms = now_ms
 
     def resend_to_new_owner(self, now_ms: int) -> None:
-        """Send the unanswered calls about the delayed queue to the newly elected leader, which now owns that queue."""
+        """Send the unanswered calls about the delayed shard to the new owner."""
         for ref, request in list(self._requests.items()):
             asked = self._member_list.get(request.awaiting[0]) if request.awaiting else None
             # A responsive previous owner will still answer, so its requests are not repeated.
@@ -374,7 +373,7 @@ class Routing:
     # --- time -----------------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int) -> None:
-        """Resend the forwarded calls whose retry is due. Fail the calls that the leader did not answer in time."""
+        """Resend the forwarded calls whose retry is due. Fail the calls that the owner did not answer in time."""
         for ref, request in list(self._requests.items()):
             if request.retry_at_ms is not None and now_ms >= request.retry_at_ms:
                 if self._awaits_primary(request):

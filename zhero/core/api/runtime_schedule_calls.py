@@ -1,4 +1,4 @@
-"""The owner's handlers of the calls that create, change and remove runtime schedules.
+"""The owner's handlers of the calls that create, change and remove dynamic schedules.
 
 Each call reads and replaces the record in one step, so concurrent calls cannot create two copies of a schedule. A call
 has the form of an enqueue call with `replaces` (see `codec/schedules.py`).
@@ -7,7 +7,7 @@ has the form of an enqueue call with `replaces` (see `codec/schedules.py`).
 from __future__ import annotations
 
 from ...errors import TaskInvalid
-from ..dispatch.runtime_scheduler import RuntimeScheduler
+from ..dispatch.dynamic_scheduler import DynamicScheduler
 from ..replication.log import ShardLog
 from ..schema.effects import Caller
 from ..schema.requests import Accepted, Answer, Enqueue, JobList, Refusal, Refused
@@ -20,9 +20,9 @@ _NO_SPACE = (Refusal.QUEUE_FULL, Refusal.DISK_FULL)
 
 
 class RuntimeScheduleCalls:
-    """The handlers of calls about runtime schedules. Use them only on the owner."""
+    """The handlers of calls about dynamic schedules. Use them only on the owner."""
 
-    def __init__(self, scheduler: RuntimeScheduler, admission: Admission, replies: Replies) -> None:
+    def __init__(self, scheduler: DynamicScheduler, admission: Admission, replies: Replies) -> None:
         self._scheduler = scheduler
         self._admission = admission
         self._replies = replies
@@ -40,14 +40,14 @@ class RuntimeScheduleCalls:
                 else:
                     answer = self._apply(log, call, request, now_ms)
             except TaskInvalid as error:
-                answer = Refused(Refusal.PARAMS_INVALID, f"the elected leader cannot evaluate the schedule: {error}")
+                answer = Refused(Refusal.PARAMS_INVALID, f"the owner cannot evaluate the schedule: {error}")
         if isinstance(answer, Refused):
             self._replies.send(caller, answer)
         else:
             self._replies.send_when_replicated(log, caller, answer)
 
     def _apply(self, log: ShardLog, call: Enqueue, request: ScheduleRequest, now_ms: int) -> Answer:
-        (job, params), index = call.jobs[0], log.shard.runtime_schedules
+        (job, params), index = call.jobs[0], log.shard.dynamic_schedules
         stored = self._scheduler.load(log, call.key, now_ms)
         # The id of a call becomes the id of its row. A repeated "remove" must not report that the schedule is missing.
         record = stored if index.name_of(job) else self._scheduler.preview(stored, request, now_ms)
@@ -69,7 +69,7 @@ class RuntimeScheduleCalls:
         row = log.shard.record(call.follows)
         if row is None or row.cancel_requested or (row.header.task, row.header.key) != (SCHEDULE_TASK, call.key):
             return Refused(Refusal.ALREADY_QUEUED, call.key)  # the schedule has changed in the meantime
-        log.shard.runtime_schedules.add(row)  # a row that was a dead letter is not in the index
+        log.shard.dynamic_schedules.add(row)  # a row that was a dead letter is not in the index
         record = self._scheduler.load(log, call.key, now_ms, successor) or successor
         # A row in the format of zhero 0.2.0 lacks the fields that rank the cursor.
         if record.cursor.timing == successor.cursor.timing:

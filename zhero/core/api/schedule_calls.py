@@ -9,7 +9,7 @@ from .replies import Replies
 
 
 class ScheduleCalls:
-    """The handlers of the calls that stop and restart a periodic task. The elected leader executes these calls."""
+    """The handlers of the calls that stop and restart a periodic task. The owner executes these calls."""
 
     def __init__(self, context: Context, replies: Replies) -> None:
         self._context = context

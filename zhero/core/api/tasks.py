@@ -1,8 +1,8 @@
 """Keeps this node up to date when task definitions or pause rules change anywhere in the cluster.
 
 `MemberList.specs` holds the task definitions of all members. It is rebuilt when a member announces its tasks, changes
-them or leaves. New jobs are then checked against the new definitions, and the elected leader updates the schedules.
-The jobs that are already waiting follow the new priorities and limits (see `current_policies`).
+them or leaves. New jobs are then checked against the new definitions, and the owner updates the schedules. The jobs
+that are already waiting follow the new priorities and limits (see `current_policies`).
 
 A *pause rule* prevents matching jobs from starting. Members send their pause rules together with their task
 definitions. A scheduled run is skipped if it becomes due while its task is paused.
@@ -124,7 +124,7 @@ class TaskTables:
     def tick(self, now_ms: int) -> None:
         """Remove the expired pause rules.
 
-        On the elected leader, also emit a periodic reminder event for each task that is still paused.
+        On the owner, also emit a periodic reminder event for each task that is still paused.
         """
         self._member_list.pauses.tick(now_ms)
         if self._member_list.pauses.has_changed:

@@ -1,8 +1,8 @@
 """Deduplication: the handling of a new job that duplicates an existing job, according to the task's `UniqueRule`.
 
-The elected leader stores all jobs that have such a rule. Only the leader checks for duplicates, so two members cannot
-both accept the same job. The leader compares the decoded values of the arguments, not their encoded bytes, by using a
-key function that is passed to the engine.
+The owner stores all jobs that have such a rule. Only the owner checks for duplicates, so two members cannot both accept
+the same job. The owner compares the decoded values of the arguments, not their encoded bytes, by using a key function
+that is passed to the engine.
 
 A resent enqueue call is not treated as a duplicate. It is recognized by its job id before any arguments are compared.
 """

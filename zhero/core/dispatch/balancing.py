@@ -47,7 +47,7 @@ class WorkerState:
         is_notified: Whether `WorkAvailable` was sent to the worker since the worker last updated `window`.
         has_offered: Whether the worker has offered slots and is waiting for a reply.
         responsive_until_ms: The time until which the dispatcher waits for this worker to take its share of jobs.
-        reverses_shards: Whether the worker's next jobs come from the delayed queue first, and not from the local queue.
+        reverses_shards: Whether the worker's next jobs come from the delayed shard first, and not from the own shard.
     """
 
     virtual_time: int

@@ -3,7 +3,7 @@
 The core knows nothing about months or time zones. The runtime supplies a function that evaluates cron expressions
 (`NextCronTime`). It also supplies the offset between the wall clock and the engine clock, which can change suddenly.
 
-Only the elected leader evaluates cron expressions. Replicas and journals store the computed times.
+Only the owner evaluates cron expressions. Replicas and journals store the computed times.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Scheduling of cron tasks. Each scheduled run happens at most once, even if the cluster elects a new leader.
+"""Scheduling of cron tasks. Each scheduled run happens at most once, even if the cluster elects a new owner.
 
 The *number* of a run is its scheduled time in milliseconds since the epoch. The job id is computed from the task name
 and this number, so it is the same on every node. A schedule's `number` is the time up to which all runs are done. The
-schedule's `due_at_ms` is recomputed when the task definition, the wall clock or the leader changes.
+schedule's `due_at_ms` is recomputed when the task definition, the wall clock or the owner changes.
 
 - If runs were missed because no node was running, only the latest missed run is made up. It is skipped too if it is
   more than `max_late_ms` late. The worker checks that limit again when the run starts.
@@ -11,7 +11,7 @@ schedule's `due_at_ms` is recomputed when the task definition, the wall clock or
 - A run that keeps failing becomes a dead letter when the next run is due (see `RETRY_PRECEDENCE_MS`).
 - When the cron expression changes, only future times that match the new expression are scheduled.
 
-A leader without cron support starts no cron runs. It keeps the schedules unchanged for a later leader.
+An owner without cron support starts no cron runs. It keeps the schedules unchanged for a later owner.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from .calendar import CLOCK_ROLLBACK_MAX_MS, Calendar
 
 
 class CronScheduler:
-    """Creates the scheduled runs of cron tasks while this node is the elected leader of the cluster.
+    """Creates the scheduled runs of cron tasks while this node is the owner.
 
     Args:
         schedules: Returns the schedules by task name.
-        append: Appends an entry to the log of the delayed queue.
-        shard: Returns the shard of the delayed queue.
+        append: Appends an entry to the log of the delayed shard.
+        shard: Returns the delayed shard.
         last_occurrences: For each task, the number of the latest scheduled run that this node has seen.
         skipped: The list that receives the job ids of scheduled runs that are skipped.
     """
@@ -80,7 +80,7 @@ class CronScheduler:
     def refresh(self, spec: TaskSpec, now_ms: int, *, always_emit: bool = False) -> None:
         """Recompute the schedule of a cron task.
 
-        Call this when the task's definition, the wall clock or the elected leader may have changed.
+        Call this when the task's definition, the wall clock or the owner may have changed.
 
         Args:
             always_emit: Whether to emit `TaskScheduled` even if the cron expression has not changed.

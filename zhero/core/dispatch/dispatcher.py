@@ -427,7 +427,7 @@ class Dispatcher:
         if worker_state.reverses_shards:
             logs = logs[::-1]
         assigned_count = 0
-        # The local queue and the delayed queue take turns, so a job that has just become due does not wait behind a
+        # The own shard and the delayed shard take turns, so a job that has just become due does not wait behind a
         # large backlog of other jobs.
         for position, log in enumerate(logs):
             still_to_serve = len(logs) - position

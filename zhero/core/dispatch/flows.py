@@ -1,7 +1,6 @@
 """Execution of workflows: starting steps, passing results between them, and finishing the workflow.
 
-A workflow consists of jobs in the shard of the delayed queue: a *root job* for the whole workflow, and one job for each
-step.
+A workflow consists of jobs in the delayed shard: a *root job* for the whole workflow, and one job for each step.
 
 - A step with dependencies is WAITING. When the dependencies have succeeded, a `Replaced` entry adds their results to
   the step's arguments and makes the step due. The step then runs like any other job.

@@ -23,7 +23,7 @@ class Risk(NamedTuple):
     Attributes:
         may_be_dead: Whether the worker may have died already. A job that is sent to it would count a death in vain.
         has_last_copy: Whether jobs would be lost with the worker.
-        has_last_delayed_copy: Whether these jobs include the delayed queue.
+        has_last_delayed_copy: Whether these jobs include the delayed shard.
     """
 
     may_be_dead: bool
@@ -41,7 +41,7 @@ def assess_risks(members: MemberList, now_ms: int) -> dict[Incarnation, Risk]:
     def unit_of(member: Member) -> object:
         return member.incarnation if is_one_host else member.info.host
 
-    last_copies: dict[object, bool] = {}  # unit -> whether it has the last copy of the delayed queue
+    last_copies: dict[object, bool] = {}  # unit -> whether it has the last copy of the delayed shard
     for summary, nodes in _copies(members, dead, now_ms):
         holders = [member for member in map(members.get_by_node, nodes) if member is not None]
         units = set(map(unit_of, holders))

@@ -1,10 +1,10 @@
 """The scheduler, which makes delayed jobs ready when they are due, and creates the runs of periodic tasks.
 
-A periodic task has one schedule per cluster, stored in the shard of the delayed queue. One `ScheduleAdvanced` log entry
-both advances the schedule and enqueues the job for the next run.
+A periodic task has one schedule per cluster, stored in the delayed shard. One `ScheduleAdvanced` log entry both
+advances the schedule and enqueues the job for the next run.
 
 Each run has a number. The numbers start at the schedule's creation time divided by the period, and only increase. A
-run's job id is a hash of the task name and the run's number. If two leaders create the same run, they therefore create
+run's job id is a hash of the task name and the run's number. If two owners create the same run, they therefore create
 the same job.
 
 - The first run is due one period after the schedule is created, or immediately with `run_on_start`.
@@ -13,7 +13,7 @@ the same job.
 - A changed period applies immediately, counted from the end of the last run.
 - A schedule is inactive while no member defines its task as periodic.
 
-`cron_scheduler.py` handles tasks with a cron expression, and `runtime_scheduler.py` handles runtime schedules.
+`cron_scheduler.py` handles tasks with a cron expression, and `dynamic_scheduler.py` handles dynamic schedules.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from ..schema.schedules import CRON_FREQUENCY_MS, scheduled_at_ms
 from ..schema.timestamps import deadline_after, earliest, time_until
 from ..schema.values import JobInfo, JobState, Status, TaskSpec
 from .cron_scheduler import CronScheduler
+from .dynamic_scheduler import SCHEDULES_PER_ITERATION, DynamicScheduler
 from .occurrences import give_up_retries, is_failing_for_long
-from .runtime_scheduler import SCHEDULES_PER_ITERATION, RuntimeScheduler
 
 DUE_MAX_COUNT = 1_000
 """Maximum number of jobs per shard that become ready in one loop iteration. The next iteration follows immediately."""
@@ -45,7 +45,7 @@ _FAILURE_STATUSES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DIS
 
 
 class Scheduler:
-    """Makes delayed jobs ready when they are due. On the elected leader, it also enqueues the runs of periodic tasks.
+    """Makes delayed jobs ready when they are due. On the owner, it also enqueues the runs of periodic tasks.
 
     Args:
         last_occurrences: For each periodic task, the highest run number that this node has seen. A new schedule
@@ -53,7 +53,7 @@ class Scheduler:
 
     Attributes:
         skipped: The job ids of scheduled runs that were skipped. The engine reads and clears this list.
-        runtime: The scheduler of runtime schedules.
+        dynamic: The scheduler of dynamic schedules.
     """
 
     def __init__(
@@ -79,19 +79,19 @@ class Scheduler:
             self.skipped,
             codec.calendar,
         )
-        self.runtime = RuntimeScheduler(
+        self.dynamic = DynamicScheduler(
             self._specs, self._paused, outbox, codec, lambda now_ms: now_ms + self._cron.wall_offset_ms
         )
 
     @property
     def _owned_log(self) -> ShardLog | None:
-        """The log of the delayed shard, or None unless this node is acting as the elected leader."""
+        """The log of the delayed shard, or None unless this node is acting as the owner."""
         log = self._shards.delayed
         return log if log is not None and log.role is Role.SERVING else None
 
     @property
     def _schedules(self) -> dict[str, ScheduleState]:
-        """The schedules of the periodic tasks, by task name. Empty unless this node is acting as the elected leader."""
+        """The schedules of the periodic tasks, by task name. Empty unless this node is acting as the owner."""
         log = self._owned_log
         return {} if log is None else log.shard.schedules
 
@@ -115,7 +115,7 @@ class Scheduler:
         """
         schedules = self._schedules
         self._log.shard.schedule_table.has_imports = False
-        self._log.shard.runtime_schedules.recheck_blocked()
+        self._log.shard.dynamic_schedules.recheck_blocked()
         for spec in self._specs.values():
             schedule = schedules.get(spec.name)
             old = old_specs.get(spec.name)
@@ -152,13 +152,13 @@ class Scheduler:
                 self._outbox.emit(TaskUnscheduled(old.name, reason))
 
     def process_pending(self, now_ms: int) -> None:
-        """Apply the current task definitions to the schedules that this node has received from another leader."""
+        """Apply the current task definitions to the schedules that this node has received from another owner."""
         log = self._owned_log
         if log is None:
             return
         if log.shard.schedule_table.has_imports:
             self.handle_tasks_changed(self._specs, now_ms)
-        self.runtime.check_rows(log, now_ms)
+        self.dynamic.check_rows(log, now_ms)
 
     def _is_periodic(self, task: str) -> bool:
         spec = self._specs.get(task)
@@ -245,7 +245,7 @@ class Scheduler:
         """
         self._cron.wall_offset_ms = wall_offset_ms
         if self._shards.delayed is not None:
-            self._shards.delayed.shard.runtime_schedules.recheck_all()
+            self._shards.delayed.shard.dynamic_schedules.recheck_all()
         for schedule in list(self._schedules.values()):
             spec = self._specs.get(schedule.task)
             if spec is not None and spec.cron and schedule.is_waiting:
@@ -291,16 +291,16 @@ class Scheduler:
         return failing
 
     def _take_due(self, log: ShardLog, now_ms: int, *, run_schedules: bool) -> list[JobId]:
-        """Advance the runtime schedules that are due, and return the delayed jobs that are due."""
+        """Advance the dynamic schedules that are due, and return the delayed jobs that are due."""
         shard, due, names = log.shard, dict[JobId, None](), dict[str, None]()
         while len(due) < DUE_MAX_COUNT and len(names) < SCHEDULES_PER_ITERATION:
             jobs = shard.take_due(now_ms, min(SCHEDULES_PER_ITERATION, DUE_MAX_COUNT - len(due)))
             if not jobs:
                 break
             due.update(dict.fromkeys(jobs))
-            names.update(dict.fromkeys(filter(None, map(shard.runtime_schedules.name_of, jobs))))
+            names.update(dict.fromkeys(filter(None, map(shard.dynamic_schedules.name_of, jobs))))
         for name in names:
-            self.runtime.handle_due(log, name, now_ms, may_run=run_schedules)
+            self.dynamic.handle_due(log, name, now_ms, may_run=run_schedules)
         return [job for job in due if shard.state(job) is JobState.DELAYED] if names else list(due)
 
     def _advance(self, schedule: ScheduleState, now_ms: int) -> None:
@@ -323,7 +323,7 @@ class Scheduler:
         self._append(ScheduleAdvanced(spec.header(), job, number, now_ms, due_at_ms))
 
     def deadline_ms(self, *, run_schedules: bool) -> int | None:
-        if (owned := self._owned_log) is not None and owned.shard.runtime_schedules.unchecked:
+        if (owned := self._owned_log) is not None and owned.shard.dynamic_schedules.unchecked:
             return 0
         due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if log.role is Role.SERVING])
         if not run_schedules:
@@ -345,7 +345,7 @@ class Scheduler:
 
         Call this whenever the pause rules have changed.
         """
-        self._log.shard.runtime_schedules.recheck_blocked()
+        self._log.shard.dynamic_schedules.recheck_blocked()
         for schedule in self._waiting_schedules():
             task, spec = schedule.task, self._specs[schedule.task]
             if task not in resumed or schedule.due_at_ms > now_ms:

@@ -1,11 +1,11 @@
 """The wait for older jobs after a node has founded a cluster, so that strict FIFO order holds across a restart.
 
-If all workers of a server stop, the delayed queue stays in the journal of one of them. The first new worker may get
-another journal. It then creates an empty delayed queue, and could start a new job before the older jobs are back. The
+If all workers of a server stop, the delayed shard stays in the journal of one of them. The first new worker may get
+another journal. It then creates an empty delayed shard, and could start a new job before the older jobs are back. The
 founder therefore holds back the jobs with `in_order` limits until:
 
 1. The runtime reports that every journal on this host belongs to a member (see `runtime/adoption.py`).
-2. The heartbeats show that no other member has a delayed queue from its journal.
+2. The heartbeats show that no other member has a delayed shard from its journal.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ POLL_MS = 50
 
 
 class AwaitedJournals:
-    """Decides whether jobs from the journals on this host may still be missing from the delayed queue.
+    """Decides whether jobs from the journals on this host may still be missing from the delayed shard.
 
     Attributes:
         is_waiting: Whether the jobs with `in_order` limits must wait.
@@ -41,7 +41,7 @@ class AwaitedJournals:
         if not (self.is_waiting and join_number):
             return
         if self._until_ms is None:
-            # A cluster that was already running has its delayed queue.
+            # A cluster that was already running has its delayed shard.
             self._until_ms = now_ms + WAIT_MAX_MS if join_number == 1 else now_ms
         is_complete = self.are_open and not any(map(_may_have_delayed_queue, self._members.others))
         self.is_waiting = now_ms < self._until_ms and not is_complete

@@ -5,7 +5,7 @@ shard lists the logs that it includes (see `jobs/lineage.py`), and normally no l
 So a node sends its list to all members whenever the list gains a log, and to each new member. If two lists overlap, the
 node with the lower incarnation hands off its whole shard to the other node, which merges the two.
 
-The delayed shard needs none of this, because two leaders always merge their shards (see `owner.py`).
+The delayed shard needs none of this, because two owners always merge their shards (see `owner.py`).
 """
 
 from __future__ import annotations

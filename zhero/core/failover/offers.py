@@ -2,7 +2,7 @@
 
 The successor accepts either the whole shard or nothing. It merges a large shard one chunk per loop iteration:
 
-- If it is not the leader yet and receives the delayed shard, it builds a new shard, and serves that shard only when it
+- If it is not the owner yet and receives the delayed shard, it builds a new shard, and serves that shard only when it
   is complete.
 - It merges a node's own shard into a shard that it is serving, as in a takeover (see `replica_import.py`). The source
   and its backups keep their copies until the last chunk is replicated.

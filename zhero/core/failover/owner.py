@@ -1,12 +1,12 @@
-"""Leader election for the delayed queue. That queue holds the delayed jobs and the schedules of periodic tasks.
+"""The election of the owner. Its delayed shard holds the delayed jobs and the schedules of periodic tasks.
 
-The *owner* is the elected leader: the primary of the delayed queue's shard. Each new owner takes a term that is higher
-than any that it has seen, so that members can reject the log entries and assignments of an earlier owner. The
-owner changes in these cases:
+The *owner* is the elected leader: the primary of the delayed shard. Each new owner takes a term that is higher than any
+that it has seen, so that members can reject the log entries and assignments of an earlier owner. The owner changes in
+these cases:
 
 - The owner dies. The backup with the best replica takes over (see `takeover.py`).
 - The owner leaves, or a member has a better disk for the shard (see `durable_owner.py`). The owner hands the shard off.
-- No replica exists. The oldest member creates an empty delayed queue.
+- No replica exists. The oldest member creates an empty delayed shard.
 - There are two owners after a partition heals or clusters merge. The higher term wins, then the member that joined
   earlier, then the lower incarnation. The loser hands its shard off to the winner.
 - The owner's event loop is blocked for `SUPERSEDE_AFTER_MS`. The first responsive backup takes over. The old owner
@@ -31,23 +31,23 @@ from ..schema.members import Incarnation, ShardId
 from ..schema.messages import OwnerAnnouncement
 
 CLAIM_DELAY_MS = 3_000
-"""How long the cluster must be without a leader before the oldest member makes itself the leader.
+"""How long the cluster must be without an owner before the oldest member makes itself the owner.
 
-That member starts with an empty delayed queue. A backup that has a replica of the queue does not wait this long.
+That member starts with an empty delayed shard. A backup that has a replica of the shard does not wait this long.
 """
 TAKEOVER_WAIT_MS = 30_000
-"""The same delay while another member is taking over a shard, which may be the delayed queue."""
+"""The same delay while another member is taking over a shard, which may be the delayed shard."""
 SUPERSEDE_AFTER_MS = 5_000
-"""How long the leader's event loop must be blocked before a backup takes over the delayed queue."""
+"""How long the owner's event loop must be blocked before a backup takes over the delayed shard."""
 VERIFY_AFTER_PAUSE_MS = 4_000
-"""How long the leader must have stalled before it checks whether a backup has taken over the delayed queue.
+"""How long the owner must have stalled before it checks whether a backup has taken over the delayed shard.
 
 The value is lower than `SUPERSEDE_AFTER_MS` to allow for differences in clocks and heartbeat timing.
 """
 
 
 class Ownership:
-    """The component that elects the leader of the cluster, called the *owner*, which manages the delayed queue.
+    """The component that elects the owner, which manages the delayed shard.
 
     Args:
         moved: For each shard that has been merged into another shard, the id of that other shard.
@@ -83,7 +83,7 @@ class Ownership:
 
     @property
     def owner(self) -> Incarnation | None:
-        """The elected leader, which manages the delayed queue, or None if no leader is known."""
+        """The owner, or None if no owner is known."""
         return None if self._delayed_shard_id is None else self._delayed_shard_id.primary
 
     @property
@@ -103,7 +103,7 @@ class Ownership:
 
     @property
     def is_idle(self) -> bool:
-        """Whether a leader for the delayed queue is elected and stable, so that `process_pending` has nothing to do."""
+        """Whether an owner is elected and stable, so that `process_pending` has nothing to do."""
         log, current = self._shards.delayed, self._delayed_shard_id
         if current is None or self._needs_announcement:
             return False
@@ -116,7 +116,7 @@ class Ownership:
     # --- changes of owner ---------------------------------------------------------------------------------------------
 
     def prepare_shard(self, term: int) -> ShardLog:
-        """Create an empty shard for the delayed queue, so that this node can fill it before becoming the leader.
+        """Create an empty delayed shard, so that this node can fill it before becoming the owner.
 
         Other nodes do not see the shard yet.
         """
@@ -125,15 +125,15 @@ class Ownership:
         return log
 
     def become_owner(self, source: ShardId | None, log: ShardLog | None = None) -> ShardLog:
-        """Make this node the leader that manages the delayed queue, and return the queue's shard.
+        """Make this node the owner, and return the delayed shard.
 
-        If this node is already the leader, return the existing shard.
+        If this node is already the owner, return the existing shard.
 
-        The caller must merge the previous leader's data into the shard before it calls `announce_if_new`. That call
+        The caller must merge the previous owner's data into the shard before it calls `announce_if_new`. That call
         creates a new schedule for each periodic task that has none in the shard.
 
         Args:
-            source: The shard that the caller merges into the result. If a member is already the leader of another
+            source: The shard that the caller merges into the result. If a member is already the owner of another
                 delayed shard, this node does not announce itself, and hands the result off to that member.
             log: A shard from `prepare_shard` to use instead of an empty one.
         """
@@ -150,12 +150,12 @@ class Ownership:
         return self._shards.activate(log)
 
     def create_for_handoff(self) -> ShardLog:
-        """Create a delayed shard that is not served, in order to hand jobs off to the leader."""
+        """Create a delayed shard that is not served, in order to hand jobs off to the owner."""
         self._max_term += 1
         return self._shards.activate(self.prepare_shard(self._max_term))
 
     def announce_if_new(self, now_ms: int) -> None:
-        """If `become_owner` has just made this node the leader, announce the new leader to all members."""
+        """If `become_owner` has just made this node the owner, announce the new owner to all members."""
         log = self._shards.delayed
         if self._needs_announcement and log is not None:
             self._set_delayed_shard(log.id, now_ms)
@@ -163,14 +163,14 @@ class Ownership:
         self._needs_announcement = False
 
     def announce(self) -> None:
-        """If this node is the leader that manages the delayed queue, announce that to all members."""
+        """If this node is the owner, announce that to all members."""
         log = self._shards.delayed
         if log is not None and log.primary == self._member_list.local.incarnation:
             for member in self._member_list.others:
                 self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
     def handle_member_added(self, member: Member) -> None:
-        """Notify a new member that this node owns the delayed queue. Do nothing if this node does not own it."""
+        """Notify a new member that this node owns the delayed shard. Do nothing if this node does not own it."""
         log = self._shards.delayed
         if log is not None and log.primary == self._member_list.local.incarnation:
             self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
@@ -197,7 +197,7 @@ class Ownership:
             self._set_delayed_shard(shard_id, now_ms)
 
     def handle_shard_moved(self, shard_id: ShardId, into: ShardId, now_ms: int) -> None:
-        """If the delayed queue has moved to the shard `into`, record the primary of that shard as the new leader."""
+        """If the delayed shard has moved to the shard `into`, record the primary of that shard as the new owner."""
         if shard_id == self._delayed_shard_id and into.primary in self._member_list:
             self._set_delayed_shard(into, now_ms)
 
@@ -220,7 +220,7 @@ class Ownership:
         self._on_owner_changed(now_ms)
 
     def resume(self, now_ms: int) -> None:
-        """Announce again that this node is the leader that manages the delayed queue.
+        """Announce again that this node is the owner.
 
         Call this when the node resumes serving the queue after an interruption, or when the queue's shard has a new id.
         """
@@ -245,7 +245,7 @@ class Ownership:
                 self._set_delayed_shard(min(owned, key=self._rank), now_ms)
 
     def relinquish(self, now_ms: int) -> None:
-        """Record that this node is no longer the leader, because it has handed the delayed queue to another member."""
+        """Record that this node is no longer the owner, because it has handed the delayed shard to another member."""
         if self._delayed_shard_id is not None and self._delayed_shard_id.primary == self._member_list.local.incarnation:
             self._delayed_shard_id = None
             self._ownerless_since_ms = now_ms
@@ -253,7 +253,7 @@ class Ownership:
     # --- election -----------------------------------------------------------------------------------------------------
 
     def process_pending(self, now_ms: int, *, has_replica: bool) -> None:
-        """If no leader is known, announce this node's delayed shard, or create an empty one when that is allowed.
+        """If no owner is known, announce this node's delayed shard, or create an empty one when that is allowed.
 
         Args:
             has_replica: Whether this node has a replica of a delayed shard that has lost its primary.
@@ -293,5 +293,5 @@ class Ownership:
         return is_allowed and self._is_oldest() and now_ms >= self._claim_at_ms()
 
     def deadline_ms(self) -> int | None:
-        """Return the time at which this node can make itself the leader because the cluster has none, or None."""
+        """Return the time at which this node can make itself the owner because the cluster has none, or None."""
         return self._pending_claim_at_ms

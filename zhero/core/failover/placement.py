@@ -54,7 +54,7 @@ class Placement:
     """The component that runs the failover protocols of one node.
 
     Args:
-        on_owner_changed: Called when this node or another member has become the leader that manages the delayed queue.
+        on_owner_changed: Called when this node or another member has become the owner.
         on_handed_off: Called with each local shard that a successor has accepted.
         on_resumed: Called with a local shard when this node starts serving the shard again after an interruption.
         send_losses: Sends the list of recent losses to a member.
@@ -122,7 +122,7 @@ class Placement:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def handle_member_added(self, member: Member, now_ms: int) -> None:
-        """Inform a new member about the leader, and about the recent moves of shards to and from this node."""
+        """Inform a new member about the owner, and about the recent moves of shards to and from this node."""
         self.ownership.handle_member_added(member)
         self.isolation.handle_member_added(now_ms)
         # After a restart or a network partition, the member might still regard a former primary as current.
@@ -170,7 +170,7 @@ class Placement:
         self.rejoin.start_after_rejoin(previous, now_ms)
 
     def handle_pause(self, paused_ms: int, now_ms: int) -> bool:
-        """Adjust the protocols after this process was stalled. Return whether it must verify that it is the leader."""
+        """Adjust the protocols after this process was stalled. Return whether it must verify that it is the owner."""
         self._queries.extend_after_pause(paused_ms, now_ms)
         self.offers.handle_pause()
         if paused_ms >= VERIFY_AFTER_PAUSE_MS:
@@ -243,7 +243,7 @@ class Placement:
         self._durable_owner.process_pending(now_ms, is_settled=self._is_settled)
 
     def elect_owner(self, now_ms: int) -> None:
-        """Hand the delayed shard off to a better leader, or take it over from a blocked one, or create it."""
+        """Hand the delayed shard off to a better owner, or take it over from a blocked one, or create it."""
         if not self._members.local.join_number:
             return
         self.ownership.process_pending(now_ms, has_replica=self.takeover.is_pending("delayed"))

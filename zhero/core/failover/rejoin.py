@@ -155,7 +155,7 @@ class Rejoin:
             verification = self._verifications.setdefault(log, _Verification(log.last_index))
             if verification.retry_at_ms is None or now_ms >= verification.retry_at_ms:
                 verification.retry_at_ms = None
-                # Only a backup can replace a live leader. It may have done so just before its own loop was blocked.
+                # Only a backup can replace a live owner. It may have done so just before its own loop was blocked.
                 required = log.backups if log.name == "delayed" else ()
                 self._queries.start(
                     log.id, self._handle_result, now_ms, self._durable_index(log) + 1, required=required
@@ -237,7 +237,7 @@ class Rejoin:
         return now_ms < verification.failover_until_ms
 
     def _other_owner(self) -> Incarnation | None:
-        """Return the member that serves the delayed queue, unless it is this node or has refused a handoff."""
+        """Return the member that serves the delayed shard, unless it is this node or has refused a handoff."""
         owner = self._ownership.owner
         is_usable = owner is not None and owner in self._member_list and owner not in self._handoffs.refused_by
         return owner if is_usable and owner != self._member_list.local.incarnation else None

@@ -9,7 +9,7 @@
 - Run numbers restart when a task changes between a fixed period and a cron expression. The copy with the latest such
   change supplies every field except `stopped`.
 
-After the merge, the leader applies the current task definition to the schedule.
+After the merge, the owner applies the current task definition to the schedule.
 
 The other functions choose which job is the current run of the merged schedule. If one copy is at an earlier run than
 the other, that earlier run is removed unless it has started.

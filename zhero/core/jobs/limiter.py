@@ -1,8 +1,8 @@
 """The limiter, which decides when a job with a concurrency limit or a rate limit may be dispatched.
 
-All jobs with limits are in the shard of the delayed queue, so one limiter counts for the whole cluster. A job holds a
-*permit* of each of its limits while it is assigned to a worker. Permits are not stored separately: a new primary
-recounts them from the assigned jobs. A permit therefore cannot leak, even if its worker dies.
+All jobs with limits are in the delayed shard, so one limiter counts for the whole cluster. A job holds a *permit* of
+each of its limits while it is assigned to a worker. Permits are not stored separately: a new primary recounts them from
+the assigned jobs. A permit therefore cannot leak, even if its worker dies.
 
 Jobs with the same task, priority and values of the limits' `by` arguments wait in one queue, a *lane*. The limiter
 *admits* jobs from a lane to the ready queue only while permits are available, so a blocked job never delays other jobs.

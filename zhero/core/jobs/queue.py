@@ -707,7 +707,7 @@ class JobQueue(JobStore):
         self._state_counts[record.state] += 1
         self.bytes += record.size
         if record.header.task == SCHEDULE_TASK:
-            self.runtime_schedules.add(record)
+            self.dynamic_schedules.add(record)
         elif record.header.task == RESTORE_TASK:
             self.restores.add_row(record)
         self.unique.add(record)

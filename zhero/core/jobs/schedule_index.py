@@ -1,6 +1,6 @@
-"""The index of a shard's runtime schedules.
+"""The index of a shard's dynamic schedules.
 
-The record of a runtime schedule is stored in a *row* of the job table: a delayed job of `SCHEDULE_TASK` whose key is
+The record of a dynamic schedule is stored in a *row* of the job table: a delayed job of `SCHEDULE_TASK` whose key is
 the schedule's name, whose arguments are the encoded record, and which is due when the schedule is. A worker runs a row
 only if the owner cannot evaluate its cron expression.
 
@@ -51,7 +51,7 @@ def _string_at(data: bytes, offset: int) -> str:
 
 
 class ScheduleIndex:
-    """The rows of a shard's runtime schedules, by name.
+    """The rows of a shard's dynamic schedules, by name.
 
     Args:
         records: The shard's job records. A row that is no longer among them has been removed.

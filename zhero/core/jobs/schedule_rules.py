@@ -1,4 +1,4 @@
-"""The rules by which the record of a runtime schedule changes. All functions are pure, and times are wall-clock times.
+"""The rules by which the record of a dynamic schedule changes. All functions are pure, and times are wall-clock times.
 
 `merge_records` is commutative, associative and idempotent, because it keeps the greater copy of each part:
 

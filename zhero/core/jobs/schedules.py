@@ -6,7 +6,7 @@ run an *occurrence*. The due time of the next run depends on the kind of task:
 - A task with an interval waits until its job has finished. With a fixed delay, the next run is due one interval later.
   With a fixed rate, the next run is due at the next multiple of the interval.
 - A broadcast task, which runs on every node, does not wait for its job. `ScheduleAdvanced` contains the next due time.
-- For a cron task, the elected leader computes the next due time and stores it with the log entry `ScheduleSet`.
+- For a cron task, the owner computes the next due time and stores it with the log entry `ScheduleSet`.
   Replicas never evaluate cron expressions.
 
 The table holds one schedule for each periodic task that has ever existed.
@@ -51,7 +51,7 @@ class ScheduleTable:
         if old is not None:
             if entry.number < old.number and not (old.is_cron or entry.cron):
                 raise Bug(f"the log entry {entry} would move the schedule {old} back to an earlier run")
-            # Unchanged values keep their old version. A leader can set a schedule again after a restart, or before it
+            # Unchanged values keep their old version. An owner can set a schedule again after a restart, or before it
             # has received the existing schedule. Such an entry must not win over real changes when two shards are
             # merged.
             is_redefined = (old.frequency_ms, old.fixed_rate, old.cron) != (new.frequency_ms, new.fixed_rate, new.cron)

@@ -90,7 +90,7 @@ class JobStore:
         self.unique = UniqueJobs(self._records)
         self._progress: dict[JobId, Progress] = {}  # of running jobs; for display only, not replicated
         self.steps = StepIndex()
-        self.runtime_schedules = ScheduleIndex(self._records)
+        self.dynamic_schedules = ScheduleIndex(self._records)
         self.restores = RestoreTable(self._records)
         self.finished: list[FinishedJob | FinishedBatch] = []  # since the engine last read this list
         self.bytes: int = 0  # total payload size of all live jobs
@@ -255,7 +255,7 @@ class JobStore:
     def sensitive_names(self, header: Header, data: bytes) -> tuple[str, ...]:
         """Return the names of the arguments that were sensitive when the job was enqueued, or are sensitive now.
 
-        For a runtime schedule, which `data` then contains, the names refer to the arguments of the schedule's jobs.
+        For a dynamic schedule, which `data` then contains, the names refer to the arguments of the schedule's jobs.
         """
         if header.task == SCHEDULE_TASK:
             return sensitive_in_schedule(data, self.policies)
@@ -429,7 +429,7 @@ class JobStore:
 
     def hidden_rows(self) -> set[JobId]:
         """Return the entries of the job table that are not jobs to a user, and that listings and counts leave out."""
-        return self.runtime_schedules.inactive_rows().union(self.restores.rows())
+        return self.dynamic_schedules.inactive_rows().union(self.restores.rows())
 
     def finished_step_count(self) -> int:
         """Count the workflow steps that will not run again but are still stored in the shard.

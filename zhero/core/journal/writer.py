@@ -157,7 +157,7 @@ class JournalWriter:
     def flush(self, delayed: ShardId | None, now_ms: int) -> None:
         """Write all changes since the last flush to the journal.
 
-        `delayed` is the shard id of the delayed queue, or None if that id is unknown.
+        `delayed` is the id of the delayed shard, or None if that id is unknown.
         """
         self._outbox.pending_work.journal = False
         if not self.is_enabled or self.has_failed:

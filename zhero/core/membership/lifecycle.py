@@ -26,7 +26,7 @@ TRANSITIONS: dict[Stage, tuple[Stage, ...]] = {
 }
 """For each stage, the stages that may follow it."""
 SERVING_STAGES = (Stage.RUNNING, Stage.DRAINING)
-"""The stages in which a node assigns the jobs of its shards, and may become the leader."""
+"""The stages in which a node assigns the jobs of its shards, and may become the owner."""
 
 
 class Lifecycle:

@@ -160,8 +160,8 @@ class ShardLog:
     def term(self) -> int:
         """The term number that is part of the shard's id.
 
-        The term of the shard that holds the delayed jobs increases with each leader election. The term of a node's own
-        shard increases each time that the node hands its jobs off to another member.
+        The term of the shard that holds the delayed jobs increases with each election. The term of a node's own shard
+        increases each time that the node hands its jobs off to another member.
         """
         return self.id.term
 
@@ -342,7 +342,7 @@ class ShardLog:
 class LocalShards:
     """The shards that this node serves as primary.
 
-    Every node has its own shard of jobs. The elected leader has a second shard, which holds the delayed jobs.
+    Every node has its own shard of jobs. The owner has a second shard, which holds the delayed jobs.
 
     Attributes:
         logs: The logs of these shards.
@@ -421,7 +421,7 @@ class LocalShards:
         return log
 
     def drop_delayed(self) -> None:
-        """Remove the delayed queue from this node, because another member is now the leader that manages this queue."""
+        """Remove the delayed shard from this node, because another member is now the owner."""
         self.delayed, self.logs = None, (self.own,)
 
     def get(self, shard_id: ShardId) -> ShardLog | None:
@@ -479,6 +479,6 @@ def summarize(shards: LocalShards) -> tuple[ShardSummary, ...]:
 
 
 def _summarize(log: ShardLog) -> ShardSummary:
-    jobs = len(log.shard) + len(log.shard.dead) - log.shard.runtime_schedules.inactive_count
+    jobs = len(log.shard) + len(log.shard.dead) - log.shard.dynamic_schedules.inactive_count
     backups = [incarnation.node for incarnation, backup in log.backups.items() if backup.acked_index >= 0]
     return ShardSummary(log.id, jobs, tuple(backups[:SUMMARY_BACKUPS_MAX_COUNT]))

@@ -123,7 +123,7 @@ class ShardId(NamedTuple):
     Attributes:
         name: "own" for a member's local queue, or "delayed" for the cluster's queue of delayed jobs.
         primary: The member that manages the shard and appends to its log.
-        term: A counter. For the delayed queue, it increases with each election of a primary. For a local queue, it
+        term: A counter. For the delayed shard, it increases with each election of a primary. For an own shard, it
             increases each time the member transfers its jobs to another member. That count is separate for each
             incarnation of the member.
     """

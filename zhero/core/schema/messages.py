@@ -452,7 +452,7 @@ class HandoffRefused:
     """Reply to a request to take over a shard: the replying node refuses the shard.
 
     A node refuses every shard after it has left the cluster. It refuses the shard of delayed jobs unless it is the
-    elected leader.
+    owner.
 
     Attributes:
         lacks_replica: True if the reason is a different one: the request asked the node to use its own replica of the
@@ -482,9 +482,9 @@ class KnownLogs:
 
 @dataclass(slots=True)
 class OwnerAnnouncement:
-    """A message that announces which member is the elected leader, the member that manages all delayed jobs.
+    """A message that announces which member is the owner, the member that manages all delayed jobs.
 
-    `shard_id` is the id of the shard of delayed jobs. The leader is `shard_id.primary`.
+    `shard_id` is the id of the shard of delayed jobs. The owner is `shard_id.primary`.
     """
 
     shard_id: ShardId

@@ -88,7 +88,7 @@ class Enqueue:
             task name. If empty, any of these functions can run the jobs.
         typed: Arguments from a command line, as unparsed text, by parameter name. The receiving node parses the text
             according to the task's type annotations.
-        replaces: Whether the call is a request about the runtime schedule named `key` (see `codec/schedules.py`).
+        replaces: Whether the call is a request about the dynamic schedule named `key` (see `codec/schedules.py`).
         follows: With `replaces`, the row of the schedule that a worker has run to compute the next record.
         carried: Name-value headers that are stored with each job, such as a trace context.
         unique: Overrides the task's deduplication rule, unless None.
@@ -281,7 +281,7 @@ class GetStats:
 
 @dataclass(slots=True)
 class GetStatus:
-    """Get the status of the cluster: its members, its elected leader, its schedules and its queue lengths."""
+    """Get the status of the cluster: its members, its owner, its schedules and its queue lengths."""
 
 
 @dataclass(slots=True)

@@ -1,4 +1,4 @@
-"""The record of a runtime schedule, which `Node.plan` creates, and the requests that change it.
+"""The record of a dynamic schedule, which `Node.plan` creates, and the requests that change it.
 
 A record has three parts that change independently: the definition, the pause and the cursor. Each part is a tuple whose
 first fields rank it, so the newer of two copies is the greater one (see `jobs/schedule_rules.py`).
@@ -87,7 +87,7 @@ class ScheduleCursor(NamedTuple):
 
 
 class ScheduleRecord(NamedTuple):
-    """The replicated state of a runtime schedule. A schedule that has ended or was removed keeps a record."""
+    """The replicated state of a dynamic schedule. A schedule that has ended or was removed keeps a record."""
 
     name: str
     definition: ScheduleDefinition = ScheduleDefinition()
@@ -109,7 +109,7 @@ Action = Literal["set", "pause", "resume", "remove", "find"]
 
 
 class ScheduleRequest(NamedTuple):
-    """A request to the owner about one runtime schedule.
+    """A request to the owner about one dynamic schedule.
 
     Attributes:
         action: The operation. None for a stored record, and for the next record from a worker that has run a row.

@@ -7,9 +7,9 @@ run is the run's scheduled time.
 from __future__ import annotations
 
 SCHEDULE_TASK = "runPlan"
-"""The name of the built-in task that enqueues the job for one run of a runtime schedule.
+"""The name of the built-in task that enqueues the job for one run of a dynamic schedule.
 
-The records of runtime schedules are stored under this task name too (see `jobs/schedule_index.py`).
+The records of dynamic schedules are stored under this task name too (see `jobs/schedule_index.py`).
 """
 
 TIMESTAMP_NUMBER_MIN = 1 << 40

@@ -89,7 +89,7 @@ class Header:
     key: str = ""
     function: str = ""
     carried: CarriedHeaders = ()
-    # Only the shard of the delayed queue enforces these limits.
+    # Only the delayed shard enforces these limits.
     limits: tuple[LimitSpec, ...] = ()
     unique: UniqueKey | None = None
     step: StepSpec | None = None

@@ -1,7 +1,7 @@
 """Checks that older state never overrides an accepted change (guarantee P9).
 
 The checker follows the arguments and the checkpoint of a job, the completion or cancellation of a job, whether a
-periodic task is stopped, and the definition and the pause of a runtime schedule. It does not trust the engine's
+periodic task is stopped, and the definition and the pause of a dynamic schedule. It does not trust the engine's
 versions to order these states. A state is *older* than another if the checker has seen a primary change it into the
 other, directly or in several steps. Two states that arose on different sides of a partition are not ordered, and either
 may win.
@@ -43,20 +43,20 @@ from ...core.schema.versions import NO_VERSION
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
+from .dynamic_schedules import parse_record, stored_records
 from .job_history import JobHistories
-from .runtime_schedules import parse_record, stored_records
 from .staleness import Staleness
 
 
 class _SchedulePart(NamedTuple):
-    """The definition or the pause of a runtime schedule, which change independently."""
+    """The definition or the pause of a dynamic schedule, which change independently."""
 
     name: str
     part: Literal["definition", "pause"]
 
 
 Subject = JobId | str | _SchedulePart
-"""A job, the name of a periodic task, or a part of a runtime schedule."""
+"""A job, the name of a periodic task, or a part of a dynamic schedule."""
 
 
 @dataclass(slots=True, eq=False)
@@ -171,7 +171,7 @@ class ChangeChecker:
                         self._lineages[part] = _Lineage(
                             {_part_of(ScheduleRecord(part.name), part): absent}, {log: absent}
                         )
-                    touched[part] = "change of a runtime schedule"
+                    touched[part] = "change of a dynamic schedule"
             elif isinstance(entry, Replaced | CheckpointSaved):
                 touched[entry.job] = _CHANGE_NAMES[type(entry)]
             elif isinstance(entry, ScheduleSet | ScheduleStopped):

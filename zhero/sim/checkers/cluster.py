@@ -31,6 +31,7 @@ from .copies import JobCopies
 from .crashes import CrashChecker
 from .definitions import DefinitionHistory
 from .disk_history import DiskHistory
+from .dynamic_schedules import DynamicScheduleChecker
 from .expiry import ExpiryChecker
 from .failure_handlers import FailureHandlerChecker
 from .fault_history import FaultHistory
@@ -49,7 +50,6 @@ from .queues import QueueChecker
 from .quorum import QuorumChecker
 from .replies import ReplyChecker
 from .runs import RunChecker, fault_window_us
-from .runtime_schedules import RuntimeScheduleChecker
 from .staleness import Staleness
 from .unique import UniqueChecker
 
@@ -92,7 +92,7 @@ class ClusterChecker:
         self.checkpoint_checker = CheckpointChecker(histories, staleness, coverage)
         self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
         self.pause_checker = PauseChecker(fault_history, staleness, coverage)
-        self.runtime_schedule_checker = RuntimeScheduleChecker(limit_checker.backups, staleness, coverage)
+        self.dynamic_schedule_checker = DynamicScheduleChecker(limit_checker.backups, staleness, coverage)
         self.crash_checker = CrashChecker(fault_history, limit_checker, coverage)
         self.loss_report_checker = LossReportChecker(fault_history, coverage)
         self.queue_checker = QueueChecker(definitions, failover_us, coverage)
@@ -146,7 +146,7 @@ class ClusterChecker:
             elif isinstance(call, PauseJobs):
                 self.pause_checker.on_call(node, caller, call, step.at_us)
             elif isinstance(call, Enqueue):
-                self.runtime_schedule_checker.on_call(call, step.at_us)
+                self.dynamic_schedule_checker.on_call(call, step.at_us)
             self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined
         self.failure_handler_checker.after_step(node, step)
@@ -154,7 +154,7 @@ class ClusterChecker:
         self.limit_checker.after_step(node, step)
         self.change_checker.after_step(node, step)
         self.pause_checker.after_step(node, step)
-        self.runtime_schedule_checker.after_step(step)
+        self.dynamic_schedule_checker.after_step(step)
         for history in self.histories.finished_in_step:
             self.run_checker.on_job_finished(history)
             self.expiry_checker.on_job_finished(history)
@@ -165,7 +165,7 @@ class ClusterChecker:
             self.broadcast_checker.on_answer(answer, step.at_us)
             self.checkpoint_checker.on_answer(call, answer, step.at_us)
             self.unique_checker.on_answer(call, answer)
-            self.runtime_schedule_checker.on_answer(call, since_us, answer, step.at_us)
+            self.dynamic_schedule_checker.on_answer(call, since_us, answer, step.at_us)
             if isinstance(call, PauseJobs):
                 self.pause_checker.on_answer(node, caller, call, answer, step.at_us)
             elif isinstance(answer, Accepted):
@@ -206,7 +206,7 @@ class ClusterChecker:
         self.checkpoint_checker.on_run_start(history, run, at_us)
         self.unique_checker.on_run_start(history, run, at_us)
         if history.task == SCHEDULE_TASK and not history.runs:
-            self.runtime_schedule_checker.on_run_start(run, node, at_us)
+            self.dynamic_schedule_checker.on_run_start(run, node, at_us)
         self.histories.record_run_start(history, run, node, primaries, at_us)
         self.occurrence_checker.on_run_start(history, run, node, at_us)
         self.limit_checker.on_run_start(run, node, at_us)

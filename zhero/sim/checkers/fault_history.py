@@ -229,14 +229,14 @@ class FaultHistory:
 
     @property
     def two_owners_at_us(self) -> int:
-        """The last time that two or more nodes acted as the owner (elected leader) of the delayed queue.
+        """The last time that two or more nodes acted as the owner.
 
         If there are still several owners, the value is the current time.
         """
         return self._routes.now_us() if self.owners_count() > 1 else self._two_owners_at_us
 
     def owners_count(self) -> int:
-        """Return the number of live nodes that consider themselves the owner of the delayed queue."""
+        """Return the number of live nodes that consider themselves the owner of the delayed shard."""
         return sum(not node.has_exited and node.engine.shards.delayed is not None for node in self.processes)
 
     def _record_owners(self, at_us: int) -> None:
@@ -359,7 +359,7 @@ class FaultHistory:
         return self.find_fault(self.processes, since_us)
 
     def find_partitioned_owners(self, since_us: int) -> str:
-        """Name the kind of partition that gave the delayed queue two owners since `since_us`, or return "".
+        """Name the kind of partition that gave the delayed shard two owners since `since_us`, or return "".
 
         A partition is a blocked network route, or two groups of nodes that started without finding each other. Two
         owners that can reach each other are no exemption, because one of them must step down before it acts.

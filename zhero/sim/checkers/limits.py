@@ -1,7 +1,7 @@
 """Checks concurrency limits, strict FIFO ordering and rate limits (guarantee P3).
 
-The *owner* of the delayed queue is the elected leader, which enforces these limits. The checker measures concurrency by
-counting the jobs that executors actually run. A concurrency limit is allowed to be exceeded in two cases:
+The owner enforces these limits. The checker measures concurrency by counting the jobs that executors actually run. A
+concurrency limit is allowed to be exceeded in two cases:
 
 - A live node was declared dead or was cut off. That node keeps running its jobs until it learns what has happened.
 - The network is partitioned. Each group of nodes then applies the limit separately.
@@ -146,7 +146,7 @@ class LimitChecker:
         since_us = min([*usage.runs.values(), *usage.awaiting_retry.values()]) - self._fault_window_us
         fault_history = self._fault_history
         live_nodes = [node for node in fault_history.processes if not node.has_exited]
-        # If so, the next owner of the delayed queue cannot know which nodes to query.
+        # If so, the next owner of the delayed shard cannot know which nodes to query.
         may_be_lost = fault_history.may_be_lost(1, since_us)
         exemption = (
             fault_history.find_fault(live_nodes, since_us)

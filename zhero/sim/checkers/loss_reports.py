@@ -41,7 +41,7 @@ class LossReportChecker:
     def after_step(self, node: SimNode, at_us: int) -> None:
         """Record since when each shard of the node has had failed or unfinished jobs without interruption."""
         for log in node.engine.shards:
-            if len(log.shard) + len(log.shard.dead) > log.shard.runtime_schedules.inactive_count:
+            if len(log.shard) + len(log.shard.dead) > log.shard.dynamic_schedules.inactive_count:
                 self._filled_since_us.setdefault(log.id, at_us)
             else:
                 self._filled_since_us.pop(log.id, None)

@@ -9,7 +9,7 @@ These invariants are checked after every simulation step:
 - A node suspects a silent peer, or declares it dead, only if a fault affected the peer or the network path to it.
 - In a node's gossip about one incarnation, `refute_count` never decreases, and the states "dead" and "left" are final.
 - A sequence number always carries the same message, and a request to another member gets one reply.
-- A node does not replace the owner (elected leader) of the delayed queue by an owner from an earlier election term.
+- A node does not replace the owner by an owner from an earlier election term.
   This rule no longer applies once the newer owner is not a member, or a takeover has been announced.
 
 `find_disagreement` and `MembershipChecker.find_unused_capacity` detect states that must disappear once all faults have
@@ -70,7 +70,7 @@ class _MemberObservations:
         heartbeat_at_us: The arrival time of the last heartbeat from each incarnation.
         sent_gossip: The last membership update that the process sent, keyed by (recipient, described member).
         incarnations: The latest incarnation that the process reported as live, keyed by (recipient, node id).
-        owner: The node that this process considers the owner of the delayed queue, and that node's election term.
+        owner: The node that this process considers the owner of the delayed shard, and that node's election term.
         incarnation: The process's own incarnation.
         count: The highest `refute_count` that the process has sent about itself, to show that it is alive.
     """

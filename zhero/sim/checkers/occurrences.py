@@ -8,7 +8,7 @@ cases:
 
 - An operator stopped, started, cancelled or changed the task.
 - A fault occurred.
-- Two nodes had not yet found each other, so that both acted as the owner (elected leader) of the delayed queue.
+- Two nodes had not yet found each other, so that both acted as the owner.
 
 A cron task has one occurrence for each time that matches its cron expression, and that time is the sequence number. Its
 occurrences must not start early or overlap. A time that passes while the previous occurrence is running is skipped. If
@@ -52,7 +52,7 @@ _START_DELAY_MAX_US = 1_500_000
 _WATCHED_PERIOD_MAX_MS = 10_000
 """The longest period for which the checker waits to see the next run."""
 _FAILOVER_MAX_MS = 12_000
-"""How long periodic tasks are allowed to pause after the elected leader, which holds their schedules, has died."""
+"""How long periodic tasks are allowed to pause after the owner, which holds their schedules, has died."""
 _DUE_ERROR_MAX_US = 500_000
 """How much the due time of a schedule can shift when another node takes over the schedule.
 
@@ -225,7 +225,7 @@ class OccurrenceChecker:
 
     def _may_be_forgotten(self) -> bool:
         """Return whether schedules may have been lost, because they have no backups and a node has exited abruptly."""
-        # If a schedule is lost, the next owner of the delayed queue derives new sequence numbers from its own clock.
+        # If a schedule is lost, the next owner of the delayed shard derives new sequence numbers from its own clock.
         # Meanwhile, slow workers can still start jobs that have the old numbers.
         return not self._backups and any(
             process.has_exited and (process.was_killed or process.observed.missed_deadline)

@@ -34,7 +34,7 @@ class OriginChecker:
         must_check = False
         shards: dict[str, Shard] = {log.name: log.shard for log in node.engine.shards}
         for name, entry in step.entries:
-            # The jobs of a runtime schedule are removed without finishing, when a change makes them obsolete. So
+            # The jobs of a dynamic schedule are removed without finishing, when a change makes them obsolete. So
             # are the rows in which the owner stages an import.
             if isinstance(entry, Put) and entry.header.task not in (SCHEDULE_TASK, RESTORE_TASK):
                 origins = shards[name].lineage.origins if name in shards else {}

@@ -2,7 +2,7 @@
 
 The phase first ends all faults, and then checks these conditions in order:
 
-1. The nodes agree on the member list, and on which node is the owner (elected leader) of the delayed queue.
+1. The nodes agree on the member list, and on which node is the owner.
 2. Every member replies to a cluster-wide query.
 3. Each node applies the expected pauses. An operator then resumes all jobs.
 4. All accepted jobs finish, and no accepted change has been undone.
@@ -276,7 +276,7 @@ class LivenessPhase:
             lambda: (
                 cluster_checker.change_checker.find_stale(simulation.live_nodes, simulation.now_us)
                 or cluster_checker.occurrence_checker.find_outdated_period(simulation.live_nodes)
-                or cluster_checker.runtime_schedule_checker.find_stuck(simulation.live_nodes)
+                or cluster_checker.dynamic_schedule_checker.find_stuck(simulation.live_nodes)
             )
         )
         self._await_no_violation(lambda: cluster_checker.placement_checker.find_misplaced(simulation.live_nodes))

@@ -230,7 +230,7 @@ class _ReadyLane:
     def bound(self) -> int:
         """The maximum number of other jobs that may be assigned to workers while this lane's oldest job waits."""
         # One assignment in 16 goes to the lower priorities in round-robin order, and the tasks within a priority also
-        # rotate. The factor 4 has two causes: the node's own shard and the delayed queue take turns, and within each of
+        # rotate. The factor 4 has two causes: the node's own shard and the delayed shard take turns, and within each of
         # them the child jobs of broadcasts alternate with other jobs. The result is doubled because priorities and
         # tasks appear and disappear.
         lower = _LOWER_EVERY * (self.levels - 1) if self.levels > 1 else 1

@@ -51,7 +51,7 @@ def three_members(run_duration_ms: int | None = 20, limits: Limits | None = None
 
 
 @ON_EACH_MEMBER
-def test_delayed_job_enqueued_on_any_node_is_stored_on_the_leader(name: str) -> None:
+def test_delayed_job_enqueued_on_any_node_is_stored_on_the_owner(name: str) -> None:
     cluster, a, _, _ = three_members()
     peer = cluster.peers[name]
     (job,) = peer.put("t", delay_ms=1_000)
@@ -116,7 +116,7 @@ def test_any_node_can_await_or_cancel_the_next_scheduled_run(name: str) -> None:
     assert number not in {item.run.number for item in cluster.started_runs}
 
 
-def test_new_leader_answers_calls_that_were_made_during_the_failover() -> None:
+def test_new_owner_answers_calls_that_were_made_during_the_failover() -> None:
     cluster, _, b, c = three_members()
     cluster.kill("a")
     put_at_ms = cluster.now_ms
@@ -129,7 +129,7 @@ def test_new_leader_answers_calls_that_were_made_during_the_failover() -> None:
     assert all(4_000 < item.at_ms - put_at_ms < 4_600 for item in started_runs)
 
 
-def test_enqueuing_a_delayed_job_times_out_if_the_leader_is_stalled() -> None:
+def test_enqueuing_a_delayed_job_times_out_if_the_owner_is_stalled() -> None:
     cluster, a, b, _ = three_members(limits=Limits(accept_timeout_ms=2_000))
     a.blocked_since_ms = cluster.now_ms
     (job,) = b.put("t", delay_ms=100)
@@ -139,7 +139,7 @@ def test_enqueuing_a_delayed_job_times_out_if_the_leader_is_stalled() -> None:
     assert not cluster.runs_of([job])
 
 
-def test_enqueue_call_fails_if_the_leader_stalls_before_confirming_the_job() -> None:
+def test_enqueue_call_fails_if_the_owner_stalls_before_confirming_the_job() -> None:
     cluster, a, b, c = three_members(run_duration_ms=60_000, limits=Limits(jobs_max=4, accept_timeout_ms=20_000))
     b.put("t", 4, delay_ms=0)
     (job,) = c.put("t", delay_ms=15_000)
@@ -312,7 +312,7 @@ def test_caller_gets_the_result_after_the_primary_leaves_while_another_member_is
     assert isinstance(answer, JobResult)
 
 
-def test_leader_answers_a_result_request_after_it_recovers_from_a_stall() -> None:
+def test_owner_answers_a_result_request_after_it_recovers_from_a_stall() -> None:
     cluster = form_cluster("a", "b", run_duration_ms=10)
     a, b = cluster.peers.values()
     (job,) = a.put("t", delay_ms=30_000)

@@ -1,4 +1,4 @@
-"""Tests of runtime schedules in a cluster of engines: requests, runs, merges, and rows that a worker runs."""
+"""Tests of dynamic schedules in a cluster of engines: requests, runs, merges, and rows that a worker runs."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def redefine(peer: Peer, tick: TaskSpec) -> None:
     peer.define(T, ONCE, ALL, tick)
 
 
-def test_task_definition_of_the_leader_is_used_when_versions_are_equal() -> None:
+def test_task_definition_of_the_owner_is_used_when_versions_are_equal() -> None:
     cluster = form_cluster("a", "b", "c", specs=(SLOW,))
     a, b, c = cluster.peers.values()
     assert a.is_owner

@@ -379,7 +379,7 @@ def test_concurrent_duplicates_from_two_nodes_become_one_job() -> None:
 
 
 @pytest.mark.parametrize("task", ["keep", "per"])
-def test_duplicates_are_still_detected_after_the_leader_dies(task: str) -> None:
+def test_duplicates_are_still_detected_after_the_owner_dies(task: str) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=8_000 if task == "keep" else 5, specs=(KEEP, PER))
     owner = owner_of(cluster)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -391,7 +391,7 @@ def test_duplicates_are_still_detected_after_the_leader_dies(task: str) -> None:
     assert resulting_job(other, enqueue(other, task, customer=7)) == first
 
 
-def test_duplicates_are_still_detected_after_the_leader_leaves_the_cluster() -> None:
+def test_duplicates_are_still_detected_after_the_owner_leaves_the_cluster() -> None:
     cluster = form_cluster("a", "b", "c", specs=(PER,))
     owner = owner_of(cluster)
     one, other = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -423,7 +423,7 @@ def last_params(cluster: Cluster, job: JobId) -> bytes:
     return cluster.runs_of([job])[-1].run.params
 
 
-def test_updated_job_arguments_are_kept_after_the_leader_dies() -> None:
+def test_updated_job_arguments_are_kept_after_the_owner_dies() -> None:
     cluster = form_cluster("a", "b", "c", specs=(REPLACE,))
     owner = owner_of(cluster)
     one, _ = (peer for peer in cluster.peers.values() if peer is not owner)
@@ -436,7 +436,7 @@ def test_updated_job_arguments_are_kept_after_the_leader_dies() -> None:
     assert last_params(cluster, first) == params(customer=7, text="b")
 
 
-def test_queued_duplicate_still_waits_for_the_first_job_after_the_leader_dies() -> None:
+def test_queued_duplicate_still_waits_for_the_first_job_after_the_owner_dies() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20_000, specs=(AGAIN,))
     owner = owner_of(cluster)
     owner.do(lambda now_ms: owner.engine.set_capacity(0, now_ms))  # Make the job run on another member.

@@ -268,7 +268,7 @@ def test_event_and_status_show_the_next_cron_time() -> None:
     )
 
 
-def test_leader_that_cannot_evaluate_cron_emits_an_event_and_starts_no_job() -> None:
+def test_owner_that_cannot_evaluate_cron_emits_an_event_and_starts_no_job() -> None:
     def failing_cron(cron: str, time_ms: int) -> int | None:
         raise TaskInvalid("install it")
 
@@ -290,7 +290,7 @@ def test_cron_expression_with_no_future_times_creates_no_more_jobs() -> None:
 # --- in a cluster -----------------------------------------------------------------------------------------------------
 
 
-def test_cron_run_missed_during_an_outage_is_executed_when_the_old_leader_restarts() -> None:
+def test_cron_run_missed_during_an_outage_is_executed_when_the_old_owner_restarts() -> None:
     cluster = Cluster()
     cluster.now_ms, cluster.calendar = START_MS, fake_cron
     with_journal = cluster.start("a", has_disk=True)
@@ -343,7 +343,7 @@ def test_both_sides_of_a_partition_create_the_same_cron_job() -> None:
     assert [item.run.number for item in cluster.started_runs] == [FIRST + minute * MINUTE_MS for minute in (2, 3, 4)]
 
 
-def test_no_cron_run_is_missed_when_several_leaders_die_in_sequence() -> None:
+def test_no_cron_run_is_missed_when_several_owners_die_in_sequence() -> None:
     cluster = cron_cluster("a", "b", "c", "d")
     for minute in range(3):
         at_ms = FIRST + minute * MINUTE_MS + CLOCK_MARGIN_MS

@@ -56,7 +56,7 @@ def test_invalid_workflow_is_refused_entirely(steps: list[NewStep], refusal: Ref
     assert not any(log.shard.steps.jobs for log in peer.engine.shards)
 
 
-def test_workflow_larger_than_a_frame_can_be_enqueued_only_on_the_leader() -> None:
+def test_workflow_larger_than_a_frame_can_be_enqueued_only_on_the_owner() -> None:
     cluster = form_cluster("a", "b", specs=(FLOW,))
     large = [NewStep("t", encode({"x": "y" * 600_000}, "params"), StepSpec(NO_JOB, number)) for number in (1, 2)]
     owner = owner_of(cluster)
@@ -67,7 +67,7 @@ def test_workflow_larger_than_a_frame_can_be_enqueued_only_on_the_leader() -> No
     assert isinstance(owner.ask_and_wait(enqueue_call(cluster, *large)[1]), Accepted)
 
 
-def test_workflow_that_processes_a_large_list_finishes_although_the_leader_dies() -> None:
+def test_workflow_that_processes_a_large_list_finishes_although_the_owner_dies() -> None:
     count = 3 * STEPS_PER_ITERATION + 1
 
     def work(run: Run) -> tuple[Disposition, Outcome]:
@@ -147,7 +147,7 @@ def test_workflow_keeps_its_result_as_long_as_its_last_step_would(task_ttl_ms: i
     assert isinstance(peer.ask_and_wait(AwaitResult(flow)), Refused)
 
 
-def test_cleanup_step_of_a_cancelled_workflow_runs_although_the_leader_dies() -> None:
+def test_cleanup_step_of_a_cancelled_workflow_runs_although_the_owner_dies() -> None:
     cluster = form_cluster("a", "b", "c", specs=(FLOW,))
     owner = owner_of(cluster)
     flow, request = enqueue_call(cluster, step(1, delay_ms=60_000), step(2, 1), step(3, is_cleanup=True, delay_ms=500))

@@ -41,7 +41,7 @@ def test_twenty_nodes_starting_together_share_one_schedule() -> None:
 
 
 @pytest.mark.parametrize("has_task", [False, True])
-def test_other_workers_run_a_periodic_task_that_the_leader_cannot_run(has_task: bool) -> None:
+def test_other_workers_run_a_periodic_task_that_the_owner_cannot_run(has_task: bool) -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     first = owner(cluster)
     if has_task:
@@ -57,7 +57,7 @@ def test_other_workers_run_a_periodic_task_that_the_leader_cannot_run(has_task: 
     assert {item.peer for item in occurrences(cluster)} == set("abc") - {first.name}
 
 
-def test_periodic_broadcast_continues_if_the_leader_dies_while_it_runs() -> None:
+def test_periodic_broadcast_continues_if_the_owner_dies_while_it_runs() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=300, specs=(TICK_ALL,))
     for _ in range(2):
         before = len(occurrences(cluster))

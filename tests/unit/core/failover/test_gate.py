@@ -85,7 +85,7 @@ def test_primary_that_answers_a_takeover_query_stops_serving_until_it_has_verifi
     cluster.until(lambda: log.role is Role.SERVING, 100)
 
 
-def test_leader_waits_for_the_blocked_backup_that_has_replaced_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_owner_waits_for_the_blocked_backup_that_has_replaced_it(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = form_cluster("a", "b", "c")
     old, backup, third = cluster.peers.values()
     jobs = old.put("t", 10, delay_ms=6_000)

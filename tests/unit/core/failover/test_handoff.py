@@ -147,7 +147,7 @@ def test_leaving_node_accepts_no_new_assignments() -> None:
     assert cluster.runs_by_peer(jobs)["b"] == 0
 
 
-def test_schedule_stays_stopped_when_the_leader_leaves_immediately() -> None:
+def test_schedule_stays_stopped_when_the_owner_leaves_immediately() -> None:
     """The schedule survives even though the delayed shard contains no job."""
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
@@ -429,7 +429,7 @@ def test_primary_that_rejoins_requeues_jobs_whose_assignments_were_never_sent(na
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", "b"])
 @pytest.mark.parametrize("works_ms", [20, 2_000])
-def test_cluster_has_one_leader_and_finishes_all_jobs_after_a_long_stall(name: str, works_ms: int) -> None:
+def test_cluster_has_one_owner_and_finishes_all_jobs_after_a_long_stall(name: str, works_ms: int) -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=works_ms, specs=(TICK,))
     peer = cluster.peers[name]
     jobs = peer.put("t", 80)
@@ -452,7 +452,7 @@ def test_cluster_has_one_leader_and_finishes_all_jobs_after_a_long_stall(name: s
     assert live_jobs(cluster) <= 1  # at most one scheduled run
 
 
-def test_old_leader_that_rejoins_during_a_failover_accepts_the_new_leader() -> None:
+def test_old_owner_that_rejoins_during_a_failover_accepts_the_new_owner() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=20)
     a, b, c, d = cluster.peers.values()
     a.put("t", 30, delay_ms=1_000)
@@ -531,7 +531,7 @@ def test_enqueue_call_that_is_resent_after_a_failover_creates_no_duplicate_job(a
     assert a.engine.shards.own.shard.last_index == 0
 
 
-def test_stalled_leader_is_replaced_but_not_declared_dead() -> None:
+def test_stalled_owner_is_replaced_but_not_declared_dead() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20, specs=(TICK,))
     a = owner(cluster)
     a.blocked_since_ms = cluster.now_ms
@@ -556,7 +556,7 @@ def test_stalled_leader_is_replaced_but_not_declared_dead() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abcd"])
-def test_cluster_has_one_leader_and_one_schedule_after_a_partition_heals(names: str) -> None:
+def test_cluster_has_one_owner_and_one_schedule_after_a_partition_heals(names: str) -> None:
     cluster = form_cluster(*names, run_duration_ms=30, specs=(TICK,))
     half = names[: len(names) // 2]
     partition(cluster, *half)
@@ -890,7 +890,7 @@ def _cluster_with_separate_successor_and_backup(*, successor_is_lower: bool) -> 
     return cluster
 
 
-def test_leaving_leader_answers_pending_requests_before_it_exits() -> None:
+def test_leaving_owner_answers_pending_requests_before_it_exits() -> None:
     cluster = form_cluster("a", "b", "c")
     a = cluster.peers["a"]
     assert a.is_owner

@@ -34,14 +34,14 @@ def term(peer: Peer) -> int:
     return log.term
 
 
-def test_single_node_becomes_the_leader_at_startup() -> None:
+def test_single_node_becomes_the_owner_at_startup() -> None:
     cluster = Cluster()
     a = cluster.start("a")
     assert a.is_owner
     assert [(event.epoch, event.is_self) for event in a.events_of(OwnerChanged)] == [(1, True)]
 
 
-def test_node_does_not_become_leader_while_it_looks_for_seeds() -> None:
+def test_node_does_not_become_owner_while_it_looks_for_seeds() -> None:
     cluster = Cluster()
     a = cluster.start("a", "b")
     cluster.run(4_000)
@@ -50,7 +50,7 @@ def test_node_does_not_become_leader_while_it_looks_for_seeds() -> None:
     assert a.is_owner
 
 
-def test_leader_does_not_change_when_new_nodes_join() -> None:
+def test_owner_does_not_change_when_new_nodes_join() -> None:
     cluster = form_cluster("a", "b")
     for name in "cde":
         cluster.start(name, "a")
@@ -59,7 +59,7 @@ def test_leader_does_not_change_when_new_nodes_join() -> None:
     assert term(cluster.peers["a"]) == 1
 
 
-def test_nodes_that_start_together_elect_one_leader() -> None:
+def test_nodes_that_start_together_elect_one_owner() -> None:
     cluster = Cluster()
     names = "abcdef"
     for name in names:
@@ -70,7 +70,7 @@ def test_nodes_that_start_together_elect_one_leader() -> None:
 
 
 @pytest.mark.parametrize("names", ["ab", "abc", "abcde"])
-def test_backup_replaces_a_dead_leader_and_starts_the_next_term(names: str) -> None:
+def test_backup_replaces_a_dead_owner_and_starts_the_next_term(names: str) -> None:
     cluster = form_cluster(*names)
     for number in range(2, len(names) + 1):
         (before,) = owners(cluster)
@@ -81,7 +81,7 @@ def test_backup_replaces_a_dead_leader_and_starts_the_next_term(names: str) -> N
         assert term(cluster.peers[now]) == number
 
 
-def test_leaving_leader_hands_the_delayed_queue_to_the_oldest_member() -> None:
+def test_leaving_owner_hands_the_delayed_queue_to_the_oldest_member() -> None:
     cluster = form_cluster("a", "b", "c", specs=(TICK,))
     a = cluster.peers["a"]
     ref = a.ask(Leave(5_000))
@@ -91,7 +91,7 @@ def test_leaving_leader_hands_the_delayed_queue_to_the_oldest_member() -> None:
     assert owners(cluster) == {"b"}
 
 
-def test_oldest_member_becomes_the_leader_when_no_replica_survives() -> None:
+def test_oldest_member_becomes_the_owner_when_no_replica_survives() -> None:
     cluster = form_cluster("a", "b", "c", "d")
     cluster.kill("a")
     cluster.kill("b")  # the owner and its only backup
@@ -103,7 +103,7 @@ def test_oldest_member_becomes_the_leader_when_no_replica_survives() -> None:
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_two_leaders_merge_their_delayed_jobs_after_a_partition_heals() -> None:
+def test_two_owners_merge_their_delayed_jobs_after_a_partition_heals() -> None:
     cluster = form_cluster("a", "b", "c", "d")
     for one in "ab":
         for other in "cd":
@@ -123,7 +123,7 @@ def test_two_leaders_merge_their_delayed_jobs_after_a_partition_heals() -> None:
     assert len(cluster.runs_of(jobs)) == 8
 
 
-def test_merged_clusters_have_one_leader_and_one_schedule() -> None:
+def test_merged_clusters_have_one_owner_and_one_schedule() -> None:
     cluster = Cluster()
     for name, seed in (("a", "a"), ("b", "a"), ("c", "c"), ("d", "c")):
         peer = cluster.start(name, *([seed] if seed != name else []))
@@ -144,7 +144,7 @@ def test_merged_clusters_have_one_leader_and_one_schedule() -> None:
     assert 8 <= len(ticks) <= 10
 
 
-def test_joining_node_hands_its_delayed_jobs_to_the_leader() -> None:
+def test_joining_node_hands_its_delayed_jobs_to_the_owner() -> None:
     cluster = form_cluster("a", "b")
     late = cluster.start("c")
     late.define(T)
@@ -189,7 +189,7 @@ def test_next_oldest_member_is_the_backup_of_the_delayed_queue() -> None:
     assert cluster.sent(SnapshotChunk)
 
 
-def test_all_members_report_the_same_leader() -> None:
+def test_all_members_report_the_same_owner() -> None:
     cluster = form_cluster("a", "b", "c")
     for peer in cluster.peers.values():
         status = peer.ask_and_wait(GetStatus())
@@ -213,7 +213,7 @@ def member(n: int) -> MemberInfo:
     return MemberInfo(Incarnation(NodeId(bytes([n]) * 16), 1, 0), f"n{n}", f"tcp://n{n}:1", n, "0", "")
 
 
-def test_member_follows_the_remaining_leader_when_one_of_two_competing_leaders_dies() -> None:
+def test_member_follows_the_remaining_owner_when_one_of_two_competing_owners_dies() -> None:
     """The loser announced itself only once, while the winner was alive, so members must remember that."""
     best, other = member(2), member(3)
     member_list, _, ownership = ownership_with(best, other)
@@ -227,7 +227,7 @@ def test_member_follows_the_remaining_leader_when_one_of_two_competing_leaders_d
     assert ownership.owner == other.incarnation
 
 
-def test_backup_that_returns_late_gives_the_old_delayed_queue_to_the_new_leader() -> None:
+def test_backup_that_returns_late_gives_the_old_delayed_queue_to_the_new_owner() -> None:
     cluster = form_cluster("a", "b", "c", disks=True)
     jobs = cluster.peers["a"].put("t", 3, delay_ms=30_000)
     cluster.run(100)

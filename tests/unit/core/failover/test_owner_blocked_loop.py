@@ -27,7 +27,7 @@ def wake(*peers: Peer) -> None:
         peer.blocked_since_ms = None
 
 
-def test_replaced_leader_does_not_change_the_delayed_queue_after_its_stall() -> None:
+def test_replaced_owner_does_not_change_the_delayed_queue_after_its_stall() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     (job,) = a.put("t", delay_ms=SUPERSEDE_AFTER_MS + 2_000)
@@ -52,7 +52,7 @@ def test_replaced_leader_does_not_change_the_delayed_queue_after_its_stall() -> 
     assert len(cluster.runs_of([job])) == 1
 
 
-def test_finished_jobs_are_not_repeated_if_the_leader_leaves_right_after_a_stall() -> None:
+def test_finished_jobs_are_not_repeated_if_the_owner_leaves_right_after_a_stall() -> None:
     """The owner verifies its ownership first. Otherwise the finished jobs would run again."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a = cluster.peers["a"]
@@ -69,7 +69,7 @@ def test_finished_jobs_are_not_repeated_if_the_leader_leaves_right_after_a_stall
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_results_are_kept_if_a_worker_leaves_while_the_leader_is_stalled() -> None:
+def test_results_are_kept_if_a_worker_leaves_while_the_owner_is_stalled() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b = cluster.peers["a"], cluster.peers["b"]
     jobs = a.put("t", 9, delay_ms=100)
@@ -84,7 +84,7 @@ def test_results_are_kept_if_a_worker_leaves_while_the_leader_is_stalled() -> No
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_results_are_kept_if_the_leader_leaves_while_a_peer_is_stalled() -> None:
+def test_results_are_kept_if_the_owner_leaves_while_a_peer_is_stalled() -> None:
     """The owner's verification waits for the blocked peer, and the owner must not leave before that (seed 416549)."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=1_000)
     a, b, c = cluster.peers.values()
@@ -103,7 +103,7 @@ def test_results_are_kept_if_the_leader_leaves_while_a_peer_is_stalled() -> None
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_stalled_leader_that_was_not_replaced_keeps_its_shard_and_replicas() -> None:
+def test_stalled_owner_that_was_not_replaced_keeps_its_shard_and_replicas() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a = cluster.peers["a"]
     jobs = a.put("t", 5, delay_ms=VERIFY_AFTER_PAUSE_MS + 3_000)
@@ -126,7 +126,7 @@ def test_stalled_leader_that_was_not_replaced_keeps_its_shard_and_replicas() -> 
     assert len(cluster.runs_of(jobs)) == 5
 
 
-def test_leader_that_was_stalled_confirms_its_role_before_scheduling_a_new_task() -> None:
+def test_owner_that_was_stalled_confirms_its_role_before_scheduling_a_new_task() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]
     block(cluster, VERIFY_AFTER_PAUSE_MS + 500, a)
@@ -142,7 +142,7 @@ def test_leader_that_was_stalled_confirms_its_role_before_scheduling_a_new_task(
     assert [run for peer in (a, b) for run in peer.runs if run.header.task == "tick"]
 
 
-def test_stalled_leader_resumes_with_a_new_term_if_its_successor_died() -> None:
+def test_stalled_owner_resumes_with_a_new_term_if_its_successor_died() -> None:
     """The others believe that the old shard was merged, and would reject assignments under its id."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b, c = cluster.peers.values()
@@ -161,7 +161,7 @@ def test_stalled_leader_resumes_with_a_new_term_if_its_successor_died() -> None:
     assert queue.id.term > name.term + 1
 
 
-def test_job_results_are_not_lost_while_the_leader_recovers_from_a_stall() -> None:
+def test_job_results_are_not_lost_while_the_owner_recovers_from_a_stall() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=VERIFY_AFTER_PAUSE_MS + 1_000)
     a, c = cluster.peers["a"], cluster.peers["c"]
     jobs = a.put("t", 12, delay_ms=10)
@@ -177,7 +177,7 @@ def test_job_results_are_not_lost_while_the_leader_recovers_from_a_stall() -> No
 
 
 @pytest.mark.parametrize("sleeps_ms", [300, 8_000])
-def test_stalled_backup_reads_its_pending_messages_before_it_replaces_the_leader(sleeps_ms: int) -> None:
+def test_stalled_backup_reads_its_pending_messages_before_it_replaces_the_owner(sleeps_ms: int) -> None:
     """The backup had started to supersede the owner, which has recovered in the meantime."""
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     a, b = cluster.peers["a"], cluster.peers["b"]

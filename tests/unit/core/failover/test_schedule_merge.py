@@ -32,7 +32,7 @@ def count_runs(cluster: Cluster, duration_ms: int) -> int:
     return len(cluster.started_runs) - before
 
 
-def test_restart_of_the_former_leader_does_not_undo_a_change_of_schedule_interval() -> None:
+def test_restart_of_the_former_owner_does_not_undo_a_change_of_schedule_interval() -> None:
     cluster = form_cluster("a", "b", specs=(SLOW,), disks=True)
     owner, other = owner_and_other(cluster)
     cluster.kill(owner.name)
@@ -43,7 +43,7 @@ def test_restart_of_the_former_leader_does_not_undo_a_change_of_schedule_interva
 
 
 @pytest.mark.parametrize("is_started_last", [True, False])
-def test_restart_of_the_former_leader_does_not_undo_starting_or_stopping_a_schedule(is_started_last: bool) -> None:
+def test_restart_of_the_former_owner_does_not_undo_starting_or_stopping_a_schedule(is_started_last: bool) -> None:
     cluster = form_cluster("a", "b", specs=(TICK,), disks=True)
     owner, other = owner_and_other(cluster)
     assert owner.ask_and_wait(StopTask("tick")) == ActionResult(True)

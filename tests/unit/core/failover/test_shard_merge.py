@@ -162,7 +162,7 @@ def test_history_of_merged_logs_drops_its_oldest_entry_when_full(monkeypatch: py
     assert history.known == {2: 20, 3: 30}
 
 
-def test_stopped_leader_steps_down_after_all_other_nodes_were_replaced() -> None:
+def test_stopped_owner_steps_down_after_all_other_nodes_were_replaced() -> None:
     cluster = form_cluster("a", "b", "c", disks=True, specs=SPECS)
     old, *others = owner_first(cluster)
     jobs = old.put("mail", 3, 5_000)
@@ -207,7 +207,7 @@ def test_no_job_repeats_when_a_node_shares_jobs_with_two_other_nodes() -> None:
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
 
-def test_finished_scheduled_run_is_not_repeated_when_its_old_leader_returns() -> None:
+def test_finished_scheduled_run_is_not_repeated_when_its_old_owner_returns() -> None:
     hourly = TaskSpec("hourly", frequency_ms=3_600_000, run_on_start=True)
     cluster = form_cluster("a", "b", disks=True, specs=SPECS, run_duration_ms=None)
     old, backup = owner_first(cluster)
@@ -263,7 +263,7 @@ def test_node_that_restarted_alone_starts_no_old_job_between_meeting_a_member_an
     assert live_jobs(stale, returned) == 0
 
 
-def test_suspended_leader_whose_peer_has_restarted_waits_for_it_before_it_starts_jobs() -> None:
+def test_suspended_owner_whose_peer_has_restarted_waits_for_it_before_it_starts_jobs() -> None:
     cluster = form_cluster("a", "b", disks=True, specs=SPECS)
     old, backup = owner_first(cluster)
     jobs = old.put("mail", 3, 2_000)
@@ -279,7 +279,7 @@ def test_suspended_leader_whose_peer_has_restarted_waits_for_it_before_it_starts
     assert len(cluster.runs_of(jobs)) == len(jobs)
 
 
-def test_suspended_leader_does_not_confirm_the_cancellation_of_a_job_that_has_succeeded_elsewhere() -> None:
+def test_suspended_owner_does_not_confirm_the_cancellation_of_a_job_that_has_succeeded_elsewhere() -> None:
     cluster = form_cluster("a", "b", disks=True, specs=SPECS)
     old, backup = owner_first(cluster)
     (job,) = old.put("mail", 1, 2_000)

@@ -302,7 +302,7 @@ def test_restarted_member_does_not_run_the_same_broadcast_again() -> None:
     assert sorted(item.peer for item in cluster.started_runs) == ["a", "b", "c"]
 
 
-def test_delayed_jobs_survive_a_leader_failover_and_do_not_run_early() -> None:
+def test_delayed_jobs_survive_an_owner_failover_and_do_not_run_early() -> None:
     cluster = form_cluster("a", "b", "c")
     first = owner(cluster)
     (other, *_) = (peer for peer in survivors(cluster) if peer is not first)
@@ -319,7 +319,7 @@ def test_delayed_jobs_survive_a_leader_failover_and_do_not_run_early() -> None:
     assert owner(cluster) is not first
 
 
-def test_killing_the_leader_repeatedly_neither_skips_nor_duplicates_scheduled_runs() -> None:
+def test_killing_the_owner_repeatedly_neither_skips_nor_duplicates_scheduled_runs() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=20, specs=(TICK,))
     for _ in range(3):
         cluster.run(4_700)
@@ -333,7 +333,7 @@ def test_killing_the_leader_repeatedly_neither_skips_nor_duplicates_scheduled_ru
     assert len(numbers) >= 14
 
 
-def test_all_members_quickly_learn_who_the_new_leader_is() -> None:
+def test_all_members_quickly_learn_who_the_new_owner_is() -> None:
     cluster = form_cluster("a", "b", "c", "d")
     first = owner(cluster)
     cluster.kill(first.name)
@@ -580,7 +580,7 @@ def run_until_half_imported(cluster: Cluster, jobs: list[JobId]) -> Peer:
                 return peer
 
 
-def test_new_leader_loads_the_earliest_delayed_jobs_first() -> None:
+def test_new_owner_loads_the_earliest_delayed_jobs_first() -> None:
     cluster = form_cluster("a", "b", "c", limits=TINY)
     first = owner(cluster)
     late, soon = first.put("t", 200, delay_ms=60_000), first.put("t", 200, delay_ms=20_000)
@@ -597,7 +597,7 @@ def test_new_leader_loads_the_earliest_delayed_jobs_first() -> None:
     assert is_drained(cluster)
 
 
-def test_duplicate_job_ids_are_detected_while_the_new_leader_is_still_loading_jobs() -> None:
+def test_duplicate_job_ids_are_detected_while_the_new_owner_is_still_loading_jobs() -> None:
     cluster = form_cluster("a", "b", "c", limits=TINY)
     first = owner(cluster)
     jobs = first.put("t", 400, delay_ms=20_000)
@@ -613,7 +613,7 @@ def test_duplicate_job_ids_are_detected_while_the_new_leader_is_still_loading_jo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("back", [True, False])
-def test_delayed_jobs_survive_if_the_new_leader_dies_while_loading_them(back: bool) -> None:
+def test_delayed_jobs_survive_if_the_new_owner_dies_while_loading_them(back: bool) -> None:
     cluster = form_cluster("a", "b", "c", "d", limits=replace(TINY, backups=2))
     first = owner(cluster)
     jobs = first.put("t", 400, delay_ms=5_000)

@@ -123,7 +123,7 @@ def test_permits_of_a_dead_member_are_released(victim_role: str) -> None:
     assert max_concurrency(surviving_runs, 200) == 3
 
 
-def test_new_leader_counts_running_jobs_against_the_concurrency_limit() -> None:
+def test_new_owner_counts_running_jobs_against_the_concurrency_limit() -> None:
     cluster = cluster_with(THREE, works_ms=3_000)
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
     jobs = owner.put("three", 12)
@@ -259,7 +259,7 @@ def test_retry_counts_against_the_rate_limit() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("starts", "per_ms"), [(20, 1_000), (1, 3_000), (3, 15_000)])
 @pytest.mark.parametrize("leaves", [False, True])
-def test_rate_limit_is_respected_when_the_leader_changes(starts: int, per_ms: int, leaves: bool) -> None:
+def test_rate_limit_is_respected_when_the_owner_changes(starts: int, per_ms: int, leaves: bool) -> None:
     cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("call()", starts=starts, per_ms=per_ms),)), names="abcd")
     jobs = cluster.peers["d"].put("call", 4 * starts + 2)
     for count in (2, starts + 2):

@@ -117,7 +117,7 @@ def test_fifo_order_holds_when_only_one_task_is_queued_again() -> None:
 
 
 @pytest.mark.parametrize("leaves", [False, True])
-def test_fifo_order_across_tasks_survives_a_change_of_leader(leaves: bool) -> None:
+def test_fifo_order_across_tasks_survives_a_change_of_owner(leaves: bool) -> None:
     cluster = cluster_with(*PAYMENTS, works_ms=100)
     owner = next(peer for peer in cluster.peers.values() if peer.is_owner)
     survivor = next(peer for peer in cluster.peers.values() if not peer.is_owner)
@@ -159,7 +159,7 @@ def test_job_keeps_its_position_while_its_replacement_is_replicated(is_paused: b
     assert [item.run.job for item in cluster.runs_of(jobs)] == ([jobs[0], jobs[2]] if is_paused else jobs)
 
 
-def test_rate_limit_is_open_one_interval_after_a_change_of_leader() -> None:
+def test_rate_limit_is_open_one_interval_after_a_change_of_owner() -> None:
     cluster = cluster_with(TaskSpec("call", limits=(LimitSpec("api", starts=2, per_ms=1_000),)), works_ms=10)
     cluster.kill(next(peer.name for peer in cluster.peers.values() if peer.is_owner))
     cluster.run(10_000)

@@ -37,7 +37,7 @@ _OVERDUE_MS = 2_000
 
 @dataclass(slots=True)
 class _ScheduleHistory:
-    """What callers and workers have seen of one runtime schedule.
+    """What callers and workers have seen of one dynamic schedule.
 
     Attributes:
         definitions: The definitions that callers have sent, without versions.
@@ -55,7 +55,7 @@ class _ScheduleHistory:
 
 
 def parse_request(call: Call) -> ScheduleRequest | None:
-    """Return the request about a runtime schedule that a call contains, or None if it is any other call."""
+    """Return the request about a dynamic schedule that a call contains, or None if it is any other call."""
     if isinstance(call, Enqueue) and call.task == SCHEDULE_TASK and call.jobs:
         return decode_request(call.jobs[0][1])
     return None
@@ -69,17 +69,17 @@ def parse_record(params: bytes) -> ScheduleRecord:
     """
     request = decode_request(params)
     if request is None:
-        raise InvariantViolation("P3: the owner stored a runtime schedule that cannot be decoded")
+        raise InvariantViolation("P3: the owner stored a dynamic schedule that cannot be decoded")
     return request.record
 
 
 def stored_records(shard: Shard, name: str) -> list[ScheduleRecord]:
     """Return the record in each row of a schedule. There are several rows only during a merge."""
-    return [parse_record(row.params) for row in shard.runtime_schedules.rows(name)]
+    return [parse_record(row.params) for row in shard.dynamic_schedules.rows(name)]
 
 
-class RuntimeScheduleChecker:
-    """A checker that verifies the replies and the runs of runtime schedules."""
+class DynamicScheduleChecker:
+    """A checker that verifies the replies and the runs of dynamic schedules."""
 
     def __init__(self, backups: int, staleness: Staleness, coverage: Counter[str]) -> None:
         self._backups = backups
@@ -88,7 +88,7 @@ class RuntimeScheduleChecker:
         self._histories: dict[str, _ScheduleHistory] = {}
 
     def on_call(self, call: Call, at_us: int) -> None:
-        """Record a call, if it concerns a runtime schedule."""
+        """Record a call, if it concerns a dynamic schedule."""
         request = parse_request(call)
         if request is not None:
             history = self._histories.setdefault(request.record.name, _ScheduleHistory())
@@ -134,7 +134,7 @@ class RuntimeScheduleChecker:
                 if history is not None and history.stopped_us:
                     # An earlier call on the other side of a partition is concurrent with the pause, and may win.
                     exemption = self._find_exemption(history.last_call_us, step.at_us)
-                    self._require(exemption, "P9: a runtime schedule ran after it was paused or removed", job)
+                    self._require(exemption, "P9: a dynamic schedule ran after it was paused or removed", job)
 
     def on_run_start(self, run: Run, node: SimNode, at_us: int) -> None:
         """Check the first start of a trigger.
@@ -143,10 +143,10 @@ class RuntimeScheduleChecker:
             InvariantViolation: The run is early, altered, too close to another run, or one too many.
         """
         if run.header.key:
-            raise InvariantViolation("P3: the row of a runtime schedule started on a worker", run.job)
+            raise InvariantViolation("P3: the row of a dynamic schedule started on a worker", run.job)
         record = parse_record(run.params)
         history, due_ms = self._histories.get(record.name, _ScheduleHistory()), record.cursor.next_ms
-        self._coverage["run of a runtime schedule"] += 1
+        self._coverage["run of a dynamic schedule"] += 1
         if due_ms > node.wall_clock_ms() + 2 * SKEW_MAX_MS:
             raise InvariantViolation(f"P3: a scheduled run started {due_ms - node.wall_clock_ms()} ms early", run.job)
         # A trigger describes a single run, so its `times` is always 1.
@@ -157,16 +157,16 @@ class RuntimeScheduleChecker:
             == record.definition
         ]
         if not timings:
-            raise InvariantViolation("P3: a runtime schedule ran with a definition that no caller has sent", run.job)
+            raise InvariantViolation("P3: a dynamic schedule ran with a definition that no caller has sent", run.job)
         runs = history.runs.setdefault(record.definition, {})
         runs.setdefault(due_ms, at_us)
         for other_ms, other_us in runs.items():
             if 0 < abs(due_ms - other_ms) < timings[0].every_ms:
                 exemption = self._find_exemption(other_us, at_us)
-                self._require(exemption, "P4: a runtime schedule ran twice within its period", run.job)
+                self._require(exemption, "P4: a dynamic schedule ran twice within its period", run.job)
         if all(0 < timing.times < len(runs) for timing in timings):
             exemption = self._find_exemption(min(runs.values()), at_us)
-            self._require(exemption, "P4: a runtime schedule ran more often than `times`", run.job)
+            self._require(exemption, "P4: a dynamic schedule ran more often than `times`", run.job)
 
     def find_stuck(self, live_nodes: list[SimNode]) -> InvariantViolation | None:
         """Return an error if a schedule of a recovered cluster has several rows or is overdue, or else None."""
@@ -176,12 +176,12 @@ class RuntimeScheduleChecker:
             for name in self._histories:
                 records = [] if delayed is None else stored_records(delayed.shard, name)
                 if len(records) > 1:
-                    return InvariantViolation(f"P6: the runtime schedule {name} has {len(records)} rows")
+                    return InvariantViolation(f"P6: the dynamic schedule {name} has {len(records)} rows")
                 for record in records:
                     is_running = record.is_active and not record.pause.is_paused and record.definition.task in defined
                     late_ms = node.wall_clock_ms() - record.cursor.next_ms
                     if is_running and late_ms > _OVERDUE_MS:
-                        return InvariantViolation(f"P4: the runtime schedule {name} has been due for {late_ms} ms")
+                        return InvariantViolation(f"P4: the dynamic schedule {name} has been due for {late_ms} ms")
         return None
 
     def _find_exemption(self, since_us: int, now_us: int) -> str:

@@ -1,4 +1,4 @@
-"""The owner's part of runtime schedules: it stores their records, and starts their runs.
+"""The owner's part of dynamic schedules: it stores their records, and starts their runs.
 
 For each run, the owner advances the record and enqueues a *trigger*, which is a job of `SCHEDULE_TASK`. The trigger
 enqueues the application's job from a worker, because the enqueue middleware can run only there. The ids of both jobs
@@ -30,7 +30,7 @@ from ..schema.values import Header, JobState, TaskSpec
 from .occurrences import drop_silently, give_up_retries, is_failing_for_long
 
 SCHEDULES_PER_ITERATION = 100
-"""The number of runtime schedules that the owner advances or examines in one loop iteration."""
+"""The number of dynamic schedules that the owner advances or examines in one loop iteration."""
 INACTIVE_MAX_COUNT = 10_000
 """How many ended and removed schedules the cluster remembers, up to a tenth of `max_jobs`. The oldest is forgotten."""
 BLOCKED_RETRY_MS = 30_000
@@ -42,8 +42,8 @@ DUE_TOLERANCE_MS = 100
 _WAITING = (JobState.READY, JobState.DELAYED, JobState.DOUBTFUL)
 
 
-class RuntimeScheduler:
-    """Stores and advances the runtime schedules. Each method takes the log of the delayed shard on the owner.
+class DynamicScheduler:
+    """Stores and advances the dynamic schedules. Each method takes the log of the delayed shard on the owner.
 
     Args:
         paused: The names of the paused tasks.
@@ -83,7 +83,7 @@ class RuntimeScheduler:
         return rules.align_cursor(reduce(rules.merge_records, records), self._wall_ms(now_ms), self._next_cron_time)
 
     def _read_rows(self, log: ShardLog, name: str) -> list[ScheduleRecord]:
-        rows = log.shard.runtime_schedules.rows(name)
+        rows = log.shard.dynamic_schedules.rows(name)
         parsed = [self._codec.decode(row.params, self._wall_ms(row.enqueued_at_ms)) for row in rows]
         return [item.record for item in parsed if item is not None and item.record.name == name]
 
@@ -100,7 +100,7 @@ class RuntimeScheduler:
             delay_ms: When to examine the schedule again. By default, this happens at its next due time.
             row: The id of the new row. By default, an id is generated.
         """
-        shard, index, name = log.shard, log.shard.runtime_schedules, record.name
+        shard, index, name = log.shard, log.shard.dynamic_schedules, record.name
         if record.is_removed or record.pause.is_paused:
             record = self._withdraw_trigger(log, record)
         old_rows = index.rows(name)
@@ -115,7 +115,7 @@ class RuntimeScheduler:
 
     def remove_by_row(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
         """Remove the schedule of which `job` is a row. Return False if `job` is any other job."""
-        name = log.shard.runtime_schedules.name_of(job)
+        name = log.shard.dynamic_schedules.name_of(job)
         records = self._read_rows(log, name)
         if not records:
             return False
@@ -140,7 +140,7 @@ class RuntimeScheduler:
 
         This merges the copies that another owner has handed over, and takes back the rows that are assigned.
         """
-        index = log.shard.runtime_schedules
+        index = log.shard.dynamic_schedules
         for _ in range(min(SCHEDULES_PER_ITERATION, len(index.unchecked))):
             name, _ = index.unchecked.popitem()
             try:
@@ -178,7 +178,7 @@ class RuntimeScheduler:
         is_too_late = 0 < rules.start_deadline_ms(record, due_ms) < wall_now_ms
         if not is_too_late and (task not in self._specs or SCHEDULE_TASK in self._paused):
             self.store(log, record, now_ms, delay_ms=BLOCKED_RETRY_MS)
-            log.shard.runtime_schedules.blocked[record.name] = task
+            log.shard.dynamic_schedules.blocked[record.name] = task
             return
         skipped = rules.advance(record, due_ms, self._next_cron_time)
         key = self._codec.run_key(record, due_ms)
