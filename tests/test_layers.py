@@ -30,7 +30,7 @@ core.recovery core.draining
 core.components
 core.message_router
 core.engine
-runtime.program_exit
+runtime.background runtime.program_exit
 cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox
 runtime.payload_registry
 views runtime.callers runtime.journal runtime.alarm runtime.lookups

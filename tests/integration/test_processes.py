@@ -186,8 +186,8 @@ class Harness:
         )
 
     def _take(self) -> None:
-        self.started += self.executor.take_started()
-        for finished in self.executor.take_finished():
+        self.started += self.executor.reports.take_started()
+        for finished in self.executor.reports.take_finished():
             assert finished.job not in self.finished_jobs, "reported twice"
             self.finished_jobs[finished.job] = finished
 
@@ -219,7 +219,6 @@ class Harness:
         return decode(finished.outcome.result)
 
     async def __aenter__(self) -> Self:
-        self.executor.open()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -524,7 +523,6 @@ async def main(module, function, *files):
     source = TaskSource(None, module, function, "task")
     handlers = {"task": Handler("task", "process", print, None, 0, Backoff(), source)}
     executor = Executor({"": 2}, handlers, lambda: None, node=None, rng=random.Random(), logger=logging.getLogger())
-    executor.open()
     runs = [encode({"file": file}, "params") for file in files]
     executor.submit([Run(JobId(n), Header("task"), params, 1, 1, 0, 0) for n, params in enumerate(runs)])
     await asyncio.sleep(1000)

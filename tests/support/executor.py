@@ -46,8 +46,8 @@ class Harness:
         )
 
     def _take(self) -> None:
-        self.started += self.executor.take_started()
-        for finished in self.executor.take_finished():
+        self.started += self.executor.reports.take_started()
+        for finished in self.executor.reports.take_finished():
             assert finished.job not in self.finished_jobs, "reported twice"
             if finished.disposition is Disposition.DONE and finished.job not in self.started:
                 self.started.append(finished.job)  # a job that succeeds without suspending has no start report
@@ -57,7 +57,7 @@ class Harness:
 
     def slot_count(self) -> int:
         """Return the executor's capacity without the jobs that it prefetches."""
-        ((_, capacity, ahead),) = self.executor.capacities()
+        ((_, capacity, ahead),) = self.executor.pools.capacities()
         return capacity - ahead
 
     def make_run(self, name: str, *, tries: int = 1, data: bytes | None = None, **params: Any) -> Run:
@@ -81,7 +81,6 @@ class Harness:
         return await self.wait_finished(self.submit(name, tries=tries, data=data, **params))
 
     async def __aenter__(self) -> Self:
-        self.executor.open()
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -41,8 +41,8 @@ class Harness:
         )
 
     def _take(self) -> None:
-        self.started += self.executor.take_started()
-        for finished in self.executor.take_finished():
+        self.started += self.executor.reports.take_started()
+        for finished in self.executor.reports.take_finished():
             assert finished.job not in self.finished_jobs, "reported twice"
             self.finished_jobs[finished.job] = finished
 
@@ -60,7 +60,6 @@ class Harness:
         return await self.wait_finished(self.submit(call, **params))
 
     async def __aenter__(self) -> Self:
-        self.executor.open()
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -13,9 +13,9 @@ from typing import Any
 from ..core.schema.values import Status as RunStatus
 from ..errors import Interrupted, JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
 from ..runtime.execution.context import INTERRUPT_WITH, RUNNING, Context, current
-from ..runtime.execution.executor import CANCEL_RETRY_S
 from ..runtime.execution.groups import find_signal
 from ..runtime.execution.parent import parent_node
+from ..runtime.execution.stopping import CANCEL_RETRY_S
 from ..tasks.functions import is_coroutine_function
 from ..tasks.middleware import record_result
 from ..tasks.options import TaskDefinition

@@ -4,7 +4,7 @@ Calls from this process go to the engine immediately (see `callers.py`). Reports
 collected, and go to the engine in the next *step*. A step is an event loop callback, which `Driver.wake` schedules.
 
 Waiting for a step adds latency, so an idle node avoids the wait in two ways. It processes a call at once if the caller
-is waiting. It also lets an idle worker run the step directly (see `Executor.offer_step`).
+is waiting. It also lets an idle worker run the step directly (see `InlineStep`).
 
 The driver also passes snapshots of the node's state to the heartbeat thread, which publishes them even while the event
 loop is blocked.
@@ -100,6 +100,7 @@ class Driver:
     def __init__(self, setup: DriverSetup, handlers: Mapping[str, Handler], logger: logging.Logger) -> None:
         self.clock = setup.clock or Clock()
         self._setup = setup
+        self._handlers = handlers
         self._log = logger
         self.lookups = HeldLookups()
         self._callers = Callers(self._submit, self.wake, self._abandon, self._not_running_error, self.clock.now_ms)
@@ -125,19 +126,6 @@ class Driver:
         self._unwritten: list[Persist] = []
         self.before_leaving: Callable[[], None] = lambda: None
         """A hook that is called when this node is asked to leave."""
-        self._executor = Executor(
-            setup.pools,
-            handlers,
-            self._on_reports,
-            step_driver=self._step_for_worker,
-            delay_start_report=partial(self._delay_reports, frees_slots=False),
-            node=setup.node,
-            rng=self._rng,
-            logger=logger,
-            result_max_bytes=setup.limits.payload_max_bytes,
-        )
-        self.running_jobs = self._executor.running_jobs
-        """A live view of the ids of the jobs that run on this node."""
 
     # --- start and stop -----------------------------------------------------------------------------------------------
 
@@ -196,15 +184,27 @@ class Driver:
             *(self._engine, self.clock, self.ask, self._apply_and_wake),
         )
         stack.push_async_callback(self._history.close)
-        self._engine.set_duration_source(self._executor.run_times)
+        self._executor = Executor(
+            setup.pools,
+            self._handlers,
+            self._on_reports,
+            step_driver=self._step_for_worker,
+            delay_start_report=partial(self._delay_reports, frees_slots=False),
+            node=setup.node,
+            rng=self._rng,
+            logger=self._log,
+            result_max_bytes=setup.limits.payload_max_bytes,
+        )
+        self.running_jobs = self._executor.active.keys()
+        """A live view of the ids of the jobs that run on this node."""
+        self._engine.set_duration_source(self._executor.runner.run_times)
         self._engine.set_stack_source(self._executor.stack)
-        self._engine.set_unreported_source(self._executor.unreported_jobs)
+        self._engine.set_unreported_source(self._executor.reports.unreported_jobs)
         write = None if self._journal is None else self._journal.preload
         submit = partial(self._submit, is_preloaded=True)
         self._preloader = Preloader(self._engine, self._network, write, submit, self._report, self._on_preloaded)
         stack.push_async_callback(self._preloader.close)
         stack.callback(self._log_dropped_frames)
-        self._executor.open()
         stack.callback(self._callers.fail_pending)
         stack.push_async_callback(self._executor.close)
         heartbeat_config = HeartbeatConfig(
@@ -240,7 +240,7 @@ class Driver:
         if awaits_local_journals:
             self._engine.await_local_journals()
         self._history.start()
-        self._executor.record_attempt = self._history.recorder.record_attempt
+        self._executor.runner.record_attempt = self._history.recorder.record_attempt
         self._start(specs)
 
     def _start(self, specs: list[TaskSpec]) -> None:
@@ -322,7 +322,7 @@ class Driver:
         """
         self.before_leaving()
         self._history.begin_leaving()
-        self._executor.stop_children_within(drain_s)
+        self._executor.runner.processes.stop_within(drain_s)
         if self._journal is not None:
             self._executor.finish_within(drain_s)
         return self._callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
@@ -360,7 +360,7 @@ class Driver:
     @property
     def is_in_job(self) -> bool:
         """Whether the calling code runs inside a job on this node. Such code must not wait for the node to stop."""
-        return self._executor.is_in_job
+        return self._executor.waits.current_run() is not None
 
     @property
     def incarnation(self) -> Incarnation:
@@ -427,7 +427,10 @@ class Driver:
             return
         if effects:
             self._apply_effects(effects)
-        if not (self._executor.owes_step or (was_idle and type(call) is Enqueue and self._executor.offer_step())):
+        if not (
+            self._executor.inline_step.is_owed
+            or (was_idle and type(call) is Enqueue and self._executor.inline_step.offer(self._executor.pools))
+        ):
             self.wake()
 
     def _abandon(self, ref: int) -> None:
@@ -437,11 +440,11 @@ class Driver:
 
     def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return a context manager that frees the current job's worker slot while it awaits another job."""
-        return self._executor.waiting()
+        return self._executor.waits.waiting()
 
     def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that frees the current job's worker slot while its thread waits for another job."""
-        return self._executor.waiting_sync()
+        return self._executor.waits.waiting_sync()
 
     # --- test support -------------------------------------------------------------------------------------------------
 
@@ -492,7 +495,9 @@ class Driver:
         engine, now_ms = self._engine, self.clock.now_ms()
         if not self._running or engine.has_more or not engine.may_delay_reports(now_ms, frees_slots=frees_slots):
             return False
-        if frees_slots and self._executor.has_queued:  # That job could block the event loop, and with it the reports.
+        if (
+            frees_slots and self._executor.pools.has_queued
+        ):  # That job could block the event loop, and with it the reports.
             return False
         self._has_delayed_reports = True
         self._alarm.check_soon(now_ms)
@@ -510,7 +515,7 @@ class Driver:
         self._step_handle = None
         self._heartbeat_thread.mark()
         engine, now_ms = self._engine, self.clock.now_ms()
-        has_reports = bool(self._executor.started or self._executor.finished)
+        has_reports = bool(self._executor.reports.started or self._executor.reports.finished)
         effects = self._collect_reports(now_ms)
         self._is_idle = True
         starts_job = engine.has_more and self._apply_effects(effects + engine.process_pending(now_ms))
@@ -524,21 +529,22 @@ class Driver:
         engine, executor = self._engine, self._executor
         self._has_delayed_reports = False
         effects: list[Effect] = []
-        if executor.started:
+        if executor.reports.started:
             self.update_listening()
-            effects += engine.handle_started(executor.take_started(), now_ms, more=True)
-        if executor.has_progress:
-            effects += engine.handle_progress(executor.take_progress(), now_ms, more=True)
-        if executor.finished:
-            reports = self._preloader.filter_reports(executor.take_finished())
+            effects += engine.handle_started(executor.reports.take_started(), now_ms, more=True)
+        if executor.reports.has_progress:
+            effects += engine.handle_progress(executor.reports.take_progress(), now_ms, more=True)
+        if executor.reports.finished:
+            reports = self._preloader.filter_reports(executor.reports.take_finished())
             effects += engine.handle_finished(reports, now_ms, more=True)
-        capacities = executor.capacities()
+        capacities = executor.pools.capacities(executor.reports.oldest_at)
+        executor.reports.oldest_at = 0.0
         if capacities != self._capacities:
             self._capacities = capacities
             for pool, capacity, ahead in capacities:
-                effects += engine.set_capacity(capacity, now_ms, ahead, executor.waiting_count, pool, more=True)
-        if executor.delayed_pools:
-            effects += engine.handle_returned(executor.take_delayed(engine.can_return), now_ms, more=True)
+                effects += engine.set_capacity(capacity, now_ms, ahead, executor.pools.waiting_count, pool, more=True)
+        if executor.pools.congested:
+            effects += engine.handle_returned(executor.pools.take_surplus(engine.can_return), now_ms, more=True)
         return effects
 
     def _check_deadline(self) -> None:
@@ -722,7 +728,7 @@ class Driver:
                         continue
                     self._callers.on_reply(effect)
                     if type(effect.answer) is LeaveResult:
-                        self._executor.clear_queue()  # now, because the caller of `leave` resumes only later
+                        self._executor.pools.clear()  # now, because the caller of `leave` resumes only later
                 case Start():
                     if self._has_delayed_reports:  # Send them first, because a job may block the event loop.
                         self.wake()

@@ -66,21 +66,12 @@ class CoroutineRunner:
         """
         coroutine, value = context.run(_start_awaitable, awaitable)
         if coroutine is not None:
-            value = await self._drive(Suspended(coroutine, context, value), run)
+            return await self.resume(Suspended(coroutine, context, value), run)
         return result_from_value(value, self._result_max_bytes)
 
-    async def resume(self, suspended: Suspended, run: Run) -> CallResult:
-        """Run a suspended coroutine to completion. Cancelling this call cancels the job."""
-        value = await self._drive(suspended, run)
-        return SUCCEEDED if value is None else result_from_value(value, self._result_max_bytes)
-
     @types.coroutine
-    def _drive(self, suspended: Suspended, run: Run) -> Generator[Any, Any, Any]:
-        """Run a suspended coroutine to its end.
-
-        Each time the coroutine resumes, this method enters the coroutine's `contextvars` context and sets
-        `current_run`.
-        """
+    def resume(self, suspended: Suspended, run: Run) -> Generator[Any, Any, CallResult]:
+        """Run a suspended coroutine to completion, in its own context. Cancelling this call cancels the job."""
         coroutine, context, yielded = suspended.coroutine, suspended.context, suspended.yielded
         # Pass whatever the coroutine yields to the enclosing asyncio task. Setting `current_run` around each step shows
         # which job occupies the event loop.
@@ -98,11 +89,13 @@ class CoroutineRunner:
             try:
                 yielded = context.run(step, argument)
             except StopIteration as stop:
-                return stop.value
+                value = stop.value
+                break
             except GeneratorExit as error:
                 raise RuntimeError("the task raised GeneratorExit") from error
             finally:
                 self.current_run = argument = None
+        return result_from_value(value, self._result_max_bytes)
 
 
 def _first_step(

@@ -9,8 +9,9 @@ from collections.abc import AsyncGenerator, Generator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 
 from ...core.schema.ids import JobId
+from ..background import BackgroundTasks
 from .context import RUNNING
-from .slots import SlotHolder
+from .slots import ActiveRun
 
 
 class JobWaits:
@@ -18,29 +19,16 @@ class JobWaits:
 
     Args:
         active: A live view of the executor's running jobs.
-
-    Attributes:
-        is_closing: Whether the executor is closing. Jobs then resume without a slot.
     """
 
-    def __init__(self, active: Mapping[JobId, SlotHolder]) -> None:
-        self.is_closing = self._closed = False
+    def __init__(self, active: Mapping[JobId, ActiveRun]) -> None:
+        self._closed = False
         self._active = active
         # Threads whose jobs are waiting to get a slot back.
         self._resuming_threads: set[concurrent.futures.Future[None]] = set()
-        self._resume_tasks: set[asyncio.Task[None]] = set()  # the tasks that acquire those slots
-
-    def open(self) -> None:
-        """Start serving the jobs on the running event loop."""
+        self.resumptions = BackgroundTasks("zhero-return")  # the tasks that acquire those slots
         self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
-
-    async def cancel_resumptions(self) -> None:
-        """Stop acquiring slots for the threads whose wait has ended."""
-        for task in self._resume_tasks:
-            task.cancel()
-        if self._resume_tasks:
-            await asyncio.wait(self._resume_tasks)
 
     def close(self) -> None:
         """Let every thread continue that waits for a slot, now or later."""
@@ -57,7 +45,7 @@ class JobWaits:
         return nullcontext() if active is None else self._without_slot(active)
 
     @asynccontextmanager
-    async def _without_slot(self, active: SlotHolder) -> AsyncGenerator[None]:
+    async def _without_slot(self, active: ActiveRun) -> AsyncGenerator[None]:
         active.slots.begin_wait(active)
         try:
             yield
@@ -87,7 +75,7 @@ class JobWaits:
         finally:
             self._wait_for_slot(active)
 
-    def _wait_for_slot(self, active: SlotHolder) -> None:
+    def _wait_for_slot(self, active: ActiveRun) -> None:
         """Block the calling thread until the thread's job has a worker slot again.
 
         Return without a slot if the job has been asked to stop or the executor is closing.
@@ -103,19 +91,17 @@ class JobWaits:
         finally:
             self._resuming_threads.discard(resumed)
 
-    def _reacquire_slot(self, active: SlotHolder, resumed: concurrent.futures.Future[None]) -> None:
-        if self.is_closing:
+    def _reacquire_slot(self, active: ActiveRun, resumed: concurrent.futures.Future[None]) -> None:
+        if active.slots.is_closed:
             _unblock_thread(resumed)
             return
-        task = self._loop.create_task(active.slots.end_wait(active), name="zhero-return")
-        self._resume_tasks.add(task)
-        task.add_done_callback(self._resume_tasks.discard)
+        task = self.resumptions.start(active.slots.end_wait(active))
         task.add_done_callback(lambda _: _unblock_thread(resumed))
 
-    def current_run(self) -> SlotHolder | None:
+    def current_run(self) -> ActiveRun | None:
         """Return the state of the job that the calling code belongs to, or None if it is not running here."""
         running = RUNNING.get(None)
-        return running if isinstance(running, SlotHolder) and self._active.get(running.run.job) is running else None
+        return running if isinstance(running, ActiveRun) and self._active.get(running.run.job) is running else None
 
 
 def _unblock_thread(resumed: concurrent.futures.Future[None]) -> None:

@@ -10,8 +10,7 @@ from __future__ import annotations
 import logging
 from typing import Literal
 
-from .handlers import Handler
-from .slots import SlotHolder
+from .slots import ActiveRun, describe_job
 
 ABANDONED_MAX_COUNT = 32
 """The maximum number of abandoned threads on one node. Each further thread that times out keeps its worker slot."""
@@ -22,16 +21,17 @@ class OverdueThreads:
 
     def __init__(self, logger: logging.Logger) -> None:
         self._log = logger
-        self._abandoned: list[SlotHolder] = []
+        self._abandoned: list[ActiveRun] = []
         self._is_full = False
 
-    def handle(self, holder: SlotHolder, handler: Handler, description: str) -> Literal["report", "wait", "ask again"]:
+    def handle(self, active: ActiveRun) -> Literal["report", "wait", "ask again"]:
         """Abandon the thread of a job that has timed out, if the bound allows it.
 
         Returns:
             "report" if the caller must report the timeout now, "wait" if the caller must wait for the thread, and
             "ask again" if the thread keeps its worker slot because there are too many abandoned threads.
         """
+        description = describe_job(active.run)
         self._abandoned = [item for item in self._abandoned if item.code is not None]
         was_full, self._is_full = self._is_full, len(self._abandoned) >= ABANDONED_MAX_COUNT
         if self._is_full:
@@ -43,13 +43,13 @@ class OverdueThreads:
                     description,
                 )
             return "ask again"
-        self._abandoned.append(holder)
-        if not handler.blocks_other_runs(holder.run):
+        self._abandoned.append(active)
+        if not active.handler.blocks_other_runs(active.run):
             self._log.warning("%s timed out, but its thread keeps running", description)
             return "report"
         self._log.warning(
             "%s timed out, but its thread keeps running. The job counts as running until the thread returns",
             description,
         )
-        holder.slots.begin_wait(holder)
+        active.slots.begin_wait(active)
         return "wait"

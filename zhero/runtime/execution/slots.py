@@ -12,17 +12,29 @@ Invariant: at most `count` jobs run at once. Jobs that wait for other jobs or ha
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
+from ...core.schema.ids import JobId, display_id
 from ...core.schema.values import Run
+from ...views.log import printable
 from .context import RunningJob
+from .handlers import Handler
 from .prefetch import Prefetch
 
+QUEUE_CHECK_S = 0.1
+"""Interval at which the executor looks for prefetched jobs that have waited since the previous check.
 
-class SlotHolder(RunningJob):
-    """A running job that also records whether it currently occupies a worker slot.
+Such jobs go back to their primaries, because the jobs before them take longer than expected.
+"""
+OVERRUN_S = 0.01
+"""A running job overruns if it takes this much longer than twice the mean run time."""
+
+
+class ActiveRun(RunningJob):
+    """The state of one execution of a job, from its start until it is reported as finished.
 
     Attributes:
         slots: The slot pool in which the job runs.
@@ -30,15 +42,56 @@ class SlotHolder(RunningJob):
         wait_count: The number of the job's asyncio tasks or threads that are waiting for other jobs.
         is_finished: Whether the job has finished running.
         code: The job's coroutine, or the id of its thread while the function runs. None if the job has neither.
+        start_by: The `time.monotonic` time at which the job expires unless it has started, or None.
+        is_start_reported: Whether the job has been added to `Reports.started`.
+        taken_at: When the job got its slot. A job in a child process starts later.
+        deadline: The `time.monotonic` time at which the job times out or is cancelled again, or None.
     """
 
-    __slots__ = ("code", "has_slot", "is_finished", "slots", "wait_count")
+    __slots__ = (
+        "code",
+        "deadline",
+        "handler",
+        "has_slot",
+        "is_finished",
+        "is_start_reported",
+        "slots",
+        "start_by",
+        "started_at",
+        "taken_at",
+        "wait_count",
+        "worker",
+    )
 
-    slots: Slots
-    has_slot: bool
-    wait_count: int
-    is_finished: bool
-    code: Any
+    def __init__(
+        self, run: Run, node: Any, handler: Handler, worker: asyncio.Task[None], slots: Slots, start_by: float | None
+    ) -> None:
+        # Calling super().__init__ would add a tenth to the cost of a job that does nothing.
+        self.run = run
+        self.node = node
+        self.zone = handler.zone
+        self.sensitive = handler.sensitive_in(run) if run.header.sensitive else handler.sensitive
+        self.reported = self.interrupted = False
+        self.stop = self.notes = None
+        self.slots = slots
+        self.has_slot = True
+        self.wait_count = 0
+        self.is_finished = False
+        self.handler = handler
+        self.worker = worker
+        self.start_by = start_by
+        self.started_at = self.taken_at = time.monotonic()
+        self.is_start_reported = False
+        self.deadline: float | None = None
+        self.code: Any = None
+
+    @property
+    def is_last_attempt(self) -> bool:
+        return not self.handler.has_retries_left(self.run)
+
+
+def describe_job(run: Run) -> str:
+    return printable(f"job {display_id(run.job, run.header.key)} ({run.header.task})")
 
 
 class Slots:
@@ -51,6 +104,8 @@ class Slots:
 
     Attributes:
         queue: The jobs that are waiting to start.
+        start_by: The `time.monotonic` deadlines of the queued jobs that expire.
+        has_stepping_worker: Whether a worker is inside an `InlineStep`, and will take the first job that arrives.
         active_count: The number of the pool's jobs that have left `queue` and have not finished.
         off_loop_count: The number of the pool's jobs that are running in threads and child processes.
     """
@@ -64,22 +119,24 @@ class Slots:
     ) -> None:
         self.count = self.free = count
         self.queue: deque[Run] = deque()
+        self.start_by: dict[JobId, float] = {}
+        self.has_stepping_worker = False
         self.prefetch = Prefetch(count)
         self.active_count = 0
         self.off_loop_count = 0
         self.waiting_count = 0  # runs without a slot
         self.parked: list[asyncio.Future[None]] = []
         self.resuming: deque[asyncio.Future[None]] = deque()
-        self._loop = loop
+        self.loop = loop
         self._start_worker = start_worker
         self._on_waiting_changed = on_waiting_changed
-        self._closed = False
+        self.is_closed = False
 
     def close(self) -> None:
         """Drop the queued jobs, which have not started yet."""
         # A running job that released its slot to wait for another job can still continue. It gets a slot when a worker
         # exits.
-        self._closed = True
+        self.is_closed = True
         self.queue.clear()
 
     def activate_worker(self) -> None:
@@ -108,7 +165,7 @@ class Slots:
 
         The worker must not hold a slot when it calls this method.
         """
-        waiter = self._loop.create_future()
+        waiter = self.loop.create_future()
         self.parked.append(waiter)
         try:
             await waiter
@@ -119,47 +176,40 @@ class Slots:
                 self.parked.remove(waiter)
             raise
 
-    def finish_run(self, holder: SlotHolder) -> bool:
-        """Mark a running job as finished. Return whether the job's worker still holds a slot."""
-        holder.is_finished = True
-        if not holder.has_slot:
-            self.waiting_count -= 1
-        return holder.has_slot
-
-    def begin_wait(self, holder: SlotHolder) -> None:
+    def begin_wait(self, active: ActiveRun) -> None:
         """Record that a running job has started to wait for another job, and release the waiting job's worker slot."""
-        holder.wait_count += 1
-        if holder.has_slot and not holder.is_finished:
-            holder.has_slot = False
+        active.wait_count += 1
+        if active.has_slot and not active.is_finished:
+            active.has_slot = False
             self.waiting_count += 1
             self.release()
             self._on_waiting_changed()
 
-    async def end_wait(self, holder: SlotHolder) -> None:
+    async def end_wait(self, active: ActiveRun) -> None:
         """Record that a job has finished waiting for another job, and acquire a worker slot so that it can continue.
 
         No slot is acquired if the job still waits for other jobs, or if it has been asked to stop.
         """
-        holder.wait_count -= 1
-        if not self._needs_slot(holder):
+        active.wait_count -= 1
+        if not self._needs_slot(active):
             return
         cancellation = None
         if self.free:
             self.free -= 1
         else:
-            waiter = self._loop.create_future()
+            waiter = self.loop.create_future()
             self.resuming.append(waiter)
             while not waiter.done():
                 try:
                     await asyncio.shield(waiter)
                 except asyncio.CancelledError as error:
-                    if holder.stop is not None or self._closed:
+                    if active.stop is not None or self.is_closed:
                         if not waiter.cancel():
                             self.release()
                         raise
                     cancellation = error  # for example a timeout inside the job, which continues and so needs a slot
-        if self._needs_slot(holder):
-            holder.has_slot = True
+        if self._needs_slot(active):
+            active.has_slot = True
             self.waiting_count -= 1
             self._on_waiting_changed()
         else:
@@ -167,10 +217,151 @@ class Slots:
         if cancellation is not None:
             raise cancellation
 
-    def _needs_slot(self, holder: SlotHolder) -> bool:
+    def _needs_slot(self, active: ActiveRun) -> bool:
         # A run that was asked to stop unwinds without a slot, so that it need not wait for other jobs to finish.
-        can_proceed = holder.has_slot or holder.wait_count or holder.is_finished or holder.stop is not None
-        return not can_proceed and not self._closed
+        can_proceed = active.has_slot or active.wait_count or active.is_finished or active.stop is not None
+        return not can_proceed and not self.is_closed
+
+
+class SlotPools:
+    """All slot pools of an executor, with the jobs that wait in them and the capacity that they offer.
+
+    Args:
+        active: A live view of the running jobs, oldest first.
+        wake: Notifies the driver that a capacity has changed.
+
+    Attributes:
+        congested: The pools in which a job has been waiting for a slot since the previous check.
+    """
+
+    def __init__(
+        self,
+        sizes: Mapping[str, int],
+        active: Mapping[JobId, ActiveRun],
+        start_worker: Callable[[Slots], None],
+        wake: Callable[[], None],
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self.by_name = {name: Slots(self._loop, count, start_worker, wake) for name, count in sizes.items()}
+        self.congested: list[Slots] = []
+        self._active = active
+        self._wake = wake
+        self._queue_timer: asyncio.Handle | None = None
+        self._last_queued: dict[Slots, Run] = {}  # the end of each pool's queue at the last check
+
+    def close(self) -> None:
+        if self._queue_timer is not None:
+            self._queue_timer.cancel()
+        for slots in self.by_name.values():
+            slots.close()
+
+    def add(self, runs: list[Run]) -> bool:
+        """Queue jobs, which start in order as worker slots become free. Return whether one of the jobs starts now."""
+        starts_job = False
+        for run in runs:
+            slots = self.by_name[run.pool]
+            slots.queue.append(run)
+            prefetch = slots.prefetch
+            prefetch.submitted_count += 1
+            if prefetch.submitted_count > prefetch.probe_count:
+                prefetch.end_probe(time.monotonic())
+            if run.expires_in_ms is not None:
+                slots.start_by[run.job] = time.monotonic() + run.expires_in_ms / 1000
+            if slots.has_stepping_worker:
+                starts_job, slots.has_stepping_worker = True, False
+            elif slots.free:
+                starts_job = True
+                slots.activate_worker()
+            elif self._queue_timer is None:
+                self._queue_timer = self._loop.call_soon(self._check_queues)
+        return starts_job
+
+    def clear(self) -> None:
+        """Drop the jobs that are waiting for a worker slot.
+
+        Call this after the node has left the cluster. Other nodes will run these jobs.
+        """
+        for slots in self.by_name.values():
+            slots.queue.clear()
+            slots.start_by.clear()
+
+    def take(self, job: JobId) -> Run | None:
+        """Remove and return the run of `job` that is waiting for a worker slot, or None if there is none."""
+        for slots in self.by_name.values():
+            for index, run in enumerate(slots.queue):
+                if run.job == job:
+                    del slots.queue[index]
+                    slots.start_by.pop(job, None)
+                    return run
+        return None
+
+    def _check_queues(self) -> None:
+        previous = self._last_queued
+        self._last_queued = {slots: slots.queue[-1] for slots in self.by_name.values() if slots.queue}
+        self._queue_timer = self._loop.call_later(QUEUE_CHECK_S, self._check_queues) if self._last_queued else None
+        self.congested = [slots for slots, last in previous.items() if any(run is last for run in slots.queue)]
+        if self.congested:
+            self._wake()
+
+    def take_surplus(self, can_return: Callable[[JobId], bool]) -> list[JobId]:
+        """Remove and return the queued jobs that the congested pools no longer want, if `can_return` accepts them.
+
+        Call `capacities` first. These jobs are not reported as finished.
+        """
+        jobs: list[JobId] = []
+        for slots in self.congested:
+            runs, wanted_count = list(slots.queue), slots.free + slots.prefetch.count
+            slots.queue.clear()
+            for position, run in enumerate(runs):
+                if position >= wanted_count and can_return(run.job):
+                    jobs.append(run.job)
+                    slots.start_by.pop(run.job, None)
+                else:
+                    slots.queue.append(run)
+        self.congested = []
+        return jobs
+
+    def capacities(self, freed_at: float = 0.0) -> list[tuple[str, int, int]]:
+        """Return each pool's name, how many unfinished jobs it accepts now, and how many of these are prefetched.
+
+        `freed_at` is the time of the first report since the last call, or 0 for the current time.
+        """
+        capacities: list[tuple[str, int, int]] = []
+        for name, slots in self.by_name.items():
+            prefetch = slots.prefetch
+            if prefetch.ended_count < prefetch.submitted_count:  # otherwise the pool has been idle since the last call
+                now = time.monotonic()
+                prefetch.update(
+                    slots.active_count + len(slots.queue),
+                    freed_at or now,
+                    now,
+                    is_stalled=slots.active_count > slots.count // 4 and self._is_stalled(slots, now),
+                    is_on_loop=not slots.off_loop_count,
+                )
+            ahead = prefetch.count
+            capacities.append((name, slots.count + slots.waiting_count + ahead, ahead))
+        return capacities
+
+    def _is_stalled(self, slots: Slots, now: float) -> bool:
+        """Return whether more than a quarter of a pool's slots have a job that overruns."""
+        started_by, count = now - 2 * slots.prefetch.mean_s - OVERRUN_S, 0
+        for active in self._active.values():  # oldest first
+            if active.taken_at > started_by:
+                break
+            count += active.slots is slots and active.has_slot
+            if count > slots.count // 4:
+                return True
+        return False
+
+    @property
+    def waiting_count(self) -> int:
+        """The number of running jobs that are waiting for another job's result."""
+        return sum([slots.waiting_count for slots in self.by_name.values()])
+
+    @property
+    def has_queued(self) -> bool:
+        """Whether a job is waiting for a worker slot."""
+        return any(slots.queue for slots in self.by_name.values())
 
 
 def _grant(waiter: asyncio.Future[None]) -> bool:

@@ -22,7 +22,7 @@ from zhero.codec.values import decode
 from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.values import SUCCEEDED, Disposition, RunReport, Status
 from zhero.errors import Discard, NotRunning, Retry, Snooze
-from zhero.runtime.execution import executor as executor_module
+from zhero.runtime.execution import stopping
 from zhero.runtime.execution.backoff import Backoff
 from zhero.runtime.execution.context import current, current_or_none
 from zhero.runtime.execution.executor import Executor
@@ -239,12 +239,11 @@ def test_keyboard_interrupt_fails_the_job_and_is_raised_again() -> None:
 
     async def scenario() -> None:
         harness = Harness(task("it", raising(KeyboardInterrupt())))
-        harness.executor.open()
         harness.submit("it")
         try:
             await asyncio.sleep(TIMEOUT_S)
         finally:
-            finished.extend(harness.executor.take_finished() or harness.finished_jobs.values())
+            finished.extend(harness.executor.reports.take_finished() or harness.finished_jobs.values())
             await harness.executor.close()
 
     with pytest.raises(KeyboardInterrupt):
@@ -300,7 +299,7 @@ def test_jobs_start_in_submission_order() -> None:
 def test_executor_without_workers_has_no_capacity() -> None:
     async def scenario() -> None:
         async with Harness(task("it", nothing), workers=0) as harness:
-            assert harness.executor.capacities()[0][1] == 0
+            assert harness.executor.pools.capacities()[0][1] == 0
 
     asyncio.run(scenario())
 
@@ -316,13 +315,12 @@ def test_executor_notifies_the_node_once_per_batch_of_finished_jobs() -> None:
             rng=random.Random(),
             logger=logging.getLogger("zhero.test"),
         )
-        executor.open()
         harness = Harness()
         for round_ in (1, 2):
             executor.submit([harness.make_run("it") for _ in range(5)])
-            await until(lambda: len(executor.finished) == 5)
+            await until(lambda: len(executor.reports.finished) == 5)
             assert len(woken) == round_
-            assert (len(executor.take_started()), len(executor.take_finished())) == (0, 5)
+            assert (len(executor.reports.take_started()), len(executor.reports.take_finished())) == (0, 5)
         await executor.close()
 
     asyncio.run(scenario())
@@ -344,23 +342,22 @@ def test_job_start_is_reported_unless_the_job_has_already_succeeded() -> None:
         executor = Executor(
             {"": 3}, tasks, lambda: None, node=None, rng=random.Random(), logger=logging.getLogger("zhero.test")
         )
-        executor.open()
         harness = Harness()
         runs = [harness.make_run(name) for name in tasks]
         executor.submit(runs)
-        await until(lambda: len(executor.finished) == 3 and runs[3].job in executor.running_jobs)
-        assert executor.unreported_jobs() == {run.job for run in runs}
-        assert executor.take_started() == [runs[1].job, runs[3].job]
-        executor.take_finished()
-        assert not executor.unreported_jobs()
+        await until(lambda: len(executor.reports.finished) == 3 and runs[3].job in executor.active)
+        assert executor.reports.unreported_jobs() == {run.job for run in runs}
+        assert executor.reports.take_started() == [runs[1].job, runs[3].job]
+        executor.reports.take_finished()
+        assert not executor.reports.unreported_jobs()
         await executor.close()
 
     asyncio.run(scenario())
 
 
 def test_pool_with_prefetched_jobs_collects_its_reports(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zhero.runtime.execution.executor.REPORT_DELAY_S", 1000.0)
-    monkeypatch.setattr("zhero.runtime.execution.executor.QUEUE_CHECK_S", 1000.0)
+    monkeypatch.setattr("zhero.runtime.execution.reports.REPORT_DELAY_S", 1000.0)
+    monkeypatch.setattr("zhero.runtime.execution.slots.QUEUE_CHECK_S", 1000.0)
     monkeypatch.setattr("zhero.runtime.execution.prefetch.ROUND_TRIPS", 10**6)
     ran: list[int] = []
 
@@ -369,7 +366,7 @@ def test_pool_with_prefetched_jobs_collects_its_reports(monkeypatch: pytest.Monk
         async with Harness(in_thread, workers=1) as harness:
             for _ in range(20):
                 await harness.wait_finished(harness.submit("it"))
-            ((_, _, ahead),) = harness.executor.capacities()
+            ((_, _, ahead),) = harness.executor.pools.capacities()
             runs = [harness.make_run("it") for _ in range(ahead)]
             harness.executor.submit(runs)
             await harness.wait_finished(runs[0].job)
@@ -383,13 +380,13 @@ def test_executor_stops_prefetching_when_a_job_runs_for_a_long_time() -> None:
     async def scenario() -> None:
         blocking = BlockingTask()
         async with Harness(task("it", nothing), task("stay", blocking.block), workers=2) as harness:
-            assert harness.executor.capacities()[0][1] == 2
+            assert harness.executor.pools.capacities()[0][1] == 2
             runs = [harness.make_run("it") for _ in range(200)]
             harness.executor.submit(runs)
             await harness.wait_finished(runs[-1].job)
-            assert harness.executor.capacities()[0][1] > 10
+            assert harness.executor.pools.capacities()[0][1] > 10
             job = harness.submit("stay")
-            await until(lambda: harness.executor.capacities()[0][1] == 2)
+            await until(lambda: harness.executor.pools.capacities()[0][1] == 2)
             blocking.gate.set()
             await harness.wait_finished(job)
 
@@ -538,7 +535,7 @@ def test_short_timeout_fires_while_a_longer_one_is_pending() -> None:
 
 
 def test_job_that_swallows_cancellation_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(executor_module, "CANCEL_RETRY_S", 0.01)
+    monkeypatch.setattr(stopping, "CANCEL_RETRY_S", 0.01)
 
     async def scenario() -> None:
         async def stubborn(params: dict[str, Any]) -> str:
@@ -692,13 +689,13 @@ def test_job_can_wait_for_another_job_even_with_only_one_slot() -> None:
     async def scenario() -> None:
         async def parent(params: dict[str, Any]) -> Any:
             child = harness.submit("echo", x=1)
-            async with harness.executor.waiting():
-                assert harness.executor.capacities()[0][1] == 2
+            async with harness.executor.waits.waiting():
+                assert harness.executor.pools.capacities()[0][1] == 2
                 return decode((await harness.wait_finished(child)).outcome.result)
 
         async with Harness(task("parent", parent), task("echo", echo), workers=1) as harness:
             assert decode((await harness.run("parent")).outcome.result) == {"x": 1}
-            assert harness.executor.capacities()[0][1] == 1
+            assert harness.executor.pools.capacities()[0][1] == 1
 
     asyncio.run(scenario())
 
@@ -706,7 +703,7 @@ def test_job_can_wait_for_another_job_even_with_only_one_slot() -> None:
 def test_job_can_wait_for_several_jobs_at_once() -> None:
     async def scenario() -> None:
         async def result_of(job: JobId) -> Any:
-            async with harness.executor.waiting():
+            async with harness.executor.waits.waiting():
                 return decode((await harness.wait_finished(job)).outcome.result)
 
         async def parent(params: dict[str, Any]) -> Any:
@@ -729,7 +726,7 @@ def test_job_that_has_finished_waiting_continues_before_new_jobs_start() -> None
         trace: list[str] = []
 
         async def parent(params: dict[str, Any]) -> None:
-            async with harness.executor.waiting():
+            async with harness.executor.waits.waiting():
                 await wait_over.wait()
                 trace.append("wants to come back")
             trace.append("is back")
@@ -767,7 +764,7 @@ def test_concurrency_limit_holds_while_jobs_wait_and_resume() -> None:
         async def call(params: dict[str, Any]) -> None:
             await work()
             for _ in range(params["waits"]):
-                async with harness.executor.waiting():
+                async with harness.executor.waits.waiting():
                     await asyncio.sleep(rng.random() / 1000)
                 await work()
 
@@ -792,7 +789,7 @@ def test_job_whose_wait_times_out_continues_only_when_a_worker_is_free(phase: st
 
         async def parent(params: dict[str, Any]) -> str:
             try:
-                async with limit, harness.executor.waiting():
+                async with limit, harness.executor.waits.waiting():
                     await wait_over.wait()
             except TimeoutError:
                 gave_up.set()
@@ -822,7 +819,7 @@ def test_suspended_job_can_be_stopped_while_all_workers_are_busy(stop_method: st
         wait_over = asyncio.Event()
 
         async def parent(params: dict[str, Any]) -> None:
-            async with harness.executor.waiting():
+            async with harness.executor.waits.waiting():
                 await wait_over.wait()
 
         limit_ms = 50 if stop_method == "timeout" else None
@@ -838,7 +835,7 @@ def test_suspended_job_can_be_stopped_while_all_workers_are_busy(stop_method: st
                 harness.executor.cancel(job)
             finished = await harness.wait_finished(job)
             assert finished.outcome.status is (Status.CANCELLED if stop_method == "cancel" else Status.TIMED_OUT)
-            assert (blocking.running_count, harness.executor.capacities()[0][1]) == (1, 1)
+            assert (blocking.running_count, harness.executor.pools.capacities()[0][1]) == (1, 1)
             blocking.gate.set()
             await until(lambda: len(harness.finished_jobs) == 2)
 
@@ -852,7 +849,7 @@ def test_subtask_that_outlives_its_job_takes_no_slot() -> None:
         blocking = BlockingTask()
 
         async def part() -> None:
-            async with harness.executor.waiting():
+            async with harness.executor.waits.waiting():
                 await gate.wait()
 
         async def call(params: dict[str, Any]) -> None:
@@ -868,15 +865,15 @@ def test_subtask_that_outlives_its_job_takes_no_slot() -> None:
             blocking.gate.set()
             for job in jobs:
                 assert (await harness.wait_finished(job)).disposition is Disposition.DONE
-            assert (blocking.peak, harness.executor.capacities()[0][1]) == (1, 1)
+            assert (blocking.peak, harness.executor.pools.capacities()[0][1]) == (1, 1)
 
     asyncio.run(scenario())
 
 
 def test_executor_capacity_is_unchanged_when_code_outside_a_job_waits() -> None:
     async def scenario() -> None:
-        async with Harness() as harness, harness.executor.waiting():
-            assert harness.executor.capacities()[0][1] == 2
+        async with Harness() as harness, harness.executor.waits.waiting():
+            assert harness.executor.pools.capacities()[0][1] == 2
 
     asyncio.run(scenario())
 
@@ -898,7 +895,7 @@ def test_clearing_the_queue_drops_queued_jobs_but_not_running_jobs() -> None:
             first = harness.submit("it", who="first")
             harness.submit("it", who="second")
             await until(lambda: bool(started))
-            harness.executor.clear_queue()
+            harness.executor.pools.clear()
             has_left.set()
             await harness.wait_finished(first)
             await run_ready_callbacks()
@@ -924,7 +921,7 @@ def test_closing_the_executor_cancels_running_jobs_and_starts_no_others() -> Non
             await until(lambda: len(harness.started) == 2)
         assert (cleaned, len(harness.started)) == (["up", "up"], 2)
         assert not harness.finished_jobs
-        assert not harness.executor.take_finished()
+        assert not harness.executor.reports.take_finished()
 
     asyncio.run(scenario())
 
@@ -933,7 +930,7 @@ def test_closing_the_executor_cancels_running_jobs_and_starts_no_others() -> Non
 def test_closing_the_executor_abandons_a_job_that_ignores_cancellation(
     ignores: type[BaseException], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(executor_module, "CANCEL_RETRY_S", 0.01)
+    monkeypatch.setattr(stopping, "CANCEL_RETRY_S", 0.01)
 
     async def scenario() -> None:
         async def stubborn(params: dict[str, Any]) -> None:
@@ -954,7 +951,6 @@ def test_closing_the_executor_abandons_a_job_that_ignores_cancellation(
 def test_unclosed_executor_does_not_block_loop_shutdown() -> None:
     async def scenario() -> None:
         harness = Harness(task("it", sleep_long), workers=2)
-        harness.executor.open()
         job = harness.submit("it")
         await until(lambda: job in harness.started)
 

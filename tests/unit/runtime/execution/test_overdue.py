@@ -37,11 +37,11 @@ def test_timeout_is_reported_only_when_the_thread_has_returned(
             job = harness.submit(hang)
             await harness.run(quick)  # The only slot becomes free at the timeout.
             assert job not in harness.finished_jobs
-            assert harness.executor.capacities()[0][1] == 2
+            assert harness.executor.pools.capacities()[0][1] == 2
             gate.set()
             report = await harness.wait_finished(job)
             assert (report.disposition, report.outcome.status) == (disposition, Status.TIMED_OUT)
-            assert harness.executor.capacities()[0][1] == 1
+            assert harness.executor.pools.capacities()[0][1] == 1
 
     asyncio.run(scenario())
 

@@ -251,7 +251,7 @@ def test_thread_job_can_wait_for_another_job_with_only_one_slot() -> None:
 
     def parent(params: dict[str, Any]) -> int:
         children.put_nowait(None)
-        with executor.waiting_sync():
+        with executor.waits.waiting_sync():
             assert answered.wait(TIMEOUT_S)
         return 2
 
@@ -269,8 +269,8 @@ def test_thread_job_can_wait_for_another_job_with_only_one_slot() -> None:
             answered.set()
             assert decode((await harness.wait_finished(job)).outcome.result) == 2
             assert (await harness.run(child)).disposition is Disposition.DONE
-            assert executor.capacities()[0][1] == 1
-            with pytest.raises(RuntimeError, match="block the event loop"), executor.waiting_sync():
+            assert executor.pools.capacities()[0][1] == 1
+            with pytest.raises(RuntimeError, match="block the event loop"), executor.waits.waiting_sync():
                 pass
 
     children: asyncio.Queue[None]
@@ -302,7 +302,7 @@ def test_closing_the_executor_unblocks_a_thread_that_waits_for_a_slot() -> None:
     gate, waiting = threading.Event(), threading.Event()
 
     def parent(params: dict[str, Any]) -> None:
-        with executor.waiting_sync():
+        with executor.waits.waiting_sync():
             waiting.set()
             gate.wait(TIMEOUT_S)
 
@@ -333,7 +333,7 @@ def test_waiting_thread_does_not_hang_after_the_executor_is_closed() -> None:
     gate, waiting, finished = threading.Event(), threading.Event(), threading.Event()
 
     def parent(params: dict[str, Any]) -> None:
-        with executor.waiting_sync():
+        with executor.waits.waiting_sync():
             waiting.set()
             gate.wait(TIMEOUT_S)
         finished.set()

@@ -13,7 +13,7 @@ from tests.support.executor import Harness, nothing, task
 from tests.support.waiting import until
 from zhero.core.schema.ids import format_job_id
 from zhero.core.schema.values import Disposition
-from zhero.runtime.execution import executor as executor_module
+from zhero.runtime.execution import worker
 from zhero.runtime.execution.worker_task import WorkerTask
 
 Current = "asyncio.Task[Any]"
@@ -106,7 +106,7 @@ def test_asyncio_task_is_reused_if_jobs_do_not_modify_it(monkeypatch: pytest.Mon
             created.append("one")
             super().__init__(*args, **kwargs)
 
-    monkeypatch.setattr(executor_module, "WorkerTask", Counted)
+    monkeypatch.setattr(worker, "WorkerTask", Counted)
 
     async def waits(params: dict[str, Any]) -> None:
         async with asyncio.timeout(5):

@@ -1,0 +1,143 @@
+"""Collect the starts, progress updates and results of jobs until the driver fetches them."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable, Mapping
+
+from ...core.schema.ids import JobId
+from ...core.schema.values import (
+    Progress,
+    RunReport,
+    Status,
+)
+from ..background import call_on_loop
+from .context import PROGRESS_INTERVAL_S, RunningJob
+from .redaction import redact_progress
+from .slots import ActiveRun
+
+REPORT_DELAY_S = 0.004
+"""Time for which a pool that has enough prefetched jobs collects its reports, so that they share one driver step."""
+CROWDED_COUNT = 32
+"""Number of running coroutines from which their reports are collected, although the next job could block the loop."""
+
+
+class Reports:
+    """The reports that the driver has not fetched yet.
+
+    Args:
+        active: A live view of the running jobs.
+        wake: Notifies the driver of new reports. It is not called again until the driver has fetched the reports.
+        delay_start_report: Returns True if the driver will soon fetch a new start report without being notified.
+
+    Attributes:
+        is_wake_pending: Whether the driver will fetch the reports without another notification.
+        oldest_at: When the oldest report was made, or 0. The driver resets this time.
+    """
+
+    def __init__(
+        self, active: Mapping[JobId, ActiveRun], wake: Callable[[], None], delay_start_report: Callable[[], bool]
+    ) -> None:
+        self.started: list[JobId] = []
+        self.finished: list[RunReport] = []
+        self.has_progress = self.is_wake_pending = False
+        self.oldest_at = 0.0
+        self._loop = asyncio.get_running_loop()
+        self._active = active
+        self._wake = wake
+        self._delay_start_report = delay_start_report
+        self._progress: dict[JobId, tuple[RunningJob, Progress]] = {}  # updates not yet taken; written by any thread
+        self._progress_lock = threading.Lock()
+        self._report_timer: asyncio.TimerHandle | None = None
+
+    def close(self) -> None:
+        if self._report_timer is not None:
+            self._report_timer.cancel()
+
+    def add_started(self, active: ActiveRun) -> None:
+        active.is_start_reported = True
+        self.started.append(active.run.job)
+        if not (self.is_wake_pending or self._collects_reports(active) or self._delay_start_report()):
+            self._wake_once()
+
+    def add_finished(self, report: RunReport) -> None:
+        self.finished.append(report)
+        self._wake_once()
+
+    def add_succeeded(self, active: ActiveRun, report: RunReport) -> None:
+        """Add the report of a plain success, which may wait for further reports."""
+        self.finished.append(report)
+        if not (self.is_wake_pending or (active.is_start_reported and self._collects_reports(active))):
+            self._wake_once()
+
+    def add_progress(self, running: RunningJob, progress: Progress) -> None:
+        """Store a progress update from any thread. Implements `ProgressCallback`."""
+        with self._progress_lock:
+            is_first = not self._progress
+            self._progress[running.run.job] = running, progress
+        if is_first:
+            call_on_loop(self._loop, lambda: self._loop.call_later(PROGRESS_INTERVAL_S, self._flag_progress))
+
+    def _flag_progress(self) -> None:
+        self.has_progress = True
+        self._wake_once()
+
+    def _wake_once(self) -> None:
+        if not self.is_wake_pending:
+            self.is_wake_pending = True
+            self.oldest_at = self.oldest_at or time.monotonic()
+            self._wake()
+
+    def _collects_reports(self, active: ActiveRun) -> bool:
+        """Return whether a job's report can wait for `REPORT_DELAY_S`. If so, wake the driver after that time."""
+        slots = active.slots
+        if not slots.queue or not 0 < slots.prefetch.count < 2 * len(slots.queue):
+            return False  # the pool needs more jobs now
+        # A coroutine that blocks the loop would hold the report back. Among many coroutines, any of them could do that.
+        may_block = active.handler.mode == "async" or slots.queue[0].header.task != active.handler.name
+        if may_block and slots.active_count < CROWDED_COUNT:
+            return False
+        if self._report_timer is None:
+            self.oldest_at = self.oldest_at or time.monotonic()
+            self._report_timer = self._loop.call_later(REPORT_DELAY_S, self._on_report_timer)
+        return True
+
+    def _on_report_timer(self) -> None:
+        self._report_timer = None
+        if self.started or self.finished:
+            self._wake_once()
+
+    def unreported_jobs(self) -> set[JobId]:
+        """Return the ids of the jobs whose start or result the driver has not fetched yet."""
+        return {*self.started, *(report.job for report in self.finished)}
+
+    def take_started(self) -> list[JobId]:
+        """Return the ids of the jobs that have started since the last call of this method.
+
+        A job that has already succeeded is not included, because its result implies the start. A job in a child process
+        starts when the child has imported the task.
+        """
+        taken, self.started = self.started, []
+        if self.finished:
+            succeeded = {report.job for report in self.finished if report.outcome.status is Status.SUCCEEDED}
+            taken = [job for job in taken if job not in succeeded]
+        self.is_wake_pending = False
+        return taken
+
+    def take_finished(self) -> list[RunReport]:
+        taken, self.finished = self.finished, []
+        self.is_wake_pending = False
+        return taken
+
+    def take_progress(self) -> dict[JobId, Progress]:
+        """Return the latest progress update of each running job that has reported progress since the last call."""
+        with self._progress_lock:
+            updates, self._progress = self._progress, {}
+        self.has_progress = self.is_wake_pending = False
+        return {
+            job: redact_progress(progress, active.run.params, active.sensitive) if active.sensitive else progress
+            for job, (running, progress) in updates.items()
+            if (active := self._active.get(job)) is not None and active is running
+        }

@@ -1,0 +1,288 @@
+"""The steps of one run, from top to bottom.
+
+1. `begin` takes a job from its queue, and reports it at once if it must not start.
+2. `call` runs the task's code on the event loop, in a thread or in a child process.
+3. `finish` measures the run, decides what happens to the job, reports that, and records it in the history.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import threading
+import time
+from bisect import bisect_left
+from collections.abc import Callable, Mapping
+from contextvars import copy_context
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from ...core.schema.ids import JobId, display_id
+from ...core.schema.requests import DURATION_BUCKETS_MS
+from ...core.schema.scheduled_runs import scheduled_run_of
+from ...core.schema.values import (
+    Disposition,
+    Failure,
+    Outcome,
+    Run,
+    RunReport,
+    Status,
+    expired_report,
+    interrupted_report,
+)
+from ...views.failure_reports import report_run
+from ...views.log import printable
+from ..cron import format_timestamp
+from .caller_thread import CallerThread
+from .children.connection import WITHDRAWN
+from .children.pool import ProcessPool
+from .context import RUNNING, RunningJob
+from .coroutines import CoroutineRunner, Suspended
+from .handlers import Handler
+from .reports import Reports
+from .results import CallResult, Raised, ResultOrAwaitable, call_task, result_from_exception
+from .slots import ActiveRun, Slots, describe_job
+from .stopping import Stopper
+from .threads import JobThreadPool
+
+_MEAN_WEIGHT = 1 / 8
+_DONE = Disposition.DONE  # Looking up an enum member costs as much as a function call.
+_BUCKET_BOUNDS_S = [bound_ms / 1000 for bound_ms in DURATION_BUCKETS_MS]
+
+
+class Runner:
+    """The component that takes each job through its steps. `Executor` describes the arguments.
+
+    Attributes:
+        context: The `contextvars` context. Each job runs in a new copy of it.
+        run_times: The run time histogram of each task, as in `MemberStats` but in seconds.
+        record_attempt: Receives each run that has started and finished, with its report, end time and duration.
+    """
+
+    def __init__(
+        self,
+        handlers: Mapping[str, Handler],
+        active: dict[JobId, ActiveRun],
+        reports: Reports,
+        node: Any,
+        rng: random.Random,
+        logger: logging.Logger,
+        result_max_bytes: int,
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        self.context = copy_context()
+        self.coroutines = CoroutineRunner(self.context, result_max_bytes)
+        self.threads: JobThreadPool | CallerThread = JobThreadPool(loop)
+        self.processes = ProcessPool(loop, handlers, node, self.context, result_max_bytes)
+        self.stopper = Stopper(active, self.coroutines, self.processes, logger)
+        self.run_times: dict[str, list[float]] = {}
+        self.record_attempt: Callable[[RunningJob, RunReport, float, float], None] | None = None
+        self._handlers = handlers
+        self._active = active
+        self._reports = reports
+        self._node = node
+        self._node_task = asyncio.current_task()
+        self._rng = rng
+        self._log = logger
+        self._result_max_bytes = result_max_bytes
+
+    # --- 1. begin -----------------------------------------------------------------------------------------------------
+
+    def begin(self, slots: Slots, worker: asyncio.Task[None]) -> ActiveRun | None:
+        """Take the first job of a pool and register it as running. Return None if the job must not start."""
+        run = slots.queue.popleft()
+        start_by = slots.start_by.pop(run.job, None) if slots.start_by else None
+        handler = self._handlers.get(run.header.task)
+        if start_by is not None and time.monotonic() >= start_by:
+            self._reports.add_finished(expired_report(run))
+            return None
+        if handler is None:
+            self._fail_missing_task(run)
+            return None
+        if run.header.carried and self._skip_if_late(run):
+            return None
+        active = self._active[run.job] = ActiveRun(run, self._node, handler, worker, slots, start_by)
+        slots.active_count += 1
+        if handler.is_exclusive or run.header.once or run.header.limits:
+            slots.prefetch.urgent_at = active.taken_at
+        return active
+
+    def _fail_missing_task(self, run: Run) -> None:
+        """Fail a job permanently, because its task was removed from this node while the job was waiting to start."""
+        failure = Failure("TaskNotFound", f"this node no longer has the task {run.header.task}")
+        finished = RunReport(run.job, run.attempt, Disposition.DEAD, Outcome(Status.FAILED, failure=failure))
+        report_run(run, finished)
+        self._reports.add_finished(finished)
+
+    def _skip_if_late(self, run: Run) -> bool:
+        """Skip a scheduled run whose latest start time has passed, and return whether it was skipped."""
+        times = scheduled_run_of(run.header.carried)
+        if (
+            times is None
+            or run.attempt > 1
+            or not times.start_by_ms
+            or self._node.time_of_day_ms() <= times.start_by_ms
+        ):
+            return False
+        reason = "the run waited for a worker, a limit or a pause for longer than `max_late` or `until` allows"
+        job_id = display_id(run.job, run.header.key)
+        due = format_timestamp(times.planned_at_ms)
+        self._log.warning("! scheduled run skipped task=%s due=%s id=%r: %s", run.header.task, due, job_id, reason)
+        outcome = Outcome(Status.SKIPPED, failure=Failure("TooLate", reason))
+        self._reports.add_finished(RunReport(run.job, run.attempt, Disposition.DONE, outcome))
+        return True
+
+    # --- 2. call ------------------------------------------------------------------------------------------------------
+
+    async def call(self, active: ActiveRun) -> CallResult:
+        """Run the task's code and return its result or its error. Afterwards, the job no longer counts as running."""
+        try:
+            if active.handler.mode != "async":
+                return await self._call_off_loop(active)
+            first_step = self.coroutines.start(active, active.handler.call)
+            if not isinstance(first_step, Suspended):
+                return first_step
+            active.code = first_step.coroutine
+            self._on_started(active)
+            return await self.coroutines.resume(first_step, active.run)
+        except GeneratorExit:  # this coroutine is being torn down with its loop
+            raise
+        except KeyboardInterrupt as error:  # let it reach the loop as usual, but report the job first
+            self._decide_and_report(active, result_from_exception(error))
+            raise
+        except BaseException as error:
+            if active.slots.is_closed:
+                raise
+            return result_from_exception(error)
+        finally:
+            del self._active[active.run.job]
+            active.is_finished = True
+            active.slots.active_count -= 1
+            if not active.has_slot:
+                active.slots.waiting_count -= 1
+
+    def _on_started(self, active: ActiveRun) -> None:
+        self.stopper.start_timeout(active)
+        self._reports.add_started(active)
+
+    async def _call_off_loop(self, active: ActiveRun) -> CallResult:
+        call = self._call_in_thread if active.handler.mode == "thread" else self._call_in_child
+        active.slots.off_loop_count += 1
+        try:
+            return await call(active)
+        finally:
+            active.slots.off_loop_count -= 1
+
+    async def _call_in_thread(self, active: ActiveRun) -> CallResult:
+        self._on_started(active)
+        context = self.context.copy()
+        context.run(RUNNING.set, active)
+        result = await self.threads.run(partial(_in_thread, active, self._result_max_bytes), context)
+        if isinstance(result, CallResult):
+            return result
+        # The function has returned an awaitable, so the job continues on the loop, where it can be cancelled.
+        active.handler = replace(active.handler, mode="async")
+        active.code = result
+        if active.stop is not None:
+            self.stopper.cancel_worker(active)
+        return await self.coroutines.finish(result, context, active.run)
+
+    async def _call_in_child(self, active: ActiveRun) -> CallResult:
+        handler = active.handler
+        if handler.source is None:
+            failure = Failure("TaskInvalid", f"task {handler.name} has no module that a child process can import")
+            return Raised(failure, "dead")
+        try_begin = partial(self._try_begin_in_child, active)
+        return await self.processes.run(handler.source, handler.child, active, try_begin)
+
+    def _try_begin_in_child(self, active: ActiveRun) -> bool:
+        """Start the timeout of a job whose child process is ready. Return False if the job has expired or must stop."""
+        now = time.monotonic()
+        if active.stop is not None or (active.start_by is not None and now >= active.start_by):
+            return False
+        active.started_at = now
+        self._on_started(active)
+        return True
+
+    # --- 3. finish ----------------------------------------------------------------------------------------------------
+
+    def finish(self, active: ActiveRun, result: CallResult, now: float) -> None:
+        """Measure, report and record a run that has ended at the `time.monotonic` time `now`."""
+        if active.handler.mode == "process" and (unstarted := self._unstarted_report(active, result)) is not None:
+            self._reports.add_finished(unstarted)
+            return
+        elapsed_s = self._measure(active, now)
+        if type(result) is Outcome and result.failure is None and active.stop is None:
+            report = RunReport(active.run.job, active.run.attempt, _DONE, result)
+            self._reports.add_succeeded(active, report)
+        else:
+            report = self._decide_and_report(active, result)
+        if self.record_attempt is not None:
+            self.record_attempt(active, report, now, elapsed_s)
+
+    def _unstarted_report(self, active: ActiveRun, result: CallResult) -> RunReport | None:
+        """Return the report for a job that was stopped or expired while its child process was starting, or None."""
+        run = active.run
+        if active.is_start_reported:
+            return None
+        if active.stop is not None and not active.interrupted:
+            return cancelled_report(run)
+        if active.interrupted or self._is_cancelled_with_loop(result):
+            return interrupted_report(run, has_started=False)
+        return expired_report(run) if result is WITHDRAWN else None
+
+    def _measure(self, active: ActiveRun, now: float) -> float:
+        """Add a run to the statistics of its pool and of its task, and return its duration in seconds."""
+        prefetch, elapsed_s = active.slots.prefetch, now - active.started_at
+        prefetch.mean_s += (now - active.taken_at - prefetch.mean_s) * _MEAN_WEIGHT
+        histogram = self.run_times.get(active.handler.name)
+        if histogram is None:
+            histogram = self.run_times[active.handler.name] = [0.0] * (len(_BUCKET_BOUNDS_S) + 2)
+        histogram[0] += elapsed_s
+        histogram[1 if elapsed_s <= _BUCKET_BOUNDS_S[0] else 1 + bisect_left(_BUCKET_BOUNDS_S, elapsed_s)] += 1
+        return elapsed_s
+
+    def _decide_and_report(self, active: ActiveRun, result: CallResult) -> RunReport:
+        """Decide what happens to a job whose run was not a plain success, and add and return its report."""
+        run, stop = active.run, active.stop
+        if active.interrupted or (stop is None and self._is_cancelled_with_loop(result)):
+            # Whatever it returned or raised, it was not allowed to finish.
+            self._log.info("· %s was interrupted because the node is stopping", describe_job(run))
+            finished = interrupted_report(run, has_started=True)
+        else:
+            finished = active.handler.decide_disposition(run, result, stop, self._rng)
+        step = run.header.step
+        is_needed = step is not None and step.is_result_used  # Without its result, such a step fails on its primary.
+        if finished.outcome.status is Status.SUCCEEDED and finished.outcome.failure is not None and not is_needed:
+            self._log.warning(
+                "! %s succeeded, but its result was dropped: %s",
+                describe_job(run),
+                printable(finished.outcome.failure.message),
+            )
+        if not (active.reported or (isinstance(result, Raised) and result.reported)):
+            report_run(run, finished)
+        if not active.is_start_reported and finished.disposition is not Disposition.DONE:
+            self._reports.add_started(active)
+        self._reports.add_finished(finished)
+        return finished
+
+    def _is_cancelled_with_loop(self, result: CallResult) -> bool:
+        """Return whether the job ended because `asyncio.run` is cancelling all asyncio tasks at shutdown."""
+        # A job can receive that cancellation before the node has begun to stop, so `interrupted` is not yet set.
+        is_cancelled = isinstance(result, Raised) and result.failure.kind == "CancelledError"
+        return is_cancelled and self._node_task is not None and self._node_task.cancelling() > 0
+
+
+def cancelled_report(run: Run) -> RunReport:
+    """Return the report for a job that was cancelled before it started."""
+    return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED))
+
+
+def _in_thread(active: ActiveRun, result_max_bytes: int) -> ResultOrAwaitable:
+    active.code = threading.get_ident()
+    try:
+        return call_task(active.handler.call, active.run.params, result_max_bytes)
+    finally:
+        active.code = None

@@ -1,0 +1,168 @@
+"""Stop running jobs: at their timeout, on a cancellation, and at a shutdown.
+
+The stopper cancels the worker's asyncio task and with it the job's coroutine, or asks the `ProcessPool` to interrupt
+the job. `RunningJob.stop` records the reason. A thread cannot be stopped; `overdue.py` decides what happens when it
+exceeds its timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+
+from ...core.schema.ids import JobId
+from ...core.schema.values import (
+    Status,
+)
+from ..background import BackgroundTasks, call_on_loop
+from .children.pool import ProcessPool
+from .context import RunningJob
+from .coroutines import CoroutineRunner
+from .overdue import OverdueThreads
+from .slots import ActiveRun, describe_job
+
+CANCEL_RETRY_S = 1.0
+"""Time after which a job that ignores its cancellation is cancelled again."""
+CLOSE_CANCELS_MAX = 3
+"""Number of times that a stopping node cancels a coroutine before it closes the coroutine by force."""
+
+
+class Stopper:
+    """The component that stops the running jobs of one executor. One timer serves the deadlines of all of them."""
+
+    def __init__(
+        self,
+        active: Mapping[JobId, ActiveRun],
+        coroutines: CoroutineRunner,
+        processes: ProcessPool,
+        logger: logging.Logger,
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._active = active
+        self._coroutines = coroutines
+        self._processes = processes
+        self._log = logger
+        self._overdue = OverdueThreads(logger)
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0
+        self._force_timer: asyncio.TimerHandle | None = None
+
+    async def close(self, workers: BackgroundTasks) -> None:
+        """Cancel the workers together with their jobs, and wait until they have exited."""
+        for timer in (self._timer, self._force_timer):
+            if timer is not None:
+                timer.cancel()
+        for active in self._active.values():
+            active.interrupted = True
+        for _ in range(CLOSE_CANCELS_MAX):
+            await workers.cancel_and_wait(CANCEL_RETRY_S)
+        if workers and not self._loop.is_closed():
+            self._enable_force_close()
+            await workers.cancel_and_wait(CANCEL_RETRY_S)
+
+    def _enable_force_close(self) -> None:
+        """Make the next cancellation close a job's coroutine by force, and log which jobs are still running.
+
+        This is the last resort for jobs that ignore `CancelledError`.
+        """
+        jobs = ", ".join(describe_job(active.run) for active in self._active.values())
+        self._log.warning("force-closing jobs that ignore cancellation: %s", jobs)
+        self._coroutines.force_close = True
+
+    def cancel(self, active: ActiveRun) -> bool:
+        """Cancel a running job. See `Executor.cancel`."""
+        in_thread = active.handler.mode == "thread"
+        if active.stop is None:
+            active.stop = Status.CANCELLED
+            if not in_thread:
+                self.cancel_worker(active)
+        return not in_thread or active.handler.polls_stop
+
+    def interrupt(self, active: ActiveRun) -> bool:
+        """Stop a running job because the node is shutting down. See `Executor.interrupt`."""
+        if active.handler.polls_stop:  # if it does not stop, its thread is abandoned when coroutines are force-closed
+            self._set_deadline(active, time.monotonic() + CLOSE_CANCELS_MAX * CANCEL_RETRY_S)
+        elif active.handler.mode == "thread" and active.stop is Status.TIMED_OUT:
+            # The run has already failed, and the node cannot wait for its thread any longer.
+            self.cancel_worker(active)
+            return True
+        elif active.handler.mode == "thread":
+            self._log.warning(
+                "! %s is still running in a thread, which cannot be interrupted. The job could start again on another"
+                " node while it still runs here, and the two runs could exceed the task's concurrency limit. "
+                "Increase `drain_timeout` to let such jobs finish",
+                describe_job(active.run),
+            )
+            return False
+        if active.stop is None:  # otherwise it was cancelled or timed out first, and that outcome counts
+            active.interrupted = True
+            self.cancel(active)
+        if self._force_timer is None:
+            self._force_timer = self._loop.call_later(
+                (CLOSE_CANCELS_MAX - 0.5) * CANCEL_RETRY_S, self._enable_force_close
+            )
+        return True
+
+    def cancel_worker(self, active: ActiveRun) -> None:
+        """Cancel the worker of a job, or interrupt the job in its child process. Repeat that until the job ends."""
+        if not self._processes.interrupt(active):
+            active.worker.cancel()
+        self._set_deadline(active, time.monotonic() + CANCEL_RETRY_S)
+
+    def start_timeout(self, active: ActiveRun) -> None:
+        if active.handler.timeout_ms is not None and active.stop is None:
+            self._set_deadline(active, active.started_at + active.handler.timeout_ms / 1000)
+
+    def replace_timeout(self, running: RunningJob, timeout_ms: int) -> None:
+        """Replace the timeout of a running job. Implements `TimeoutCallback`."""
+        deadline = time.monotonic() + timeout_ms / 1000
+
+        def apply() -> None:
+            active = self._active.get(running.run.job)
+            if active is not None and active is running and active.stop is None:
+                active.handler = replace(active.handler, timeout_ms=timeout_ms)
+                self._set_deadline(active, deadline)
+
+        call_on_loop(self._loop, apply)
+
+    def _set_deadline(self, active: ActiveRun, at: float) -> None:
+        active.deadline = at
+        self._arm_timer(at)
+
+    def _arm_timer(self, at: float) -> None:
+        """Set the timer so that the deadlines of running jobs are checked no later than the monotonic time `at`."""
+        if self._timer is not None:
+            if self._timer_at <= at:
+                return
+            self._timer.cancel()
+        self._timer_at = at
+        self._timer = self._loop.call_later(max(0.0, at - time.monotonic()), self._check_deadlines)
+
+    def _check_deadlines(self) -> None:
+        """Cancel the runs whose deadline has passed, and set the timer for the next deadline."""
+        self._timer = None
+        now = time.monotonic()
+        earliest = math.inf
+        # Few runs are active, so a scan is cheap. A heap would keep entries for jobs that finished long ago.
+        for active in self._active.values():
+            if active.deadline is not None and active.deadline <= now:
+                active.stop = active.stop or Status.TIMED_OUT
+                self._stop_overdue(active)
+            if active.deadline is not None:
+                earliest = min(earliest, active.deadline)
+        if earliest < math.inf:
+            self._arm_timer(earliest)
+
+    def _stop_overdue(self, active: ActiveRun) -> None:
+        is_exiting = self._force_timer is not None
+        match self._overdue.handle(active) if active.handler.mode == "thread" and not is_exiting else "report":
+            case "report":
+                self.cancel_worker(active)
+            case "wait":
+                active.deadline = None
+            case "ask again":
+                active.deadline = time.monotonic() + CANCEL_RETRY_S

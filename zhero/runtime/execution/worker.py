@@ -1,0 +1,133 @@
+"""The loop of a *worker*: a coroutine that holds one slot (see `slots.py`) and runs queued jobs one at a time."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping
+
+from ...core.schema.ids import JobId
+from .reports import Reports
+from .runner import Runner
+from .slots import ActiveRun, SlotPools, Slots
+from .worker_task import WorkerTask
+
+BURST_S = 0.001
+"""Maximum time that a worker runs coroutine jobs without a break. The worker then yields to the event loop."""
+
+
+class Worker:
+    """One worker and its asyncio task. The caller has already reserved a slot for it."""
+
+    def __init__(self, slots: Slots, runner: Runner, reports: Reports, inline_step: InlineStep) -> None:
+        self._slots = slots
+        self._runner = runner
+        self._reports = reports
+        self._inline_step = inline_step
+        self._has_started = False
+        # Avoid `create_task`: an eager task factory would run the worker inside the code that freed the slot.
+        self.task = WorkerTask(self._work(), loop=slots.loop, name="zhero-worker", context=runner.context)
+        self.task.add_done_callback(self._on_done)
+
+    async def _work(self) -> None:
+        self._has_started = True
+        # Both methods count references. In `worker.method()`, Python 3.14 and later add a reference for `self` at some
+        # call sites but not at others. A call of a stored bound method always adds one.
+        record_baseline, is_untouched = self.task.record_baseline, self.task.is_untouched
+        record_baseline()
+        while await self._run_jobs(is_untouched) and len(self._slots.parked) < self._slots.count:
+            await self._slots.park()
+
+    async def _run_jobs(self, is_untouched: Callable[[], bool]) -> bool:
+        """Run queued jobs, and then release the slot. Return whether this worker can be used for further jobs."""
+        slots, runner, inline_step = self._slots, self._runner, self._inline_step
+        active, yielded_at = None, time.monotonic()
+        try:
+            while True:
+                while inline_step.is_owed:
+                    await inline_step.run(slots)
+                    yielded_at = time.monotonic()
+                if slots.resuming or not slots.queue:
+                    return True
+
+                active = runner.begin(slots, self.task)
+                if active is None:
+                    continue
+                result = await runner.call(active)
+                if not slots.queue:
+                    inline_step.claim()
+                now = time.monotonic()
+                runner.finish(active, result, now)
+
+                # After any cancellation, even by the job itself, a new worker takes over. Python 3.11 cannot withdraw
+                # an undelivered cancellation, which would hit the next job.
+                if not active.has_slot or self.task.cancelling() or not is_untouched():
+                    return False
+                if not self._reports.is_wake_pending:
+                    yielded_at = now  # The job has yielded, and its report need not go out before the next job.
+                if now - yielded_at > BURST_S and not inline_step.is_owed:
+                    await asyncio.sleep(0)
+                    yielded_at = time.monotonic()
+        finally:
+            if active is None or active.has_slot:
+                slots.release()
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        # A worker that is cancelled before its first step never runs `_work`, which would release the slot.
+        if not self._has_started:
+            self._slots.release()
+        self._inline_step.give_up()
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception):  # a bug in zhero; the loop has already seen any other BaseException
+            task.get_loop().call_exception_handler({"message": "a worker failed", "exception": error, "task": task})
+
+
+class InlineStep:
+    """A shortcut: when no job is running, a worker runs the driver's step itself, before a job and after it.
+
+    That halves the loop iterations for a single job.
+
+    Attributes:
+        is_owed: Whether a worker is about to call `run`. If the worker exits first, it calls `give_up`.
+    """
+
+    def __init__(
+        self, active: Mapping[JobId, ActiveRun], reports: Reports, step: Callable[[], None], wake: Callable[[], None]
+    ) -> None:
+        self.is_owed = False
+        self._active = active
+        self._reports = reports
+        self._step = step
+        self._wake = wake
+
+    def offer(self, pools: SlotPools) -> bool:
+        """Wake an idle worker, which fetches newly enqueued jobs from the driver and starts them without further delay.
+
+        Return False, and do nothing, if the executor is busy or has no idle worker.
+        """
+        for slots in () if self._active else pools.by_name.values():
+            if slots.parked and slots.free and not slots.queue:
+                self.is_owed = True
+                slots.activate_worker()
+                return True
+        return False
+
+    def claim(self) -> None:
+        """Make the calling worker deliver its next report itself, unless other jobs will cause a step anyway."""
+        if not (self._reports.is_wake_pending or self._active):
+            self._reports.is_wake_pending = self.is_owed = True
+
+    async def run(self, slots: Slots) -> None:
+        has_reports = bool(self._reports.finished)
+        self.is_owed, slots.has_stepping_worker = False, not slots.queue
+        try:
+            self._step()
+        finally:
+            slots.has_stepping_worker = False
+        if has_reports and slots.queue:
+            await asyncio.sleep(0)  # Let callers that awaited the last job resume before the next one starts.
+
+    def give_up(self) -> None:
+        if self.is_owed:
+            self.is_owed = False
+            self._wake()
