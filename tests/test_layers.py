@@ -37,7 +37,8 @@ views runtime.callers runtime.journal runtime.alarm runtime.lookups
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 runtime.preloader
 history
-runtime.driver_setup
+runtime.driver_setup runtime.timers
+runtime.stepper
 exports queries tasks runtime.driver
 hub runtime.adoption runtime.lifecycle
 admin client node hosting.child_process

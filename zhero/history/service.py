@@ -9,22 +9,23 @@ import asyncio
 import contextlib
 import math
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 from ..codec.encodings import WireInvalid
 from ..core.engine import Engine
 from ..core.limits import MIB
-from ..core.schema.effects import Effect
 from ..core.schema.history import HistoryHooks
 from ..core.schema.requests import Answer, Call
+from ..runtime.background import BackgroundTasks
 from ..runtime.blocking import WorkerThread, in_thread
 from ..runtime.clock import Clock
 from ..runtime.execution.attempt_notes import observe_log_records
 from ..runtime.execution.context import current_notes
 from ..runtime.network.heartbeat_times import seconds_until_read
+from ..runtime.preloader import Feed
 from . import counts
 from .archive import Archive, ArchiveUnavailable, MinuteCells
 from .handover import Handover
@@ -58,7 +59,6 @@ class HistoryService:
 
     Args:
         ask: Submits a call to the engine.
-        apply: Performs effects of the engine.
     """
 
     def __init__(
@@ -67,11 +67,10 @@ class HistoryService:
         engine: Engine,
         clock: Clock,
         ask: Callable[[Call], Awaitable[Answer]],
-        apply: Callable[[list[Effect]], None],
+        feed: Feed,
     ) -> None:
         self._engine = engine
-        self._clock = clock
-        self._apply = apply
+        self._feed = feed
         self._loop = asyncio.get_running_loop()
         name, now_s = engine.me.name, clock.time_of_day_s
         self._memory = self._main = Archive(name, None, config.retention_s, MEMORY_MAX_BYTES, now_s)
@@ -84,7 +83,7 @@ class HistoryService:
         self._cells: MinuteCells = defaultdict(Counter)
         self._starts = [(int(now_s() * 1000), name)]
         self._thread: WorkerThread | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks("zhero-history")
         self._timer: asyncio.TimerHandle | None = None
         self._is_writing = self._is_leaving = self._is_closed = False
         self._early_handover: asyncio.Task[None] | None = None
@@ -101,20 +100,13 @@ class HistoryService:
         """Collect the latest counts. Call this after the node's clock has jumped or its tasks have changed."""
         self.recorder.sample(self._cells)
 
-    def stop(self) -> None:
-        """Stop calling the engine, because the node is closing."""
-        self._is_closed = True
-
     async def close(self) -> None:
         """Write the remaining entries to the file, and close the stores."""
-        self.stop()
+        self._is_closed = True
         if self._timer is None:
             return
         self._timer.cancel()
-        if not self._loop.is_closed() and self._tasks:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.wait(self._tasks)
+        await self._tasks.cancel_and_wait()
         self.sample()
         finish = partial(self._write_and_close, self._take_counts())
         if self._thread is not None:
@@ -128,13 +120,6 @@ class HistoryService:
             self._main.write(math.inf, 2 * FLUSH_MAX_S)
         for archive in self._archives:
             archive.close()
-
-    def _start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        # not `create_task`: an eager task factory would run it inside a call of the engine
-        task = asyncio.Task(work, loop=self._loop, name="zhero-history")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
     async def _run(self, function: Callable[[], T]) -> T:
         """Call a function in the history's thread.
@@ -164,7 +149,7 @@ class HistoryService:
         due = [archive for archive in self._archives if self._is_write_due(archive)]
         if due and not self._is_writing:  # While the disk is slow, the buffers fill up and drop entries.
             self._is_writing = True
-            self._start_task(self._write(due))
+            self._tasks.start(self._write(due))
 
     def _is_write_due(self, archive: Archive) -> bool:
         if archive.file is not None:
@@ -206,7 +191,7 @@ class HistoryService:
 
     def _serve(self, ticket: int, data: bytes) -> None:
         if not self._is_closed:
-            self._start_task(self._reply(ticket, data))
+            self._tasks.start(self._reply(ticket, data))
 
     async def _reply(self, ticket: int, data: bytes) -> None:
         try:
@@ -214,8 +199,7 @@ class HistoryService:
         except (WireInvalid, ArchiveUnavailable) as error:
             reply = Reply(error=str(error))
         reply.is_leaving = self._is_leaving
-        if not self._is_closed:
-            self._apply(self._engine.handle_history_reply(ticket, pack_reply(reply), self._clock.now_ms()))
+        self._feed(self._engine.handle_history_reply, ticket, pack_reply(reply))
 
     async def _handle(self, request: Request) -> Reply:
         if self._is_leaving and (request.counters is not None or request.batch is not None):
@@ -238,11 +222,11 @@ class HistoryService:
         """Start the handover while the last jobs still run, because they may use up the time until the deadline."""
         if self._timer is not None and not (self._is_leaving or self._is_closed):
             self._is_leaving = True
-            self._early_handover = self._start_task(self._handover.run())
+            self._early_handover = self._tasks.start(self._handover.run())
 
     def _may_leave(self) -> bool:
         if self._final_handover is None:
-            self._final_handover = self._start_task(self._hand_over_the_rest())
+            self._final_handover = self._tasks.start(self._hand_over_the_rest())
         return self._is_handed_over
 
     async def _hand_over_the_rest(self) -> None:
@@ -252,5 +236,4 @@ class HistoryService:
             await self._handover.run()
         finally:
             self._is_handed_over = True
-            if not self._is_closed:
-                self._apply(self._engine.handle_history_handed_over(self._clock.now_ms()))
+            self._feed(self._engine.handle_history_handed_over)

@@ -10,11 +10,8 @@ from ..cluster.cluster import Cluster
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import Limits, Profile
 from ..core.schema.events import EngineEvent
-from ..core.schema.requests import (
-    Enqueue,
-    PauseJobs,
-)
-from ..errors import ConfigError
+from ..core.schema.requests import Enqueue, PauseJobs
+from ..errors import ConfigError, NotRunning
 from ..history.service import HistoryConfig
 from .clock import Clock
 from .network.network import NetworkConfig
@@ -61,6 +58,9 @@ class DriverSetup:
     durable_disk: bool = False
     clock: Clock | None = None
     history: HistoryConfig | None = None
+
+    def not_running_error(self) -> NotRunning:
+        return NotRunning(f"node {self.network_config.name} is not running")
 
 
 def open_journal_in(folder: Path, cluster: Cluster, durability: str, now_ms: int) -> Journal:

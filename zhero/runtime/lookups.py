@@ -9,14 +9,21 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Hashable
+from dataclasses import replace
+from functools import partial
 
 from ..core.lazy_dataclass import dataclass
+from ..core.schema.effects import Send
+from ..core.schema.messages import Frame
 from ..core.schema.requests import (
+    AbandonRequest,
     ActionResult,
     Answer,
     AwaitResult,
     Call,
     CancelJob,
+    ClientRequest,
+    ClientResponse,
     DiscardDeadLetter,
     FindJob,
     JobList,
@@ -73,6 +80,24 @@ class HeldLookups:
         """Record a job lookup that is about to be passed to the engine. `repeat` submits the same lookup again."""
         if caller not in self.pending and self._may_be_incomplete():
             self.pending[caller] = _Lookup(call, repeat, time.monotonic() + RECOVERY_WAIT_S)
+
+    def on_frame(self, frame: Frame, receive: Callable[[Frame, bool], None]) -> None:
+        """Record the lookups in a client's frame. `receive` passes a frame to the engine."""
+        for message in frame.messages:
+            if isinstance(message, AbandonRequest):
+                self.forget((frame.sender, message.ref))
+            elif isinstance(message, ClientRequest) and type(message.call) in LOOKUPS:
+                repeat = partial(receive, replace(frame, messages=[message]), False)
+                self.on_call((frame.sender, message.ref), message.call, repeat)
+
+    def without_held_answers(self, send: Send) -> Send:
+        frame = send.frame
+        remaining = [
+            message
+            for message in frame.messages
+            if not (isinstance(message, ClientResponse) and self.holds((frame.to, message.ref), message.answer))
+        ]
+        return replace(send, frame=replace(frame, messages=remaining))
 
     def holds(self, caller: Hashable, answer: Answer) -> bool:
         """Return True if the answer to a job lookup must be withheld from the caller.

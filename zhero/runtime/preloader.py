@@ -10,24 +10,31 @@ A preload can fail or reach the wrong nodes, for example during a failover. The 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Protocol
 
 from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import LARGE_BYTES
-from ..core.schema.effects import Preload
+from ..core.schema.effects import Effect, Preload
 from ..core.schema.members import ShardName
 from ..core.schema.requests import Call, Enqueue, Leave
 from ..core.schema.values import RunReport
+from .background import BackgroundTasks, Ts
 from .blocking import in_thread
 from .network.large_calls import large_params, shard_name_of
-from .network.network import Network
+from .network.transport import Transport
 
 WRITE_WAIT_S = 5.0
 """How long a preload waits for the journal's disk. After that, the engine's own rules for a slow disk apply."""
 _REPLICA = "replica"
+
+
+class Feed(Protocol):
+    """The type of `Stepper.feed`."""
+
+    def __call__(self, handle: Callable[[*Ts, int], list[Effect]], /, *arguments: *Ts) -> None: ...
 
 
 @dataclass(slots=True)
@@ -42,8 +49,6 @@ class Preloader:
     Args:
         write: Writes a payload to the journal's directory, and blocks. None if the node has no journal.
         submit: Passes a call and its reference number to the engine.
-        report: Passes the results of finished jobs to the engine.
-        on_preloaded: Called with the ticket of a `Preload` effect that is complete.
 
     Attributes:
         calls: The calls that are held back, by reference number, in the order of submission.
@@ -52,23 +57,21 @@ class Preloader:
     def __init__(
         self,
         engine: Engine,
-        network: Network,
+        transport: Transport,
         write: Callable[[bytes], None] | None,
         submit: Callable[[int, Call], None],
-        report: Callable[[list[RunReport]], None],
-        on_preloaded: Callable[[int], None],
+        feed: Feed,
     ) -> None:
         self._engine = engine
-        self._network = network
+        self._transport = transport
         self._write = write
         self._submit = submit
-        self._report = report
-        self._on_preloaded = on_preloaded
+        self._feed = feed
         self.calls: dict[int, _HeldCall] = {}
         self._reports: dict[int, RunReport] = {}  # by `id()`
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks("zhero-preload")
         self._is_leaving = False
-        network.exchange.pass_on = self.store
+        transport.exchange.pass_on = self.store
 
     @property
     def is_busy(self) -> bool:
@@ -79,10 +82,7 @@ class Preloader:
         self.calls.clear()
         self._reports.clear()
         self._write = None
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        await self._tasks.cancel_and_wait()
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -94,7 +94,7 @@ class Preloader:
         if values or (self.calls and self._must_follow(call, [*self.calls.values()])):
             self.calls[ref] = _HeldCall(call, bool(values))
             if values and type(call) is Enqueue:
-                self._spawn(self._preload_call(ref, call, [*values]))
+                self._tasks.start(self._preload_call(ref, call, [*values]))
             return True
         return False
 
@@ -160,12 +160,12 @@ class Preloader:
 
     def _hold_large(self, reports: list[RunReport]) -> list[RunReport]:
         large = [report for report in reports if len(report.outcome.result) > LARGE_BYTES]
-        self._network.exchange.expect_large()
+        self._transport.exchange.expect_large()
         if self._is_leaving:
             return reports
         for report in large:
             self._reports[id(report)] = report
-            self._spawn(self._preload_result(report))
+            self._tasks.start(self._preload_result(report))
         return [report for report in reports if len(report.outcome.result) <= LARGE_BYTES]
 
     async def _preload_result(self, report: RunReport) -> None:
@@ -176,10 +176,13 @@ class Preloader:
             if shard_id.primary == self._engine.me.incarnation:
                 await self.store(value, shard_id.name, "")
             else:
-                await self._network.preload(shard_id.primary, value, shard_id.name)
+                await self._transport.preload(shard_id.primary, value, shard_id.name)
         finally:
             if self._reports.pop(id(report), None) is not None:
                 self._report([report])
+
+    def _report(self, reports: list[RunReport]) -> None:
+        self._feed(lambda now_ms: self._engine.handle_finished(reports, now_ms, more=True))
 
     # --- copying ------------------------------------------------------------------------------------------------------
 
@@ -187,14 +190,14 @@ class Preloader:
         """Copy a payload to the member that the engine is about to send it to."""
 
         async def run() -> None:
-            await self._network.preload(effect.to, effect.value)
-            self._on_preloaded(effect.ticket)
+            await self._transport.preload(effect.to, effect.value)
+            self._feed(self._engine.handle_preloaded, effect.ticket)
 
-        self._spawn(run())
+        self._tasks.start(run())
 
     async def store(self, value: bytes, shard: str, task: str) -> None:
         """Copy a payload to the journal and the backups of a shard. `codec.packets.Packet` describes the arguments."""
-        self._network.exchange.expect_large()
+        self._transport.exchange.expect_large()
         if not shard:
             return
         name: ShardName = "delayed" if shard == "delayed" or self._engine.is_coordinated(task) else "own"
@@ -202,16 +205,11 @@ class Preloader:
         if backups is None:
             # Only the node that receives a new job forwards it, so that two nodes never wait for each other.
             if task and (owner := self._engine.owner) is not None:
-                await self._network.preload(owner, value, name)
+                await self._transport.preload(owner, value, name)
             return
-        written = None if self._write is None else self._spawn(in_thread("zhero-journal", partial(self._write, value)))
-        await asyncio.gather(*[self._network.preload(backup, value, _REPLICA) for backup in backups])
+        written = (
+            None if self._write is None else self._tasks.start(in_thread("zhero-journal", partial(self._write, value)))
+        )
+        await asyncio.gather(*[self._transport.preload(backup, value, _REPLICA) for backup in backups])
         if written is not None:
             await asyncio.wait([written], timeout=WRITE_WAIT_S)
-
-    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        # not `create_task`: an eager task factory would call the engine while the driver applies its effects
-        task = asyncio.Task(coroutine, name="zhero-preload")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task

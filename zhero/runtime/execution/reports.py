@@ -34,6 +34,7 @@ class Reports:
 
     Attributes:
         is_wake_pending: Whether the driver will fetch the reports without another notification.
+        are_delayed: Whether the driver has postponed fetching the reports, because the load is steady.
         oldest_at: When the oldest report was made, or 0. The driver resets this time.
     """
 
@@ -42,7 +43,7 @@ class Reports:
     ) -> None:
         self.started: list[JobId] = []
         self.finished: list[RunReport] = []
-        self.has_progress = self.is_wake_pending = False
+        self.has_progress = self.is_wake_pending = self.are_delayed = False
         self.oldest_at = 0.0
         self._loop = asyncio.get_running_loop()
         self._active = active

@@ -32,10 +32,10 @@ from ...core.schema.ids import NodeId
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
 from ...errors import BindFailed, RuntimeDirInvalid
+from ..background import BackgroundTasks
 from ..blocking import in_thread
 from ..payload_registry import PayloadRegistry
 from .descriptors import ensure_descriptors
-from .exchange import PayloadExchange
 from .gate import Gate
 from .heartbeats import HeartbeatPublisher
 from .shared_port import is_held_by_local_node, spare_endpoints
@@ -86,6 +86,7 @@ class Network:
     """The sockets and background tasks of one node.
 
     Attributes:
+        transport: The sockets for frames and payloads. Like the other attributes, it exists after `open`.
         publisher: The socket that publishes heartbeats. Stop the heartbeat thread before closing this socket.
         gate: The component that authenticates incoming connections. It runs in the heartbeat thread.
     """
@@ -111,7 +112,7 @@ class Network:
         self.cluster = config.cluster  # `open` replaces this if the running local nodes use another name
         self._discovery_task: asyncio.Task[None] | None = None
         self._resolving: dict[Incarnation, asyncio.Task[None]] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks("zhero-network")
         self._is_open = False
         self._shared_endpoint = ""  # the configured endpoint, while another local node holds its port
 
@@ -168,7 +169,7 @@ class Network:
         config, incarnation = self._config, self._incarnation
         self._directory = self.cluster.local_discovery()
         keyring = self.cluster.keyring(self._directory)
-        self._transport = Transport(
+        self.transport = Transport(
             self.cluster.name,
             self._handler.receive,
             rng=self._rng,
@@ -180,9 +181,9 @@ class Network:
         )
         bound, inbox = await self._bind()
         stack.push_async_callback(self._close)
-        self.gate = self._transport.gate
+        self.gate = self.transport.gate
         stack.callback(self.gate.close)
-        self.publisher = self._transport.create_publisher(_heartbeat_endpoint(bound, inbox))
+        self.publisher = self.transport.create_publisher(_heartbeat_endpoint(bound, inbox))
         stack.callback(self.publisher.close)
         pid, now_ms = os.getpid(), time.time_ns() // 1_000_000
         self._entry = entry = NodeEntry(
@@ -230,7 +231,7 @@ class Network:
                 "! `port_count` has no effect, because bind=%s picks any free port: set a port", requested
             )
         try:
-            return requested, self._transport.open(requested, self._incarnation)
+            return requested, self.transport.open(requested, self._incarnation)
         except BindFailed:
             _, advertised_port = parse_endpoint(self._config.advertise or "") or ("", 0)
             # A spare port would not work if `advertise` names a port. A port that another program holds is an error.
@@ -251,10 +252,10 @@ class Network:
         config = self._config
         for endpoint in spare_endpoints(config.bind, config.port_count):
             with suppress(BindFailed):  # another node was faster
-                return endpoint, self._transport.open(endpoint, self._incarnation)
+                return endpoint, self.transport.open(endpoint, self._incarnation)
         host, port = parse_endpoint(config.bind) or ("", 0)
         any_port = format_endpoint(host, 0)
-        inbox = self._transport.open(any_port, self._incarnation)
+        inbox = self.transport.open(any_port, self._incarnation)
         self._log.warning(
             "! port range is full ports=%d-%d endpoint=%s: this node listens outside the range, where a firewall may "
             "block it. Raise `port_count`; each node on this host needs two ports",
@@ -269,7 +270,7 @@ class Network:
 
         This node also keeps listening on its current port. Do nothing if this node already has the configured port.
         """
-        if self._shared_endpoint and self._transport.bind_shared_port(self._shared_endpoint):
+        if self._shared_endpoint and self.transport.bind_shared_port(self._shared_endpoint):
             self._entry, self._shared_endpoint = replace(self._entry, door=self._shared_endpoint), ""
             self._announce(self._entry)
 
@@ -290,7 +291,7 @@ class Network:
 
     def listen(self) -> None:
         """Start reading the sockets, and keep searching for the addresses of other nodes in the background."""
-        self._transport.listen()
+        self.transport.listen()
         self._is_open = True
         self._discovery_task = self._spawn(self._discover_seeds())
 
@@ -308,28 +309,19 @@ class Network:
         Close the heartbeat socket and the `Gate` before calling this method.
         """
         self._is_open = False
-        if not self._loop.is_closed():  # otherwise the tasks have ended with the loop
-            for task in self._tasks:
-                task.cancel()
-        self._transport.close()
-        await in_thread("zhero-linger", self._transport.term)
+        self._tasks.cancel()
+        self.transport.close()
+        await in_thread("zhero-linger", self.transport.term)
 
     def dropped(self) -> dict[str, int]:
         """Return the number of denied connections and dropped frames, by reason."""
-        return {**self.gate.counts(), **self._transport.dropped}
+        return {**self.gate.counts(), **self.transport.dropped}
 
-    def catch_up(self, next_in_s: float | None = None) -> None:
-        """Read all waiting heartbeats immediately. `next_in_s` is the time until the next call, if that is known."""
-        self._transport.catch_up(next_in_s)
-
-    @property
-    def exchange(self) -> PayloadExchange:
-        """The component that transfers large payloads. It exists after `open`."""
-        return self._transport.exchange
-
-    async def preload(self, member: Incarnation, value: bytes, shard: str = "") -> None:
-        """Make a member fetch a payload, if it can. See `PayloadExchange.preload`."""
-        await self._transport.preload(member, value, shard)
+    def log_dropped(self) -> None:
+        dropped = self.dropped()
+        if dropped:
+            counts = " ".join(f"{reason!r}={count}" for reason, count in dropped.items())
+            self._log.info("· network messages dropped (no job was lost); counts by reason: %s", counts)
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
@@ -341,17 +333,17 @@ class Network:
         if not self._is_open:
             return
         if isinstance(effect, Send):
-            self._transport.send(effect.to, effect.frame)
+            self.transport.send(effect.to, effect.frame)
         elif isinstance(effect, Connect):
             self._connect(effect.member)
         elif isinstance(effect, Disconnect):
             self._cancel_resolution(effect.incarnation)
-            self._transport.disconnect(effect.incarnation)
+            self.transport.disconnect(effect.incarnation)
         elif isinstance(effect, SendToEndpoint):
             if _has_hostname(effect.endpoint):
                 self._spawn(self._resolve_and_send(effect))
             else:
-                self._transport.send_to_endpoint(effect.endpoint, effect.frame)
+                self.transport.send_to_endpoint(effect.endpoint, effect.frame)
         else:
             self._spawn(self._probe(effect.member))
 
@@ -360,7 +352,7 @@ class Network:
         if _has_hostname(member.endpoint) or _has_hostname(member.heartbeat_endpoint):
             self._resolving[member.incarnation] = self._spawn(self._resolve_and_connect(member))
         else:
-            self._transport.connect(member)
+            self.transport.connect(member)
 
     async def _resolve_and_connect(self, member: MemberInfo) -> None:
         while True:
@@ -371,7 +363,7 @@ class Network:
                 await asyncio.sleep(RESOLVE_RETRY_S)
             else:
                 del self._resolving[member.incarnation]
-                self._transport.connect(replace(member, endpoint=endpoint, heartbeat_endpoint=heartbeat_endpoint))
+                self.transport.connect(replace(member, endpoint=endpoint, heartbeat_endpoint=heartbeat_endpoint))
                 return
 
     def _cancel_resolution(self, incarnation: Incarnation) -> None:
@@ -385,7 +377,7 @@ class Network:
         except OSError:
             return
         for endpoint in endpoints:
-            self._transport.send_to_endpoint(endpoint, effect.frame)
+            self.transport.send_to_endpoint(endpoint, effect.frame)
 
     async def _probe(self, member: MemberInfo) -> None:
         self._handler.probed(member.incarnation, await probe_listener(member.endpoint))
@@ -413,13 +405,11 @@ class Network:
                 self._handler.seeds(self._without_own(seeds))
 
     def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(coroutine, name="zhero-network")
-        self._tasks.add(task)
-        task.add_done_callback(self._handle_task_done)
+        task = self._tasks.start(coroutine)
+        task.add_done_callback(self._log_failure)
         return task
 
-    def _handle_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
+    def _log_failure(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
             self._log.error("! bug: %s", task.exception(), exc_info=task.exception())
 

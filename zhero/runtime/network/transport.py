@@ -74,7 +74,7 @@ class Transport:
         logger: logging.Logger | None = None,
         payloads: PayloadRegistry | None = None,
     ) -> None:
-        self._payloads = PayloadRegistry() if payloads is None else payloads
+        self.payloads = PayloadRegistry() if payloads is None else payloads
         self._keyring = keyring
         self._log = logger or LOG
         self._tag = wire.cluster_tag(cluster)
@@ -111,7 +111,7 @@ class Transport:
         """
         self._local = local
         self.exchange = PayloadExchange(
-            self._tag, local, self._payloads, self._send_packet, lambda frame: self._on_frame(frame, False), self._drop
+            self._tag, local, self.payloads, self._send_packet, lambda frame: self._on_frame(frame, False), self._drop
         )
         self._context = new_context()
         self.gate = Gate(self._context, self._keyring, self._log)
@@ -232,7 +232,7 @@ class Transport:
         except wire.WireInvalid:
             return self.exchange.encode_separately(frame)
 
-    async def preload(self, to: Incarnation, value: bytes, shard: str) -> None:
+    async def preload(self, to: Incarnation, value: bytes, shard: str = "") -> None:
         """Make a member fetch a payload. See `PayloadExchange.preload`."""
         if self._is_open and to in self._peers:
             await self.exchange.preload(to, value, shard)

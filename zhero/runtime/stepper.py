@@ -1,0 +1,330 @@
+"""Pass inputs to a node's engine, and perform the effects that it returns.
+
+Calls from this process go to the engine immediately (see `callers.py`). Reports of started and finished jobs are
+collected, and go to the engine in the next *step*. A step is an event loop callback, which `Stepper.wake` schedules.
+
+Waiting for a step adds latency, so an idle node avoids the wait in two ways. It processes a call at once if the caller
+is waiting. It also lets an idle worker run the step directly (see `InlineStep`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ..core.engine import Engine
+from ..core.limits import LARGE_BYTES
+from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
+from ..core.schema.events import EngineEvent
+from ..core.schema.messages import Frame
+from ..core.schema.requests import (
+    Call,
+    Enqueue,
+    Leave,
+    LeaveResult,
+)
+from .alarm import Alarm
+from .background import Ts
+from .callers import Callers
+from .clock import Clock
+from .driver_setup import DriverSetup
+from .execution.executor import Executor
+from .execution.handlers import Handler
+from .log_limit import EventLogger
+from .lookups import LOOKUPS, HeldLookups
+from .network.heartbeat_thread import HeartbeatConfig, HeartbeatThread
+from .network.network import Network
+from .preloader import Preloader
+from .timers import Timers
+
+if TYPE_CHECKING:
+    from .journal.journal import Journal
+
+
+class EventSink:
+    """The receivers of the engine's events: the log and the node's listeners."""
+
+    def __init__(self, engine: Engine, setup: DriverSetup, logger: logging.Logger) -> None:
+        self.limited_log = EventLogger(logger)
+        self._engine = engine
+        self._setup = setup
+        self._log = logger
+
+    def emit(self, event: EngineEvent) -> None:
+        self.limited_log.log(event)
+        self._setup.on_event(event)
+
+    def update_listening(self) -> None:
+        """Turn the engine's routine job events on or off, depending on whether the log or a listener would use them."""
+        self._engine.listening = self._log.isEnabledFor(logging.INFO) or self._setup.has_job_listeners()
+
+
+class Stepper:
+    """The component that runs the engine between `start` and `stop`. Use it only on the node's event loop."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        network: Network,
+        journal: Journal | None,
+        clock: Clock,
+        setup: DriverSetup,
+        handlers: Mapping[str, Handler],
+        logger: logging.Logger,
+    ) -> None:
+        self._engine = engine
+        self._network = network
+        self._journal = journal
+        self._clock = clock
+        self._loop = asyncio.get_running_loop()
+        self.is_running = False
+        self._step_handle: asyncio.Handle | None = None
+        self._is_idle = False  # the engine has no pending calls, and no effect is being applied
+        self._capacities: list[tuple[str, int, int]] = []
+        self._unwritten: list[Persist] = []
+        self.events = EventSink(engine, setup, logger)
+        self.lookups = HeldLookups()
+        self.callers = Callers(self._submit, self.wake, self._abandon, setup.not_running_error, clock.now_ms)
+        self.executor = Executor(
+            setup.pools,
+            handlers,
+            self._on_reports,
+            step_driver=self._step_for_worker,
+            delay_start_report=partial(self._delay_reports, frees_slots=False),
+            node=setup.node,
+            rng=random.Random(),
+            logger=logger,
+            result_max_bytes=setup.limits.payload_max_bytes,
+        )
+        write = None if journal is None else journal.preload
+        submit = partial(self._submit, is_preloaded=True)
+        self.preloader = Preloader(engine, network.transport, write, submit, self.feed)
+        heartbeat_config = HeartbeatConfig(
+            network.publisher, self._on_heartbeat_tick, setup.stuck_after_ms, network.gate, setup.on_failure
+        )
+        thread = HeartbeatThread(self._loop, logger, self.executor.describe_current_job, config=heartbeat_config)
+        alarm = Alarm(clock, partial(self.step, check_deadline=True))
+        self.timers = Timers(engine, network, clock, alarm, thread, self._apply_effects, self.wake)
+
+    def start(self) -> None:
+        self.is_running = True
+        self.callers.open()
+        self._network.listen()
+
+    def stop(self) -> None:
+        self.is_running = False
+        self.callers.close()
+        self.lookups.pending.clear()
+        if self._step_handle is not None:
+            self._step_handle.cancel()
+        self.timers.close()
+
+    @property
+    def is_step_scheduled(self) -> bool:
+        return self._step_handle is not None
+
+    # --- inputs -------------------------------------------------------------------------------------------------------
+
+    def feed(self, handle: Callable[[*Ts, int], list[Effect]], /, *arguments: *Ts) -> None:
+        """Call a method of the engine with the arguments and the time, perform its effects, and schedule a step."""
+        if self.is_running:
+            self._apply_effects(handle(*arguments, self._clock.now_ms()))
+            self.wake()
+
+    def _submit(self, ref: int, call: Call, *, is_preloaded: bool = False) -> None:
+        """Pass a call from this process to the engine. `ref` is the number that identifies the engine's reply."""
+        if not is_preloaded:
+            # These cheap tests spare the most common calls the preloader's own check.
+            may_be_large = type(call) is Enqueue and (
+                call.steps or len(call.jobs) > 1 or (call.jobs and len(call.jobs[0][1]) > LARGE_BYTES)
+            )
+            if (may_be_large or self.preloader.calls or type(call) is Leave) and self.preloader.hold(ref, call):
+                return
+        elif not self.is_running:
+            return
+        engine, now_ms = self._engine, self._clock.now_ms()
+        if self.executor.reports.are_delayed and type(call) is not Enqueue:  # The caller may be asking for one of them.
+            self.wake()
+        if (self.lookups.is_recovering is not None or self.lookups.expects_jobs) and type(call) in LOOKUPS:
+            self.lookups.on_call(ref, call, partial(self._submit, ref, call))
+        was_idle, self._is_idle = self._is_idle, False
+        effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
+        # If the caller has to wait and the node was idle, do the follow-up work (such as starting jobs) now. If the
+        # engine has already answered, postpone that work, so that the caller can submit more calls first.
+        if was_idle and engine.has_more and not (effects and type(effects[-1]) is Reply):
+            if not self._apply_effects(effects + engine.process_pending(now_ms)):
+                self.timers.alarm.check_soon(now_ms)
+            return
+        if effects:
+            self._apply_effects(effects)
+        if not (
+            self.executor.inline_step.is_owed
+            or (was_idle and type(call) is Enqueue and self.executor.inline_step.offer(self.executor.pools))
+        ):
+            self.wake()
+
+    def _abandon(self, ref: int) -> None:
+        self.preloader.abandon(ref)
+        self.lookups.forget(ref)
+        self._engine.abandon_call(ref)
+
+    def receive(self, frame: Frame, more: bool) -> None:
+        """Pass a frame to the engine. With `more`, further frames follow, and the engine processes them together."""
+        now_ms = self._clock.now_ms()
+        effects = self._engine.receive(frame, now_ms, more=more)
+        self._is_idle = True
+        starts_job = self._apply_effects(effects)
+        if more:
+            self.wake()
+        elif not starts_job:
+            self.timers.alarm.check_soon(now_ms)
+
+    def on_written(self, ticket: int) -> None:
+        """Notify the engine that the journal has completed all writes up to the write with the number `ticket`."""
+        # Do not schedule `step` here. For most writes, the job is already running or no caller waits for the write.
+        if self.is_running:
+            now_ms, more = self._clock.now_ms(), self._step_handle is not None
+            if not self._apply_effects(self._engine.handle_persisted(ticket, now_ms, more=more)):
+                self.timers.alarm.check_soon(now_ms)
+            self._is_idle = not more
+
+    def _on_heartbeat_tick(self, next_in_s: float) -> None:
+        if not self.is_running:
+            return
+        self.timers.on_heartbeat_tick(next_in_s)
+        if self._step_handle is not None:
+            self._step_handle.cancel()
+        self.step(check_deadline=True)
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+
+    # Invariant: after each call into the engine, a step is scheduled, a worker is about to report, or the alarm will
+    # fire soon. The engine's next deadline is computed afterwards (see `alarm.py`).
+    def wake(self) -> None:
+        """Schedule `step`, which passes pending work to the engine, unless it is already scheduled."""
+        if self._step_handle is None and self.is_running:
+            self._step_handle = self._loop.call_soon(self.step)
+            self._is_idle = False
+
+    def step(self, *, check_deadline: bool = False) -> None:
+        """Pass pending calls and job reports to the engine, and perform the I/O that the engine requests.
+
+        If `check_deadline` is true, also process the timeouts that are due, and set the timer for the next timeout.
+        """
+        if not self.is_running:  # a worker may run a step after the driver has stopped
+            return
+        self._is_idle = False
+        self.callers.on_loop_iteration()  # first, so that submitting the batches schedules no further step
+        self._step_handle = None
+        self.timers.heartbeat_thread.mark()
+        engine, now_ms = self._engine, self._clock.now_ms()
+        has_reports = bool(self.executor.reports.started or self.executor.reports.finished)
+        effects = self._collect_reports(now_ms)
+        self._is_idle = True
+        starts_job = engine.has_more and self._apply_effects(effects + engine.process_pending(now_ms))
+        if check_deadline:
+            self.timers.check_deadline()
+        elif has_reports or not starts_job:  # the check was left to this step, and every later step may start a job too
+            self.timers.alarm.check_soon(now_ms)
+
+    def _collect_reports(self, now_ms: int) -> list[Effect]:
+        """Pass the executor's reports and capacities to the engine. `Engine.process_pending` must follow."""
+        engine, executor = self._engine, self.executor
+        self.executor.reports.are_delayed = False
+        effects: list[Effect] = []
+        if executor.reports.started:
+            self.events.update_listening()
+            effects += engine.handle_started(executor.reports.take_started(), now_ms, more=True)
+        if executor.reports.has_progress:
+            effects += engine.handle_progress(executor.reports.take_progress(), now_ms, more=True)
+        if executor.reports.finished:
+            reports = self.preloader.filter_reports(executor.reports.take_finished())
+            effects += engine.handle_finished(reports, now_ms, more=True)
+        capacities = executor.pools.capacities(executor.reports.oldest_at)
+        executor.reports.oldest_at = 0.0
+        if capacities != self._capacities:
+            self._capacities = capacities
+            for pool, capacity, ahead in capacities:
+                effects += engine.set_capacity(capacity, now_ms, ahead, executor.pools.waiting_count, pool, more=True)
+        if executor.pools.congested:
+            effects += engine.handle_returned(executor.pools.take_surplus(engine.can_return), now_ms, more=True)
+        return effects
+
+    def _on_reports(self) -> None:
+        if not self._delay_reports():
+            self.wake()
+
+    def _step_for_worker(self) -> None:
+        if self._engine.has_more or self._engine.pacing.has_waiters or not self._delay_reports():
+            self.step()
+
+    def _delay_reports(self, *, frees_slots: bool = True) -> bool:
+        """Under steady load, leave the executor's reports to the next journal write or the alarm, and return True."""
+        engine, now_ms = self._engine, self._clock.now_ms()
+        if not self.is_running or engine.has_more or not engine.may_delay_reports(now_ms, frees_slots=frees_slots):
+            return False
+        if (
+            frees_slots and self.executor.pools.has_queued
+        ):  # That job could block the event loop, and with it the reports.
+            return False
+        self.executor.reports.are_delayed = True
+        self.timers.alarm.check_soon(now_ms)
+        return True
+
+    # --- effects ------------------------------------------------------------------------------------------------------
+
+    def _apply_effects(self, effects: list[Effect]) -> bool:
+        """Perform the effects (I/O operations) that the engine has requested, in order.
+
+        Return True if one of the effects starts a job now.
+        """
+        # A job that starts always triggers `step` later, so the caller does not have to set the alarm in that case.
+        starts_job = False
+        was_idle, self._is_idle = self._is_idle, False  # or the effects of a nested call would overtake these
+        for effect in effects:
+            match effect:
+                case Send():
+                    self._network.execute(self.lookups.without_held_answers(effect) if self.lookups.pending else effect)
+                case Reply():
+                    if self.lookups.pending and self.lookups.holds(effect.ref, effect.answer):
+                        continue
+                    self.callers.on_reply(effect)
+                    if type(effect.answer) is LeaveResult:
+                        self.executor.pools.clear()  # now, because the caller of `leave` resumes only later
+                case Start():
+                    if self.executor.reports.are_delayed:  # Send them first, because a job may block the event loop.
+                        self.wake()
+                    starts_job |= self.executor.submit(effect.runs)
+                case Persist():
+                    self._unwritten.append(effect)
+                case Preload():
+                    self.preloader.execute(effect)
+                case Emit():
+                    self.events.emit(effect.event)
+                case Stop():
+                    stop = self.executor.interrupt if effect.requeue else self.executor.cancel
+                    if not stop(effect.job):
+                        self._apply_effects(self._engine.handle_cannot_stop(effect.job, self._clock.now_ms()))
+                case _:
+                    self._network.execute(effect)
+        if self._unwritten:  # last, so that the backups store the entries while this node does
+            starts_job |= self._write_journal()
+        self._is_idle = was_idle and self._step_handle is None
+        return starts_job
+
+    def _write_journal(self) -> bool:
+        """Perform the pending `Persist` effects. Return True if a completed write starts a job now."""
+        assert self._journal is not None
+        writes, self._unwritten, written = self._unwritten, [], 0
+        for persist in writes:
+            if self._journal.write(persist):
+                written = persist.ticket
+        if not written:
+            return False
+        engine, now_ms, more = self._engine, self._clock.now_ms(), self._engine.has_more
+        effects = self._collect_reports(now_ms) if self.executor.reports.are_delayed else []
+        return self._apply_effects(effects + engine.handle_persisted(written, now_ms, more=more))
