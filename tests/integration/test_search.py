@@ -103,3 +103,17 @@ async def test_job_that_has_finished_twice_is_listed_once(node: zhero.Node, jobs
 async def test_invalid_search_is_refused(node: zhero.Node, arguments: dict[str, Any]) -> None:
     with pytest.raises(ParamsInvalid):
         await node.search(**arguments)
+
+
+@zhero.task(retries=1, backoff=0.01)
+async def flaky(order: int, to: str) -> None:
+    if zhero.current().attempt == 1:
+        raise ConnectionError("reset by the mail server")
+
+
+async def test_waiting_and_finished_jobs_are_found_by_the_same_texts() -> None:
+    async with zhero.Node([flaky]) as node:
+        await (await flaky.enqueue(4711, "Straße")).result(30)
+        await flaky.options(run_in=3600).enqueue(4711, "Straße")
+        expected = {"4711 ": 2, "order=4711": 2, "to='Straße'": 2, "STRASSE": 2, "47": 0, "order=47": 0, "reset by": 1}
+        assert {text: len(await node.search(text)) for text in expected} == expected

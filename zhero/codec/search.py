@@ -1,7 +1,8 @@
-"""Text search in encoded job arguments, on behalf of the engine, which treats them as opaque bytes.
+"""Text search in encoded job arguments, for waiting and finished jobs alike.
 
-A number or a boolean matches only as a whole, so "47" does not find order 4711. Any other value matches if its text
-contains the search text, ignoring case. The names of the arguments and of their fields are not searched.
+- A number or a boolean matches only as a whole, so "47" does not find order 4711.
+- Any other value except None matches if its text contains the search text, ignoring case.
+- `name=value` matches an argument with exactly this value, in any form that a list prints.
 """
 
 from __future__ import annotations
@@ -9,91 +10,108 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
-from datetime import datetime
 from io import BytesIO
 from typing import Any, cast
 
 from msgpack import Unpacker
 
+from ..core.schema.search import fold, trim
 from ..errors import ParamsInvalid
+from .texts import read_arguments, read_value, scalars, text_of
 from .values import decode, encode
 
 DECODED_MAX_BYTES = 32 * 1024
 """The size up to which an argument is decoded for a search. Of a larger one, only the text at its start is searched."""
 
-_NUMBER = re.compile(r"-?\d{1,40}(\.\d{1,40})?", re.ASCII)
-_UUID_PART = re.compile(r"[0-9a-f-]+")
-_UUID_MARKER = b"\xd8\x0a"
-_DATE_AND_TIME = re.compile(r"(?<=\d\d-\d\d)t(?=\d)")
+HIDDEN = "(hidden)"
+"""The placeholder that lists print for a sensitive value."""
+
+_PARSED_LENGTH = 1_000  # A longer search text is taken literally.
+_SPACE_BEFORE_TIME = r"(?<=-\d\d) (?=\d)|(?<=\d) (?=\d\d:)"
+_BINARY_TYPES = {
+    r"[\da-f-]+": [b"\xd8\x0a"],  # UUID
+    r"[\d:.t-]{0,26}[+-][\d:]*|[\d:]{0,2}:[\d:]*|\d\d?": [b"\x05\x95", b"\x07\x95"],  # the offset of a datetime or time
+    r"[\d:., days-]+": [b"\x08\x93"],  # timedelta
+}
+"""For the types that are not encoded as text: a pattern for the parts of their text, and how their encoding begins."""
+
+
+def binary_markers(part: str) -> list[bytes]:
+    """Return the first bytes of the encodings whose value may contain the text `part`, although the bytes do not."""
+    return [marker for pattern, markers in _BINARY_TYPES.items() if re.fullmatch(pattern, part) for marker in markers]
+
+
+def _encodings(whole: str) -> Iterator[bytes]:
+    """Yield the encodings of the numbers and constants that have this text."""
+    for convert in (int, float, {"true": True, "false": False, "null": None}.__getitem__):
+        with suppress(ValueError, KeyError):
+            yield encode(convert(whole), "text")
 
 
 class ParamsSearch:
-    """A search for one text in the arguments of many jobs."""
+    """A search for one text in the arguments of many jobs. A job matches by any of the three attributes.
+
+    Attributes:
+        parts: Folded texts, one of which is part of a value.
+        wholes: Folded texts, one of which is a whole value.
+        arguments: The names of arguments, each of which has one of the texts beside it.
+    """
 
     def __init__(self, text: str) -> None:
-        self._text = text.lower()
-        self._number: float | None = None
-        # One of these byte strings occurs in the encoding of each matching value that is not encoded as text.
-        markers = [_UUID_MARKER] if _UUID_PART.fullmatch(self._text) else []
-        if found := _NUMBER.fullmatch(text):
-            number = self._number = float(text) if found[1] else int(text)
-            markers += [encode(value, "text") for value in (number, int(number), float(number)) if value == number]
-        elif self._text in ("true", "false"):
-            markers.append(encode(self._text == "true", "text"))
-        self._markers = markers
+        text = trim(text)
+        self.parts = {fold(text), re.sub(_SPACE_BEFORE_TIME, "t", fold(text))}
+        self.wholes: set[str] = set()
+        self.arguments: list[tuple[str, set[str]]] = []
+        if len(text) <= _PARSED_LENGTH:
+            # Errors often mention None, and a search for them must not select every job with such an argument.
+            self.wholes = {*map(fold, read_value(text))} - {"null", ""}
+            self.arguments = [(name, texts) for name, texts in read_arguments(text) if HIDDEN not in texts]
+        # Matching arguments contain one of the hints as text, or one of the markers.
+        self._hints = self.parts | self.wholes
+        for name, texts in self.arguments[:1]:
+            self._hints |= {fold(name if text.startswith(("[", "{")) else text) for text in texts}
+        self._markers = {marker for hint in self._hints for marker in (*binary_markers(hint), *_encodings(hint))}
 
     def may_match(self, params: bytes) -> bool:
-        """Return False if `matches` is certain to. This is ten times as fast, because it decodes nothing."""
-        if len(params) > DECODED_MAX_BYTES or self._is_in_text(params):
+        """Return False if `matches` is certain to. This is much faster, because it decodes nothing."""
+        if len(params) > DECODED_MAX_BYTES or any(map(params.__contains__, self._markers)):
             return True
-        return any(map(params.__contains__, self._markers))
+        return any(map(fold(params.decode(errors="replace")).__contains__, self._hints))
 
     def matches(self, params: bytes, sensitive: Collection[str]) -> bool:
-        """Return whether an argument contains the text. Arguments and fields named in `sensitive` are not searched."""
-        if len(params) <= DECODED_MAX_BYTES:
-            return self._is_in_value(params, sensitive)
-        for name, start, size in _arguments(params):
-            if name in sensitive:
-                continue
-            value = params[start : start + min(size, DECODED_MAX_BYTES)]
-            if size <= DECODED_MAX_BYTES:
-                is_found = self._is_in_value(value, sensitive)
-            else:  # The value may have sensitive fields, as the record of a dynamic schedule does.
-                is_found = not sensitive and self._is_in_text(value)
-            if is_found:
-                return True
-        return False
-
-    def _is_in_text(self, data: bytes) -> bool:
-        # A datetime is encoded with a "T" before its time, but displayed with a space.
-        text = data.decode(errors="ignore").lower()
-        return self._text in text or (" " in self._text and self._text in _DATE_AND_TIME.sub(" ", text))
-
-    def _is_in_value(self, data: bytes, sensitive: Collection[str]) -> bool:
+        """Return whether the arguments match. Arguments and fields named in `sensitive` are not searched."""
         try:
-            stack: list[Any] = [decode(data)]
-        except ParamsInvalid:
+            values = _searched_values(params, sensitive)
+            return self._has_arguments(values, sensitive) or any(map(self._is_in, scalars([values], sensitive)))
+        except (ParamsInvalid, RecursionError):
             return False
-        while stack:
-            value = stack.pop()
-            if isinstance(value, dict):
-                stack += [item for key, item in cast("dict[object, object]", value).items() if key not in sensitive]
-            elif isinstance(value, list | tuple | set | frozenset):
-                stack += cast("list[Any]", value)
-            elif self._is_in_scalar(value):
-                return True
-        return False
 
-    def _is_in_scalar(self, value: object) -> bool:
-        if isinstance(value, bool):
-            return self._text == str(value).lower()
-        if isinstance(value, int | float):
-            return value == self._number
-        if isinstance(value, bytes):
-            return self._is_in_text(value)
-        if isinstance(value, datetime) and self._text in value.isoformat().lower():
-            return True
-        return value is not None and self._text in str(value).lower()
+    def _is_in(self, value: object) -> bool:
+        text = fold(text_of(value))
+        has_parts = not (value is None or isinstance(value, int | float))
+        return text in self.wholes or (has_parts and any(map(text.__contains__, self.parts)))
+
+    def _has_arguments(self, values: dict[str, object], sensitive: Collection[str]) -> bool:
+        for name, texts in self.arguments:
+            if name in sensitive or name not in values or text_of(values[name]) not in texts:
+                return False
+            if [*scalars([values[name]], sensitive)] != [*scalars([values[name]])]:
+                return False  # A match would confirm the guess of a sensitive field.
+        return bool(self.arguments)
+
+
+def _searched_values(params: bytes, sensitive: Collection[str]) -> dict[str, object]:
+    """Decode the arguments. A large one is represented by its first bytes."""
+    if len(params) <= DECODED_MAX_BYTES:
+        decoded = decode(params)
+        return cast("dict[str, object]", decoded) if isinstance(decoded, dict) else {"": decoded}
+    values: dict[str, object] = {}
+    for name, start, size in _arguments(params):
+        if size <= DECODED_MAX_BYTES:
+            values[name] = decode(params[start : start + size])
+        elif not sensitive:  # The value may have sensitive fields, as the record of a dynamic schedule does.
+            values[name] = params[start : start + DECODED_MAX_BYTES]
+    return values
 
 
 def _arguments(params: bytes) -> Iterator[tuple[str, int, int]]:

@@ -6,11 +6,12 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Any, cast
 
+from ..core.schema.search import fold
 from ..core.schema.values import Status
 from ..errors import ParamsInvalid
 from .counts import DAY_S, HOUR_S, MINUTE_S
 from .records import LAST_POSITION, Search, Series, position_at
-from .terms import field_hash, fold
+from .terms import field_hash
 
 PAGE_MAX_COUNT = 1_000
 TEXT_MAX_LENGTH = 1_000
@@ -45,6 +46,7 @@ def parse_search(
         if not (isinstance(after, str) and after.isascii() and after.isdecimal() and len(after) < 20):
             raise ParamsInvalid(f"after={after!r}: not a valid cursor; pass the `more` attribute of the previous page")
         before = min(before, int(after))
+    typed_text = parse_text("text", text).strip().encode(errors="backslashreplace").decode()
     return Search(
         limit,
         0 if since is None else position_at(round(_time_s("since", since, now_s) * 1e6)),
@@ -53,8 +55,9 @@ def parse_search(
         parse_text("queue", queue),
         parse_text("schedule", schedule),
         _statuses(status),
-        fold(parse_text("text", text).strip()),
+        fold(typed_text),
         _fields(params),
+        typed_text=typed_text,
     )
 
 

@@ -37,7 +37,7 @@ class Row:
         parent: The id of the job's workflow or broadcast.
         schedule: The name of the periodic task, or "plan:" and the name of the runtime schedule.
         expires_at_ms: In a store in memory, when the row is deleted.
-        words: The case-folded text that a search looks at.
+        words: The case-folded task, id, error and argument values. An attempt has only its error.
         fields: For each argument, 8 bytes of a hash of its name and value.
         children: The ids of the jobs that the attempt has enqueued.
         details: The encoded `Details`.
@@ -65,7 +65,7 @@ class Row:
 
 @dataclass(slots=True)
 class Details:
-    """The part of a row that no search looks at. Sensitive values are redacted.
+    """The part of a row that has no columns. Sensitive values are redacted.
 
     Attributes:
         attempt_status: The outcome of the attempt. Empty if the primary has written the row.
@@ -125,9 +125,10 @@ class Search:
     Attributes:
         first: The lowest position to return.
         before: The position above the highest one to return.
-        text: Case-folded text that must occur in the row's words or id.
+        text: The case-folded search text. A member of 0.3.0 sends and reads only this form.
         fields: The hashes of the required arguments.
         parent: The id of the workflow or broadcast. The jobs in `children` match as well.
+        typed_text: The search text as it was given.
     """
 
     limit: int
@@ -141,6 +142,7 @@ class Search:
     fields: list[bytes] = field(default_factory=list[bytes])
     parent: bytes = b""
     children: list[bytes] = field(default_factory=list[bytes])
+    typed_text: str = ""
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, cast
 
 from ..codec.sizes import is_larger_than
+from ..codec.texts import text_of
 from ..codec.values import decode, encode
 from ..core.schema.ids import JobId
 from ..core.schema.payloads import ENCODED_NONE
@@ -24,7 +25,7 @@ from ..views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
 from .buffer import Attempt, Ending
 from .large_arguments import DECODED_MAX_BYTES, large_placeholder, outline_arguments
 from .records import POSITION_SHIFT, Details, Row, pack_details, position_at
-from .terms import field_hash, text_of, words_of
+from .terms import field_hash, words_of
 
 PARAMS_MAX_BYTES = 16 * 1024
 """The size up to which a job's encoded arguments are stored in full."""
@@ -75,15 +76,17 @@ def row_of(entry: Attempt | Ending, node: str) -> Row:
         parent = step.flow if step.flow != job else parent
         step = StepSpec(step.flow, step.number, step.needs, (), step.each, step.is_element, step.is_cleanup)
     shown = _Shown(params, sensitive) if is_ending or sensitive else _Shown(b"\x80", ())
-    failure, key, words, fields = shown.failure(outcome.failure), header.key, "", b""
+    failure, key, fields = shown.failure(outcome.failure), header.key, b""
+    error = "" if failure is None else f"{failure.kind}: {failure.message}"
     if shown.text(key) != key:  # Redacted ids would not be unique, so the job is stored under its generated id.
         key = ""
     stored_params = result = b""
     if is_ending:
         stored_params, values, fields = shown.arguments()
         result = shown.result(header, outcome)
-        error = "" if failure is None else f"{failure.kind}: {failure.message}"
         words = words_of((header.task, key, error), values)
+    else:
+        words = words_of([error], ())
     details = Details(
         *counts,
         attempt_status,

@@ -7,19 +7,25 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import fields
+from functools import partial
+from itertools import islice, starmap
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+from ..codec.search import ParamsSearch
 from ..core.limits import MIB
 from ..core.schema.ids import JobId, display_id
+from ..core.schema.search import TextSearch
+from ..core.schema.values import Failure
 from . import counts
 from .records import (
     POSITION_SHIFT,
     REPLY_MAX_BYTES,
     Batch,
+    Details,
     Find,
     LastRuns,
     Period,
@@ -29,7 +35,9 @@ from .records import (
     Search,
     Series,
     position_at,
+    unpack_details,
 )
+from .terms import candidates
 
 VERSION = 1
 """The version of the file format. It is independent of the journal's version."""
@@ -39,8 +47,6 @@ WAL_MAX_BYTES = 2 * MIB
 """The size at which the write-ahead log is merged into the file. A smaller history has a smaller log."""
 PRUNE_COUNT = 500
 """The number of rows that are deleted in one transaction, so that other processes can write in between."""
-ID_MIN_LENGTH = 8
-"""The length from which a search text is also looked for in generated ids. A shorter number would match by chance."""
 
 _PAGE_BYTES = 4096
 _COLUMNS = [item.name for item in fields(Row)]
@@ -252,10 +258,12 @@ class Store:
 
         for field in search.fields:
             require("instr(fields, ?)", field)
-        if len(search.text) >= ID_MIN_LENGTH and not search.text.strip("0123456789abcdef"):
-            require("(instr(words, ?) OR instr(hex(job), ?))", search.text, search.text.upper())
-        elif search.text:
-            require("instr(words, ?)", search.text)
+        has_text = None
+        if text := search.typed_text or search.text:
+            params = ParamsSearch(text)
+            text_search = TextSearch(text, params, includes_names=True)
+            require(candidates(text_search, params))
+            has_text = partial(self._has_text, text_search)
         if search.task:
             require("task = ?", search.task)
         if search.queue:
@@ -270,12 +278,32 @@ class Store:
             f"status IN ({','.join('?' * len(search.statuses))})" if search.statuses else "status != ''",
             *search.statuses,
         )
-        reply = self._read(f"{' AND '.join(conditions)} ORDER BY position DESC", arguments, search.limit)
+        reply = self._read(f"{' AND '.join(conditions)} ORDER BY position DESC", arguments, search.limit, has_text)
         first_s, last_s = ((position >> POSITION_SHIFT) // 1_000_000 for position in (search.first, search.before))
         hours = "SELECT cells FROM periods WHERE step_s = ? AND at_s > ? AND at_s <= ? AND task = ''"
         found = self._db.execute(hours, [counts.HOUR_S, first_s - counts.HOUR_S, last_s])
         reply.dropped = sum(counts.unpack_cells(cells)[counts.DROPPED] for (cells,) in found)
         return reply
+
+    def _has_text(self, search: TextSearch, row: Row) -> bool:
+        if search.is_in_names(JobId(int.from_bytes(row.job)), row.task, row.key):
+            return True
+        details: Details = unpack_details(row.details)
+        return search.is_in_data(details.params, details.sensitive, details.failure or self._last_error(row, details))
+
+    def _last_error(self, ending: Row, details: Details) -> Failure | None:
+        """Return the error that a job had before it ended without one, if this store has that attempt."""
+        if details.attempt <= (1 if ending.status == "succeeded" else 0):
+            return None
+        earlier = self._read("job = ? AND position < ? ORDER BY position DESC", [ending.job, ending.position], 2)
+        for row in earlier.batch.rows:  # The last attempt may have a row beside that of the ending.
+            attempt: Details = unpack_details(row.details)
+            # An earlier ending is found by itself. A value that became sensitive later was not redacted.
+            if row.status or not set(details.sensitive) <= set(attempt.sensitive):
+                break
+            if attempt.failure is not None:
+                return attempt.failure
+        return None
 
     def find(self, find: Find) -> Reply:
         """Return the attempts and endings of a job, and the job that has enqueued it."""
@@ -312,17 +340,20 @@ class Store:
         reply.batch.starts = self._db.execute(starts, times_ms).fetchall()
         return reply
 
-    def _read(self, condition: str, arguments: Iterable[object], limit: int = -1) -> Reply:
-        """Return the rows that match, up to `limit` and `REPLY_MAX_BYTES`."""
+    def _read(
+        self,
+        condition: str,
+        arguments: Iterable[object],
+        limit: int | None = None,
+        accept: Callable[[Row], bool] | None = None,
+    ) -> Reply:
+        """Return the rows that match and that `accept` accepts, up to `limit` and `REPLY_MAX_BYTES`."""
         reply, size_bytes = Reply(), 0
-        with contextlib.closing(
-            self._db.execute(f"SELECT * FROM jobs WHERE {condition} LIMIT {limit}", [*arguments])
-        ) as found:
-            for values in found:
+        with contextlib.closing(self._db.execute(f"SELECT * FROM jobs WHERE {condition}", [*arguments])) as found:
+            for row in islice(filter(accept, starmap(Row, found)), limit):
                 if size_bytes >= REPLY_MAX_BYTES:
                     reply.has_more = True
                     break
-                row = Row(*values)
                 size_bytes += row.size
                 reply.batch.rows.append(row)
         return reply

@@ -1,41 +1,23 @@
-"""The search terms of a job: the words that a text search looks at, and a hash of each argument for exact filters."""
+"""The search terms of a stored job: its words, and a hash of each argument.
+
+They let SQLite skip nearly all rows that a search cannot match. `TextSearch` decides about the remaining ones.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from datetime import date, time
-from enum import Enum
+import re
+from collections.abc import Iterable
 from hashlib import blake2b
-from typing import cast
 
-from ..runtime.execution.failures import escape_surrogates
-from ..views.redaction import safe_repr
+from ..codec.search import ParamsSearch, binary_markers
+from ..codec.texts import scalars, text_of
+from ..core.schema.search import TextSearch, fold
 
 WORDS_MAX_LENGTH = 20_000
 """The maximum length of a job's searchable text, in characters."""
 _SEPARATOR = "\x1f"  # keeps a search from matching across two values
-
-
-def text_of(value: object) -> str:
-    """Return a value as a user would type it on a command line."""
-    if type(value) is str:
-        return value
-    if value is None or isinstance(value, bool):
-        return {None: "null", True: "true", False: "false"}[value]
-    if isinstance(value, Enum):
-        return text_of(value.value)
-    if isinstance(value, bytes):
-        return value.decode(errors="replace")
-    if isinstance(value, date | time):
-        return value.isoformat()
-    if isinstance(value, Mapping):
-        items = cast("Mapping[object, object]", value).items()
-        return "{" + ", ".join(sorted(f"{text_of(key)}: {text_of(item)}" for key, item in items)) + "}"
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(text_of, cast("Iterable[object]", value))) + "]"
-    if isinstance(value, set | frozenset):
-        return "[" + ", ".join(sorted(map(text_of, cast("Iterable[object]", value)))) + "]"
-    return safe_repr(value) if isinstance(value, int) else str(value)
+_VALUES = "substr(details, instr(details, x'a361'))"
+"""The encoded `Details` from their scope ("any" or "all") on. The node's name and the times come before it."""
 
 
 def field_hash(name: str, value: object) -> bytes:
@@ -43,21 +25,41 @@ def field_hash(name: str, value: object) -> bytes:
     return blake2b(f"{name}{_SEPARATOR}{text_of(value)}".encode(errors="backslashreplace"), digest_size=8).digest()
 
 
-def fold(text: str) -> str:
-    """Return the form in which a text is stored and searched."""
-    return escape_surrogates(text.casefold()).replace("\0", " ")
-
-
 def words_of(texts: Iterable[str], values: Iterable[object]) -> str:
     """Return the searchable text of a job, which consists of `texts` and the scalars in its argument values."""
-    return fold(_SEPARATOR.join([*filter(None, texts), *map(text_of, _scalars(values))])[:WORDS_MAX_LENGTH])
+    return fold(_SEPARATOR.join([*filter(None, texts), *map(text_of, scalars(values))])[:WORDS_MAX_LENGTH])
 
 
-def _scalars(values: Iterable[object]) -> Iterator[object]:
-    for value in values:
-        if isinstance(value, dict):
-            yield from _scalars(cast("dict[object, object]", value).values())
-        elif isinstance(value, list | tuple | set | frozenset):
-            yield from _scalars(cast("Iterable[object]", value))
-        else:
-            yield value
+def candidates(search: TextSearch, params: ParamsSearch) -> str:
+    """Return an SQL condition that holds for every finished job that `search` matches, and for few others."""
+    options = [_has_part(part) for part in params.parts]
+    for whole in params.wholes:
+        delimited = _sql(f"{_SEPARATOR}{whole}{_SEPARATOR}")
+        options.append(f"instr(words, {_sql(whole)}) AND instr(words || {_sql(_SEPARATOR)}, {delimited})")
+    if params.arguments:
+        hashes = [[field_hash(name, text) for text in texts] for name, texts in params.arguments]
+        options.append(" AND ".join(_any(f"instr(fields, x'{one.hex()}')" for one in group) for group in hashes))
+    if search.may_be_id:
+        options.append(f"instr(hex(job), {_sql(search.text.upper())})")
+    # Attempts that 0.3.0 has stored have no words, and SQLite folds only ASCII letters.
+    word = max(re.findall("[a-z0-9]*", search.text), key=len)
+    has_error = f"instr(words, {_sql(search.text)}) OR words = '' AND instr(lower({_VALUES}), {_sql(word)})"
+    return _any([*options, f"job IN (SELECT job FROM jobs WHERE status = '' AND ({has_error}))"])
+
+
+def _has_part(part: str) -> str:
+    condition = f"instr(words, {_sql(part)})"
+    if part.strip("0123456789.-+e") and part not in "true false null":
+        return condition
+    # The words also have the values that match only as a whole. Those are not encoded as text.
+    markers = [f"instr(details, x'{marker.hex()}')" for marker in binary_markers(part)]
+    return f"{condition} AND " + _any([f"instr(lower(task || key || {_VALUES}), {_sql(part)})", *markers])
+
+
+def _any(conditions: Iterable[str]) -> str:
+    return f"({' OR '.join(conditions)})"
+
+
+def _sql(text: str) -> str:
+    """Return an SQL constant for a text. Hexadecimal digits need no escaping."""
+    return f"CAST(x'{text.encode().hex()}' AS TEXT)"

@@ -58,7 +58,7 @@ async def search_jobs(
     if not jobs and after is None and more is None:
         # A job that the history has not recorded is still known by its id, for `result_ttl`.
         with suppress(JobNotFound, ParamsInvalid):
-            jobs.append(await find(text))
+            jobs.append(await find(text.strip()))
     return _as_page(jobs, silent, more)
 
 

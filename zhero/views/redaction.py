@@ -19,8 +19,8 @@ from functools import cached_property
 from typing import Any, Literal, cast
 from urllib.parse import quote, quote_plus
 
-HIDDEN = "(hidden)"
-"""The placeholder for a redacted value."""
+from ..codec.search import HIDDEN as HIDDEN
+
 SUBSTRING_MIN_LENGTH = 4
 """The minimum length at which a sensitive value is redacted even where it is part of a longer word.
 

@@ -9,7 +9,7 @@ from .constraints import TAKE_TASK_PREFIX
 from .ids import JobId, format_job_id
 from .requests import ListJobs
 from .schedules import SCHEDULE_TASK
-from .values import JobInfo, JobState
+from .values import Failure, JobInfo, JobState
 from .workflows import WORKFLOW_TASK
 
 Stage = Literal["waiting", "scheduled", "retrying", "running"]
@@ -46,6 +46,16 @@ def is_selected(call: ListJobs, task: str, queue_name: str, state: JobState, att
     return is_job and call.stage in ("", stage_of(state, attempt)) and call.queue_name in ("", queue_name)
 
 
+def fold(text: str) -> str:
+    """Return the form in which texts are compared. SQLite can store it: it has no surrogate and no NUL."""
+    return text.casefold().encode(errors="backslashreplace").decode().replace("\0", " ")
+
+
+def trim(text: str) -> str:
+    """Remove the spaces around a pasted search text. Spaces alone stay, because an empty text selects every job."""
+    return text.strip() or text
+
+
 class ParamsSearch(Protocol):
     """A search for one text in encoded arguments. The runtime supplies it, because the core cannot decode values."""
 
@@ -72,7 +82,7 @@ class BytesSearch:
 
 
 class TextSearch:
-    """A search for one text in jobs, ignoring case.
+    """A search for one text in jobs, ignoring case. Shards, stopped journals and the history all use this rule.
 
     Args:
         includes_names: Whether to search the task name and the id of a job, besides its arguments and its last error.
@@ -80,16 +90,16 @@ class TextSearch:
 
     def __init__(self, text: str, params: ParamsSearch, *, includes_names: bool = False) -> None:
         self.params = params
-        self._text = text.lower()
+        self.text = fold(trim(text))
         self._includes_names = includes_names
-        self._may_be_id = len(text) >= ID_PART_MIN_LENGTH and not self._text.strip("0123456789abcdef")
+        self.may_be_id = len(self.text) >= ID_PART_MIN_LENGTH and not self.text.strip("0123456789abcdef")
 
     def is_in_names(self, job: JobId, task: str, key: str) -> bool:
         """Return whether the text is part of a job's task name, custom id or generated id."""
         if not self._includes_names:
             return False
-        text = self._text
-        return text in task.lower() or text in key.lower() or (self._may_be_id and text in format_job_id(job))
+        text = self.text
+        return text in fold(task) or text in fold(key) or (self.may_be_id and text in format_job_id(job))
 
     def matches(self, info: JobInfo, *, is_error_redacted: bool) -> bool:
         """Return whether a job contains the text.
@@ -99,8 +109,10 @@ class TextSearch:
                 Any other error is not searched, because repeated searches could reveal a sensitive value in it.
         """
         failure = info.outcome.failure if info.outcome is not None and is_error_redacted else None
-        return (
-            (failure is not None and self._text in f"{failure.kind}: {failure.message}".lower())
-            or self.is_in_names(info.job, info.task, info.key)
-            or (self.params.may_match(info.params) and self.params.matches(info.params, info.sensitive))
-        )
+        return self.is_in_names(info.job, info.task, info.key) or self.is_in_data(info.params, info.sensitive, failure)
+
+    def is_in_data(self, params: bytes, sensitive: Collection[str], failure: Failure | None) -> bool:
+        """Return whether the text is in a job's arguments or in its last error."""
+        if failure is not None and self.text in fold(f"{failure.kind}: {failure.message}"):
+            return True
+        return self.params.may_match(params) and self.params.matches(params, sensitive)

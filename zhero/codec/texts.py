@@ -1,0 +1,119 @@
+"""The text of an argument value, and its recovery from the forms that lists of jobs print.
+
+The command line prints the `repr` of a value. The dashboard prints a string as it is, and any other value as JSON.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum
+from itertools import islice, product
+from typing import Any, cast
+from uuid import UUID
+
+_READINGS_COUNT = 8
+"""The number of ways in which an ambiguous list or dict is read. Each one makes a search of the history slower."""
+_CONSTANTS = {"true": True, "false": False, "null": None, "utc": UTC}
+_TYPES: dict[str, Callable[..., object]] = {
+    kind.__name__: kind for kind in (date, datetime, time, timedelta, timezone, Decimal, UUID, set, frozenset)
+}
+_ESCAPE = r"""\\[\\'"bfnrtuUx]"""
+_LITERAL = rf"""(?:
+    b?'(?:[^'\\]|{_ESCAPE})*+' | b?"(?:[^"\\]|{_ESCAPE})*+"
+    | -?\d++(?:\.\d++)?(?:e[-+]\d++)?(?![\w.])
+    | [A-Za-z][A-Za-z.]*+
+    | [(,]\ ?\w+= | [,:]\ ? | [][(){{}}]
+)++"""
+_ARGUMENT = rf"([^\s=]+)=({_LITERAL}|.*?)(?:\s++(?=[^\s=]++=)|\Z)"
+
+
+def text_of(value: object) -> str:
+    """Return a value as a user would type it on a command line. History files store hashes of these texts."""
+    if type(value) is str:
+        return value
+    if value is None or isinstance(value, bool):
+        return {None: "null", True: "true", False: "false"}[value]
+    if isinstance(value, Enum):
+        return text_of(value.value)
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, Mapping):
+        items = cast("Mapping[object, object]", value).items()
+        return "{" + ", ".join(sorted(f"{text_of(key)}: {text_of(item)}" for key, item in items)) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(text_of, cast("Iterable[object]", value))) + "]"
+    if isinstance(value, set | frozenset):
+        return "[" + ", ".join(sorted(map(text_of, cast("Iterable[object]", value)))) + "]"
+    try:
+        return str(value)
+    except ValueError:  # Python refuses to convert very long integers to decimal digits.
+        return hex(cast("int", value))
+
+
+def scalars(values: Iterable[object], skipped_keys: Collection[str] = ()) -> Iterator[object]:
+    """Yield the values, with each container replaced by the values in it."""
+    for value in values:
+        if isinstance(value, dict):
+            items = cast("dict[object, object]", value).items()
+            yield from scalars([item for key, item in items if key not in skipped_keys], skipped_keys)
+        elif isinstance(value, list | tuple | set | frozenset):
+            yield from scalars(cast("Iterable[object]", value), skipped_keys)
+        else:
+            yield value
+
+
+def read_arguments(printed: str) -> list[tuple[str, set[str]]]:
+    """Return the name and the possible texts of each argument in a line such as `order=7 to='ann'`, if it is one."""
+    pairs = re.findall(_ARGUMENT, printed, re.VERBOSE | re.DOTALL) if re.match(r"[^\s=]+=", printed) else []
+    return [(name, read_value(value)) for name, value in pairs]
+
+
+def read_value(printed: str) -> set[str]:
+    """Return `text_of` each value that a list may print like this."""
+    return {printed, *map(text_of, _parse(printed))}
+
+
+def _parse(printed: str) -> list[object]:
+    # The parser would emit warnings for other texts, such as those with an invalid escape sequence.
+    if re.fullmatch(_LITERAL, printed, re.VERBOSE):
+        with suppress(Exception):  # Each constructor has its own errors.
+            return _readings(ast.parse(printed, mode="eval").body)
+    return []
+
+
+def _readings(node: Any) -> list[Any]:
+    """Return the values that an expression may stand for, the likeliest one first. Only value types are called."""
+    match node:
+        case ast.Name(name) | ast.Attribute(_, name):
+            return [_CONSTANTS[name]]
+        case ast.Call(ast.Attribute(_, "ZoneInfo"), [], [ast.keyword("key", ast.Constant(str(key)))]):
+            from zoneinfo import ZoneInfo  # Imported late: most processes never need it.
+
+            return [ZoneInfo(key)]
+        case ast.Call(ast.Name(name) | ast.Attribute(_, name), arguments, keywords):
+            named = {str(item.arg): _readings(item.value)[0] for item in keywords}
+            return [_TYPES[name](*_combinations(arguments)[0], **named)]
+        case ast.List(items) | ast.Tuple(items):
+            return _combinations(items)
+        case ast.Set(items):
+            return [frozenset(_combinations(items)[0])]
+        case ast.Dict(keys, items):
+            return [dict(zip(_combinations(keys)[0], values, strict=True)) for values in _combinations(items)]
+        case _:
+            value = ast.literal_eval(node)
+    if type(value) in (int, float) and abs(value) < 1e21 and value == int(value) == float(value):
+        return [value, float(value) if type(value) is int else int(value)]  # A browser prints 5.0 as 5.
+    if isinstance(value, str) and value.endswith((")", "'", "}")):
+        return [*_parse(value)[:1], value]  # JSON has the `repr` of the types that it lacks.
+    return [value]
+
+
+def _combinations(nodes: Iterable[object]) -> list[tuple[Any, ...]]:
+    return [*islice(product(*map(_readings, nodes)), _READINGS_COUNT)]
