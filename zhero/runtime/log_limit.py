@@ -12,37 +12,9 @@ import logging
 import time
 from collections.abc import Callable
 
-from ..core.schema.events import (
-    EngineEvent,
-    FunctionMissing,
-    JobFinished,
-    JobsHeld,
-    JobsInDoubt,
-    Joined,
-    MajorityLost,
-    MajorityRegained,
-    MembershipConfirmed,
-    OccurrenceSkipped,
-    OwnerChanged,
-    PeerDied,
-    PeerJoined,
-    PeerLagging,
-    PeerLeft,
-    PeerMisbehaved,
-    PeerOutdated,
-    PeerSuspected,
-    ProcessPaused,
-    QueueUnserved,
-    Rejoined,
-    SuspicionCleared,
-    TakeoverCompleted,
-    TaskMissing,
-    TaskMixed,
-    TaskPaused,
-    TaskScheduled,
-    TaskUnscheduled,
-)
+from ..core.schema.events import EngineEvent, JobFinished, PeerMisbehaved
 from ..core.schema.members import Incarnation
+from ..views.event_table import RATE_LIMITED_EVENTS
 from ..views.failure_reports import JOB_FINISHED, report_finished
 from ..views.log import format_event, printable
 
@@ -57,38 +29,6 @@ MISBEHAVED_MAX_COUNT = 1_000
 
 When this number is reached, the logger forgets all of these peers.
 """
-RATE_LIMITED_EVENTS = (
-    *(
-        MembershipConfirmed,
-        Joined,
-        MajorityRegained,
-        MajorityLost,
-        OwnerChanged,
-        ProcessPaused,
-        PeerDied,
-        PeerJoined,
-        PeerLagging,
-    ),
-    *(
-        PeerLeft,
-        PeerMisbehaved,
-        PeerOutdated,
-        SuspicionCleared,
-        PeerSuspected,
-        Rejoined,
-        OccurrenceSkipped,
-        FunctionMissing,
-        TaskMissing,
-        QueueUnserved,
-        TaskMixed,
-        TaskPaused,
-        TaskScheduled,
-        TaskUnscheduled,
-    ),
-    TakeoverCompleted,
-    JobsHeld,
-    JobsInDoubt,
-)
 
 
 class EventLogger:
@@ -127,7 +67,7 @@ class EventLogger:
             self._suppressed_count = 0
 
     def _should_suppress(self, event: EngineEvent) -> bool:
-        if not isinstance(event, RATE_LIMITED_EVENTS):
+        if type(event) not in RATE_LIMITED_EVENTS:
             return False
         now = self._now_s()
         if isinstance(event, PeerMisbehaved) and self._check_recently_logged(event.peer, now):

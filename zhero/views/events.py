@@ -10,15 +10,12 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from typing import Literal, Self, cast
+from typing import Any, Literal, Self
 
 from ..core.lazy_dataclass import dataclass
-from ..core.schema import events as engine_events
-from ..core.schema.ids import JobId, display_id
+from ..core.schema.events import EngineEvent, ShardLost
 from ..core.schema.members import MemberInfo
-from ..core.schema.values import Failure, Outcome
-from ..runtime.cron import format_timestamp
-from .pauses import format_where
+from .event_table import Description
 
 BUFFER_MAX_COUNT = 10_000
 
@@ -289,125 +286,25 @@ class Events:
                 pass
 
 
-def to_public_event(core_event: engine_events.EngineEvent) -> Event | None:
+def to_public_event(event: EngineEvent) -> Event | None:
     """Convert an internal event of the engine to a public event. Return None if the event is only logged."""
-    match core_event:
-        case engine_events.JobQueued(job, task, _, _, key):
-            return _job_event("queued", job, key, task)
-        case engine_events.JobMerged(job, task, _, _, key):
-            return _job_event("merged", job, key, task)
-        case engine_events.JobStarted(job, task, _, attempt, key):
-            return _job_event("started", job, key, task, attempt)
-        case engine_events.JobRetried(job, task, _, attempt, _, snoozed, failure, key):
-            return _job_event("snoozed" if snoozed else "retried", job, key, task, attempt, failure=failure)
-        case engine_events.JobFinished(job, task, _, attempt, status, ran_ms, failure, key):
-            return _job_event(
-                cast("JobEventKind", Outcome(status, failure=failure).status_name),
-                job,
-                key,
-                task,
-                attempt,
-                ran_ms,
-                failure,
-            )
-        case engine_events.TaskPaused(task, where, _, _, lifted):
-            return TaskEvent("resumed" if lifted else "paused", task, format_where(where))
-        case engine_events.OccurrenceSkipped(task, due_at_ms, reason):
-            return TaskEvent("left_out", task, f"{format_timestamp(due_at_ms)}: {reason}")
-        case engine_events.TaskScheduled(task, run_in_ms, _, _):
-            return TaskEvent("scheduled", task, f"next in {run_in_ms} ms")
-        case engine_events.TaskUnscheduled(task, reason):
-            return TaskEvent("unscheduled", task, reason)
-        case engine_events.TaskMissing(task, waiting):
-            return TaskEvent("missing", task, f"{waiting} jobs wait")
-        case engine_events.QueueUnserved(queue, task, waiting):
-            return TaskEvent("missing", task, f"{waiting} jobs wait in the queue {queue}, which no node serves")
-        case engine_events.TaskMixed(task, others, _):
-            return TaskEvent("mixed", task, f"{others} members define the task differently")
-        case engine_events.FunctionMissing(task, function, replacement):
-            return TaskEvent("renamed", task, f"{replacement} runs in place of {function}")
-        case (
-            engine_events.DeadLetterDropped()
-            | engine_events.ResultsEvicted()
-            | engine_events.ReportIgnored()
-            | engine_events.PeerMisbehaved()
-            | engine_events.PeerUnreachable()
-            | engine_events.SeedsSilent()
-            | engine_events.AwaitingSuccessor()
-        ):
-            return None
-        case _:
-            return _cluster_event(core_event)
-
-
-def _cluster_event(core_event: engine_events.EngineEvent) -> Event | None:
-    match core_event:
-        case engine_events.PeerJoined(member, joined):
-            return _member_event("joined", member, f"number {joined}")
-        case engine_events.PeerSuspected(member, dead_in_ms):
-            return _member_event("suspected", member, f"dead in {dead_in_ms} ms")
-        case engine_events.SuspicionCleared(member):
-            return _member_event("refuted", member)
-        case engine_events.PeerDied(member, cause):
-            return _member_event("died", member, cause.value)
-        case engine_events.PeerLeft(member):
-            return _member_event("left", member)
-        case engine_events.PeerLagging(member, age_ms, lagging):
-            return _member_event("lagging" if lagging else "recovered", member, f"{age_ms} ms" if lagging else "")
-        case engine_events.PeerOutdated(member):
-            return _member_event("outdated", member, member.version)
-        case engine_events.PeerUnresponsive(member, waited_ms, is_over):
-            return _member_event("responsive" if is_over else "unresponsive", member, f"{waited_ms} ms")
-        case engine_events.Joined(joined, others):
-            return NodeEvent("joined", f"number {joined}, {others} others")
-        case engine_events.ProcessPaused(duration_ms):
-            return NodeEvent("paused", f"{duration_ms} ms")
-        case engine_events.MembershipConfirmed():
-            return NodeEvent("confirmed")
-        case engine_events.MajorityLost(reason):
-            return NodeEvent("majority_lost", reason)
-        case engine_events.MajorityRegained():
-            return NodeEvent("majority_found")
-        case engine_events.Rejoined(incarnation):
-            return NodeEvent("reborn", f"life {incarnation.rejoin_count}")
-        case engine_events.IdentityTaken(other):
-            return NodeEvent("identity_taken", f"{other.name} at {other.endpoint}")
-        case engine_events.OwnerChanged(owner, epoch, is_local):
-            return _member_event("owner_changed", owner, f"epoch {epoch}{', this node' if is_local else ''}")
-        case engine_events.TakeoverCompleted(name, jobs):
-            return NodeEvent("took_over", name, jobs)
-        case engine_events.JobsInDoubt(name, jobs) | engine_events.JobsHeld(name, jobs):
-            return NodeEvent("doubtful", name, jobs)
-        case engine_events.AtMostOnceJobsHeld(jobs):
-            return NodeEvent("doubtful", jobs=jobs)
-        case engine_events.ShardLost(loss):
-            return NodeEvent("shard_awaits_journal" if loss.awaits_journal else "shard_lost", loss.name, loss.jobs or 0)
-        case engine_events.Degraded(jobs):
-            return NodeEvent("degraded", jobs=jobs)
-        case engine_events.Recovered(jobs):
-            return NodeEvent("recovered", jobs=jobs)
-        case engine_events.DiskFull(is_over):
-            return NodeEvent("disk_has_room" if is_over else "disk_full")
-        case engine_events.DiskFailed(reason) | engine_events.JournalLost(reason):
-            return NodeEvent("disk_failed", reason)
-        case engine_events.JournalLate(is_over):
-            return NodeEvent("journal_caught_up" if is_over else "journal_late")
+    values = Description(event)
+    kind: Any
+    subject, _, kind = values.entry.public.format_map(values).partition(".")
+    detail = values.entry.detail.format_map(values)
+    match subject:
+        case "job":
+            failure = getattr(event, "failure", None)
+            error = None if failure is None else f"{failure.kind}: {failure.message}"
+            attempt, ran_ms = getattr(event, "attempt", 0), getattr(event, "ran_ms", 0)
+            return JobEvent(kind, values["id"], values["task"], attempt, ran_ms, error)
+        case "task":
+            return TaskEvent(kind, values["task"], detail)
+        case "member":
+            member: MemberInfo = values["member"]
+            return MemberEvent(kind, member.name, member.incarnation.node.hex(), member.endpoint, detail)
+        case "node":
+            jobs = event.loss.jobs if isinstance(event, ShardLost) else getattr(event, "jobs", 0)
+            return NodeEvent(kind, detail, jobs or 0)
         case _:
             return None
-
-
-def _job_event(
-    kind: JobEventKind,
-    job: JobId,
-    key: str,
-    task: str,
-    attempt: int = 0,
-    ran_ms: int = 0,
-    failure: Failure | None = None,
-) -> JobEvent:
-    error = f"{failure.kind}: {failure.message}" if failure is not None else None
-    return JobEvent(kind, display_id(job, key), task, attempt, ran_ms, error)
-
-
-def _member_event(kind: MemberEventKind, member: MemberInfo, detail: str = "") -> MemberEvent:
-    return MemberEvent(kind, member.name, member.incarnation.node.hex(), member.endpoint, detail)

@@ -16,6 +16,7 @@ from zhero.core.schema.losses import ShardLoss
 from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
 from zhero.core.schema.values import Failure, Status
 from zhero.views import events as module
+from zhero.views.event_table import TEXTS, Description, Entry
 from zhero.views.events import (
     Event,
     Events,
@@ -275,3 +276,16 @@ def test_reader_in_another_thread_misses_no_event() -> None:
             pusher.join()
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("entry", TEXTS, ids=lambda entry: f"{entry.event.__name__}-{entry.when}")
+def test_entry_names_existing_values_and_a_public_kind(entry: Entry) -> None:
+    values = Description(engine_event(entry.event))
+    assert (TEXTS[entry] + entry.detail).format_map(values)
+    conditions = [other.when for other in TEXTS if other.event is entry.event]
+    assert conditions.index("") == len(conditions) - 1
+    if entry.when:
+        assert values[entry.when] is not None
+    if entry.public:
+        subject, kind = entry.public.format_map(values).split(".")
+        assert kind in get_args(getattr(module, f"{subject.title()}EventKind"))

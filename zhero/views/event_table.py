@@ -1,0 +1,288 @@
+"""The description of each engine event: its log level, its public kind, its log text, and whether that is rate-limited.
+
+A text has the form `fixed phrase key=value ...`, optionally followed by a colon and an explanation. A name in braces is
+a field of the event, or one of the `_DERIVED` values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from logging import DEBUG, ERROR, INFO, WARNING
+from typing import Any, NamedTuple
+
+from ..core.schema import events as engine
+from ..core.schema.ids import display_id
+from ..core.schema.queues import QUEUE_PAUSE_PREFIX
+from ..core.schema.releases import UNSUPPORTED_RELEASE
+from ..core.schema.values import Outcome, Status
+from ..runtime.cron import format_timestamp, split_zone
+from .losses import LossView
+from .pauses import format_where
+
+SEEDS_SHOWN_COUNT = 5
+"""The maximum number of seed addresses in a log line."""
+
+
+class Entry(NamedTuple):
+    """One case of an event. The first entry that applies describes the event.
+
+    Attributes:
+        public: The subject and the kind of the public event, such as "member.died". Empty if it is only logged.
+        detail: The `detail` of the public event.
+        when: The name of a value that must be true for the entry to apply.
+    """
+
+    event: type
+    level: int
+    public: str = ""
+    detail: str = ""
+    when: str = ""
+
+
+_UNLIMITED = {
+    Entry(engine.JobQueued, INFO, "job.queued"): "job queued task={task} id={id} run_in={run_in_ms}ms",
+    Entry(engine.JobMerged, INFO, "job.merged"): "job merged task={task} id={id} arguments={arguments}",
+    Entry(engine.JobStarted, INFO, "job.started"): "job started task={task} id={id} attempt={attempt}",
+    Entry(engine.JobFinished, ERROR, "job.{outcome}", when="is_error"): (
+        "job {outcome} task={task} id={id} attempt={attempt} ran={ran_ms}ms{error_field}"
+    ),
+    Entry(engine.JobFinished, INFO, "job.{outcome}"): (
+        "job {outcome} task={task} id={id} attempt={attempt} ran={ran_ms}ms"
+    ),
+    Entry(engine.JobRetried, INFO, "job.snoozed", when="snoozed"): (
+        "job snoozed task={task} id={id} attempt={attempt} run_in={run_in_ms}ms{error_field}"
+    ),
+    Entry(engine.JobRetried, WARNING, "job.retried"): (
+        "job will retry task={task} id={id} attempt={attempt} run_in={run_in_ms}ms{error_field}"
+    ),
+    Entry(engine.DeadLetterDropped, WARNING): (
+        "dead letter dropped task={task} id={id}: the storage for failed jobs is full, so this job was deleted"
+    ),
+    Entry(engine.ResultsEvicted, WARNING): (
+        "results evicted count={count} bytes={size_bytes}: the node has reached max_bytes, so the oldest results were "
+        "deleted before their result_ttl had passed"
+    ),
+    Entry(engine.ReportIgnored, DEBUG): "stale result ignored id={id} attempt={attempt}",
+    Entry(engine.SeedsSilent, INFO, when="remaining_ms"): (
+        "waiting for seeds {seed_fields} solo_in={remaining_ms}ms: calls wait until this node has joined or "
+        "`solo_after` has passed"
+    ),
+    Entry(engine.SeedsSilent, WARNING): (
+        "starting a new cluster although seeds have not answered {seed_fields}: if a cluster runs there, the two will "
+        "merge when they meet. Check that this node and the seeds can connect to each other, and that the names in "
+        "`join` include nodes that are not ready"
+    ),
+    Entry(engine.PeerUnreachable, INFO, when="is_over"): "node is reachable now {node}",
+    Entry(engine.PeerUnreachable, ERROR): (
+        "node cannot be reached {node} endpoint={member.endpoint} waited={waited_ms}ms: it connects to this node but "
+        "receives no reply, so it gets no jobs and works as a separate cluster. Allow connections to its ports, or "
+        "correct its `bind` or `advertise` setting"
+    ),
+    Entry(engine.PeerUnresponsive, INFO, "member.responsive", "{waited_ms} ms", when="is_over"): (
+        "member responds again {node}"
+    ),
+    Entry(engine.PeerUnresponsive, WARNING, "member.unresponsive", "{waited_ms} ms"): (
+        "member unresponsive {node} endpoint={member.endpoint} waited={waited_ms}ms: it sends heartbeats but answers "
+        "no requests; check that both nodes can reach each other's port, or restart that member"
+    ),
+    Entry(engine.IdentityTaken, ERROR, "node.identity_taken", "{other.name} at {other.endpoint}"): (
+        "node id in use by another process {node} endpoint={other.endpoint}: this node must stop"
+    ),
+    Entry(engine.AtMostOnceJobsHeld, WARNING, "node.doubtful"): (
+        "at-most-once jobs held jobs={jobs}: another node may have started these jobs while this node was down; decide "
+        "with `zhero retry` or `zhero discard` (ID or --held)"
+    ),
+    Entry(engine.ShardLost, WARNING, "node.shard_awaits_journal", "{loss.name}", when="awaits_journal"): (
+        "shard waits for journal {loss_text}"
+    ),
+    Entry(engine.ShardLost, ERROR, "node.shard_lost", "{loss.name}"): "shard lost {loss_text}",
+    Entry(engine.Recovered, INFO, "node.recovered"): "journal recovered jobs={jobs} replicas={replicas}",
+    Entry(engine.DiskFull, INFO, "node.disk_has_room", when="is_over"): "journal writable again: new jobs are accepted",
+    Entry(engine.DiskFull, ERROR, "node.disk_full"): (
+        "journal disk full: new jobs are refused and running jobs continue; free space or raise the disk quota"
+    ),
+    Entry(engine.DiskFailed, ERROR, "node.disk_failed", "{reason}"): (
+        "journal failed: {reason}; the journal's contents are now unknown, so this node must stop"
+    ),
+    Entry(engine.JournalLate, INFO, "node.journal_caught_up", when="is_over"): "journal caught up",
+    Entry(engine.JournalLate, WARNING, "node.journal_late"): (
+        "journal writes are delayed (overloaded CPU, or a slow or full disk): jobs are still accepted, but the newest "
+        "jobs are lost if all nodes stop before the journal catches up"
+    ),
+    Entry(engine.JournalLost, WARNING, "node.disk_failed", "{reason}"): (
+        "journal failed: {reason}; this node continues without a journal"
+    ),
+    Entry(engine.AwaitingSuccessor, WARNING): (
+        "waiting for a successor jobs={jobs} stops_in={remaining_ms}ms: no other node can take these jobs and "
+        "schedules yet, and this node's disk may not outlive it"
+    ),
+    Entry(engine.JobsLeftBehind, WARNING): (
+        "node stopped without a successor jobs={jobs}: these jobs and schedules exist only in its journal, and are "
+        "lost if its disk is. If the disk outlives the node, set durable_disk = true"
+    ),
+    Entry(engine.Degraded, WARNING, "node.degraded", when="jobs"): (
+        "jobs under-replicated jobs={jobs}: they have fewer backups than configured, or all their copies are on one "
+        "host or in one zone"
+    ),
+    Entry(engine.Degraded, INFO, "node.degraded"): "replication restored: no job is under-replicated",
+}
+# A faulty peer can cause any number of these events.
+_RATE_LIMITED = {
+    Entry(engine.TaskScheduled, INFO, "task.scheduled", "next in {run_in_ms} ms"): (
+        "task scheduled task={task} next_in={run_in_ms}ms{cron_fields}"
+    ),
+    Entry(engine.TaskUnscheduled, INFO, "task.unscheduled", "{reason}"): "task unscheduled task={task} reason={reason}",
+    Entry(engine.OccurrenceSkipped, WARNING, "task.left_out", "{due}: {reason}"): (
+        "scheduled run skipped task={task} due={due}: {reason}"
+    ),
+    Entry(engine.TaskPaused, INFO, "task.resumed", "{filter}", when="is_lifted"): "{paused} resumed {pause_fields}",
+    Entry(engine.TaskPaused, WARNING, "task.paused", "{filter}", when="limit"): (
+        "limit paused {pause_fields} ends_in={ends_in_ms}ms: a job raised TooMany"
+    ),
+    Entry(engine.TaskPaused, WARNING, "task.paused", "{filter}", when="ends_in_ms"): (
+        "{paused} paused {pause_fields} since={since_ms}ms ends_in={ends_in_ms}ms: its jobs wait"
+    ),
+    Entry(engine.TaskPaused, WARNING, "task.paused", "{filter}"): (
+        "{paused} paused {pause_fields} since={since_ms}ms: its jobs wait until the {paused} is resumed"
+    ),
+    Entry(engine.TaskMissing, WARNING, "task.missing", "{waiting} jobs wait"): (
+        "task missing task={task} waiting={waiting}: no member defines this task, so its jobs cannot start"
+    ),
+    Entry(
+        engine.QueueUnserved, WARNING, "task.missing", "{waiting} jobs wait in the queue {queue}, which no node serves"
+    ): (
+        "queue not served queue={queue} task={task} waiting={waiting}: no node with this task serves the queue, so its "
+        "jobs cannot start. Add the queue to a node's `queues`"
+    ),
+    Entry(engine.TaskMixed, WARNING, "task.mixed", "{others} members define the task differently"): (
+        "task definitions differ task={task} differing_members={others}: the definition with the highest `version` is "
+        "used{functions_advice}"
+    ),
+    Entry(engine.FunctionMissing, WARNING, "task.renamed", "{replacement} runs in place of {function}"): (
+        "task function replaced task={task} missing={function} replacement={replacement}: no worker has the function "
+        "that the jobs were enqueued for, so the jobs run the replacement function"
+    ),
+    Entry(engine.PeerJoined, INFO, "member.joined", "number {join_number}"): (
+        "member joined {node} join_number={join_number} endpoint={member.endpoint}"
+    ),
+    Entry(engine.PeerSuspected, INFO, "member.suspected", "dead in {dead_in_ms} ms"): (
+        "member suspected {node} dead_in={dead_in_ms}ms"
+    ),
+    Entry(engine.SuspicionCleared, INFO, "member.refuted"): "suspicion cleared {node}",
+    Entry(engine.PeerDied, WARNING, "member.died", "{cause.value}"): "member declared dead {node} cause={cause.value}",
+    Entry(engine.PeerLeft, INFO, "member.left"): "member left {node}",
+    # The lagging member logs the warning itself, and names the job that blocks its loop.
+    Entry(engine.PeerLagging, INFO, "member.lagging", "{age_ms} ms", when="lagging"): (
+        "member lagging {node} delay={age_ms}ms: its event loop is blocked or overloaded"
+    ),
+    Entry(engine.PeerLagging, INFO, "member.recovered"): "member no longer lagging {node}",
+    Entry(engine.PeerOutdated, ERROR, "member.outdated", "{member.version}", when="is_fatal"): (
+        "cannot join the cluster {node} {outdated_text}"
+    ),
+    Entry(engine.PeerOutdated, ERROR, "member.outdated", "{member.version}"): "peer refused {node} {outdated_text}",
+    Entry(engine.PeerMisbehaved, WARNING): "peer message rejected node_id={peer_id}: {detail}",
+    Entry(engine.OwnerChanged, INFO, "member.owner_changed", "epoch {epoch}, this node", when="is_self"): (
+        "owner elected {node} term={epoch}: this node"
+    ),
+    Entry(engine.OwnerChanged, INFO, "member.owner_changed", "epoch {epoch}"): "owner elected {node} term={epoch}",
+    Entry(engine.Joined, INFO, "node.joined", "number {join_number}, {others} others"): (
+        "joined cluster join_number={join_number} peers={others}"
+    ),
+    Entry(engine.ProcessPaused, WARNING, "node.paused", "{duration_ms} ms"): (
+        "node stalled duration={duration_ms}ms: this node starts no jobs until a peer confirms that this node is still "
+        "a member"
+    ),
+    Entry(engine.MembershipConfirmed, INFO, "node.confirmed"): (
+        "membership confirmed: a peer has replied, or no peer is left"
+    ),
+    Entry(engine.MajorityLost, WARNING, "node.majority_lost", "{reason}"): (
+        "majority lost: {reason}; this node neither starts nor accepts jobs, but running jobs continue"
+    ),
+    Entry(engine.MajorityRegained, INFO, "node.majority_found"): (
+        "majority restored: this node starts and accepts jobs again"
+    ),
+    Entry(engine.Rejoined, WARNING, "node.reborn", "life {incarnation.rejoin_count}"): (
+        "rejoining cluster incarnation={incarnation.rejoin_count}: peers had declared this node dead"
+    ),
+    Entry(engine.TakeoverCompleted, INFO, "node.took_over", "{name}"): "failover complete from={name} jobs={jobs}",
+    Entry(engine.JobsInDoubt, WARNING, "node.doubtful", "{name}"): (
+        "jobs in doubt jobs={jobs} from={name}: these at-most-once jobs may already have started on the lost node; "
+        "they wait until that node returns, or until you run `zhero retry ID` or `zhero cancel ID`"
+    ),
+    Entry(engine.JobsHeld, WARNING, "node.doubtful", "{name}"): (
+        "jobs held jobs={jobs} from={name}: the journal is older than the cluster's record of failovers, so these jobs "
+        "may already have run; decide with `zhero retry` or `zhero discard` (ID or --held)"
+    ),
+}
+
+
+def _member(event: object) -> Any:
+    """Return the `MemberInfo` of the member that an event is about."""
+    return next(getattr(event, name) for name in ("member", "owner", "other") if hasattr(event, name))
+
+
+def _paused(event: engine.TaskPaused) -> str:
+    return "limit" if event.limit else "queue" if event.task.startswith(QUEUE_PAUSE_PREFIX) else "task"
+
+
+def _pause_fields(event: engine.TaskPaused) -> str:
+    where_field = f" where={where!r}" if (where := format_where(event.where)) else ""
+    if event.limit:
+        return f"limit={event.limit!r} task={event.task}{where_field}"
+    return f"{_paused(event)}={event.task.removeprefix(QUEUE_PAUSE_PREFIX)}{where_field}"
+
+
+def _cron_fields(event: engine.TaskScheduled) -> str:
+    return event.cron and f" next={format_timestamp(event.next_at_ms, split_zone(event.cron)[1])} cron={event.cron!r}"
+
+
+def _functions_advice(event: engine.TaskMixed) -> str:
+    if not event.functions:
+        return ""
+    return (
+        f"; the task name refers to the functions {' and '.join(event.functions)}. If these functions belong to "
+        "separate programs, give each program its own cluster (ZHERO_CLUSTER)"
+    )
+
+
+def _loss_text(event: engine.ShardLost) -> str:
+    loss = event.loss
+    fields = f"node={loss.name} node_id={loss.member.node.hex()[:8]} shard={loss.shard_id.name}"
+    return f"{fields} jobs={'unknown' if loss.jobs is None else loss.jobs}: {LossView.of(loss).explanation}"
+
+
+_DERIVED: dict[str, Callable[[Any], object]] = {
+    "id": lambda event: display_id(event.job, getattr(event, "key", "")),
+    "arguments": lambda event: "replaced" if event.replaced else "unchanged",
+    "outcome": lambda event: Outcome(event.status, failure=event.failure).status_name,
+    "is_error": lambda event: event.status not in (Status.SUCCEEDED, Status.CANCELLED, Status.SKIPPED),
+    "error_field": lambda event: f" error={event.failure.kind}: {event.failure.message}" if event.failure else "",
+    "due": lambda event: format_timestamp(event.scheduled_at_ms),
+    "cron_fields": _cron_fields,
+    "paused": _paused,
+    "pause_fields": _pause_fields,
+    "filter": lambda event: format_where(event.where),
+    "functions_advice": _functions_advice,
+    "member": _member,
+    # The line also has the member's id, because names need not be unique.
+    "node": lambda event: f"node={_member(event).name} node_id={_member(event).incarnation.node.hex()[:8]}",
+    "peer_id": lambda event: event.peer.node.hex()[:8],
+    "outdated_text": lambda event: f"endpoint={event.member.endpoint}: that node runs {UNSUPPORTED_RELEASE}",
+    "seed_fields": lambda event: f"count={len(event.seeds)} seeds={','.join(event.seeds[:SEEDS_SHOWN_COUNT])}",
+    "awaits_journal": lambda event: event.loss.awaits_journal,
+    "loss_text": _loss_text,
+}
+TEXTS = _UNLIMITED | _RATE_LIMITED
+RATE_LIMITED_EVENTS = {entry.event for entry in _RATE_LIMITED}
+_ENTRIES = {event: [entry for entry in TEXTS if entry.event is event] for event, *_ in TEXTS}
+
+
+class Description:
+    """An event with its entry. `text.format_map(description)` fills in a text of the table."""
+
+    def __init__(self, event: engine.EngineEvent) -> None:
+        self.event = event
+        self.entry = next(entry for entry in _ENTRIES[type(event)] if not entry.when or self[entry.when])
+
+    def __getitem__(self, name: str) -> Any:
+        return _DERIVED[name](self.event) if name in _DERIVED else getattr(self.event, name)
