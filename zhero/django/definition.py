@@ -23,7 +23,7 @@ from ..tasks import options as task_options
 from ..tasks.function_task import FunctionTask
 from ..tasks.functions import is_coroutine_function
 from ..tasks.middleware import MiddlewareLike
-from ..tasks.options import TaskDefinition
+from ..tasks.options import ParsedOptions
 from ..tasks.signature import Signature
 from ..tasks.unique import Unique
 from .calls import Arguments, Call, is_wrapped
@@ -70,7 +70,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         cast("Any", run).__signature__ = _named_signature(arguments.parameters, scope_of(origin.func))
         super().__init__(run, _fields(origin, options, arguments.parameters), f"task {origin.module_path}")
 
-    def _set_up(self, definition: TaskDefinition, function: Callable[..., Any], declaration: Any, label: str) -> None:
+    def _set_up(self, definition: ParsedOptions, function: Callable[..., Any], declaration: Any, label: str) -> None:
         super()._set_up(definition, function, declaration, label)
         self._signature = _WrappedFormSignature(function)
         self._signature.adapter.sensitive = definition.spec.sensitive

@@ -18,7 +18,7 @@ from ..runtime.execution.parent import parent_node
 from ..runtime.execution.stopping import CANCEL_RETRY_S
 from ..tasks.functions import is_coroutine_function
 from ..tasks.middleware import record_result
-from ..tasks.options import TaskDefinition
+from ..tasks.options import ParsedOptions
 from ..views.redaction import Redactor
 from .announcement import wait_until_announced
 from .calls import Arguments, Call
@@ -39,7 +39,7 @@ STOP_POLL_S = 0.05
 
 
 def run_task(
-    task: Any, arguments: Arguments, definition: TaskDefinition, params: Mapping[str, Any], sender: type
+    task: Any, arguments: Arguments, options: ParsedOptions, params: Mapping[str, Any], sender: type
 ) -> dict[str, Any]:
     """Run the Django task of the current job in this thread. Return a dict with its return value and run details."""
     job, running = current(), RUNNING.get()
@@ -61,18 +61,18 @@ def run_task(
         # send_robust: a failing receiver is logged, and must not make a task that succeeded run again.
         task_started.send_robust(sender, task_result=result)
         try:
-            value = normalize_json(_call(task, call, result, definition))
+            value = normalize_json(_call(task, call, result, options))
             # After a timeout or an interruption the return value does not count.
             if running.stop is RunStatus.TIMED_OUT or (running.interrupted and running.stop is not None):
-                raise _stop_error(definition)
+                raise _stop_error(options)
         except BaseException as error:
             if running.interrupted:  # the task has not failed: the node is stopping, and requeues the job
                 raise
             note_class(error)
             signal = find_signal(error)
-            if isinstance(signal, Snooze) or (isinstance(signal, Retry) and job.tries <= definition.retries):
+            if isinstance(signal, Snooze) or (isinstance(signal, Retry) and job.tries <= options.retries):
                 raise
-            _fail(result, error, Redactor(params, sensitive), definition)
+            _fail(result, error, Redactor(params, sensitive), options)
             if not sensitive:
                 task_finished.send_robust(sender, task_result=result)
                 raise
@@ -98,7 +98,7 @@ def _send_redacted_failure(sender: type, result: Any) -> None:
         task_finished.send_robust(sender, task_result=result)
 
 
-def _call(task: Any, call: Call, result: Any, definition: TaskDefinition) -> Any:
+def _call(task: Any, call: Call, result: Any, options: ParsedOptions) -> Any:
     # normalize_json copies: the task may modify its arguments, and the record reports them as they were enqueued.
     args, kwargs = normalize_json(call.args), normalize_json(call.kwargs)
     if task.takes_context:
@@ -125,7 +125,7 @@ def _call(task: Any, call: Call, result: Any, definition: TaskDefinition) -> Any
         except asyncio.CancelledError:
             if running.stop is None:
                 raise
-            raise _stop_error(definition) from None
+            raise _stop_error(options) from None
         finally:
             watcher.cancel()
 
@@ -134,16 +134,16 @@ def _call(task: Any, call: Call, result: Any, definition: TaskDefinition) -> Any
     return async_to_sync(run_until_stopped)()
 
 
-def _stop_error(definition: TaskDefinition) -> Exception:
+def _stop_error(options: ParsedOptions) -> Exception:
     if RUNNING.get().stop is RunStatus.TIMED_OUT:
-        return JobTimedOut(f"timed out after {(definition.timeout_ms or 0) / 1000:g} s")
+        return JobTimedOut(f"timed out after {(options.timeout_ms or 0) / 1000:g} s")
     return JobCancelled("the job was cancelled")
 
 
-def _fail(result: Any, error: BaseException, redactor: Redactor, definition: TaskDefinition) -> None:
+def _fail(result: Any, error: BaseException, redactor: Redactor, options: ParsedOptions) -> None:
     is_timed_out = RUNNING.get().stop is RunStatus.TIMED_OUT
     if isinstance(error, Interrupted) or (is_timed_out and not isinstance(error, JobTimedOut)):
-        error = _stop_error(definition).with_traceback(error.__traceback__)
+        error = _stop_error(options).with_traceback(error.__traceback__)
     text = redactor.redact("".join(traceback.format_exception(error)))
     result.errors.append(TaskError(exception_class_path=class_path(type(error)), traceback=text))
     update(result, status=Status.FAILED, finished_at=datetime.now(UTC))

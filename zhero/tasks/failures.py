@@ -14,27 +14,27 @@ from ..core.schema.values import Status
 from ..errors import JobTimedOut
 from ..runtime.execution.groups import find_signal, matches
 from ..runtime.execution.results import NonRetryable
-from .options import TaskDefinition
+from .options import ParsedOptions
 
 Call = Callable[[dict[str, Any]], Any]
 
 
-def retries_timeouts(definition: TaskDefinition) -> bool:
+def retries_timeouts(options: ParsedOptions) -> bool:
     """Return whether the task's `retry_on` and `discard_on` options allow a retry after a run has timed out."""
 
     def includes_timeouts(classes: tuple[type[Exception], ...]) -> bool:
         return issubclass(JobTimedOut, classes) or issubclass(TimeoutError, classes)
 
-    retry_on = definition.retry_on
-    return (retry_on is None or includes_timeouts(retry_on)) and not includes_timeouts(definition.discard_on)
+    retry_on = options.retry_on
+    return (retry_on is None or includes_timeouts(retry_on)) and not includes_timeouts(options.discard_on)
 
 
-def with_retry_policy(call: Call, definition: TaskDefinition) -> Call:
+def with_retry_policy(call: Call, options: ParsedOptions) -> Call:
     """Return a wrapper of `call` that applies the task's `retry_on` and `discard_on` options.
 
     If `call` raises an exception that these options exclude from retries, the wrapper raises `NonRetryable` instead.
     """
-    retry_on, discard_on = definition.retry_on, definition.discard_on
+    retry_on, discard_on = options.retry_on, options.discard_on
     if retry_on is None and not discard_on:
         return call
 

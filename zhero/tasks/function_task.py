@@ -34,7 +34,7 @@ from ..errors import TaskInvalid
 from . import options
 from .functions import code_of
 from .job import Job, JobOptions
-from .options import TaskDefinition
+from .options import ParsedOptions
 from .signature import Signature
 from .task import Task
 
@@ -83,7 +83,7 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         return object.__new__(cls)
 
     def __init__(self, function: Callable[..., Any], fields: Mapping[str, Any], label: str) -> None:
-        definition = options.build_definition(fields, label)
+        definition = options.parse_options(fields, label)
         self.__name__ = definition.spec.name  # a `partial` has no name of its own
         functools.update_wrapper(self, function)
         for field, value in fields.items():
@@ -163,7 +163,7 @@ class MethodTask(FunctionTask[Q, P, C_co, R_co]):
         task._function = task.__wrapped__ = MethodType(self._unbound, receiver)
         return task
 
-    def _set_up(self, definition: TaskDefinition, function: Callable[..., Any], declaration: Any, label: str) -> None:
+    def _set_up(self, definition: ParsedOptions, function: Callable[..., Any], declaration: Any, label: str) -> None:
         # Bind to an arbitrary object, to obtain the signature of the bound method.
         super()._set_up(definition, MethodType(function, self), declaration, label)
         self._function = function

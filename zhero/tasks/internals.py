@@ -29,7 +29,7 @@ from .functions import is_coroutine_function, is_generator_function, summary_of,
 from .inline import run_inline
 from .job import NO_OPTIONS, Channel, Job, JobOptions, enqueue_encoded_soon
 from .middleware import MiddlewareLike, enqueue_middleware, with_middleware
-from .options import Executor, TaskDefinition
+from .options import Executor, ParsedOptions
 from .param_limits import with_param_limits
 from .periodic_calls import enqueue_periodic_soon
 from .running_nodes import BIND_HINT, any_channel, default_node
@@ -74,7 +74,7 @@ class TaskInternals:
 
     __zhero__: TaskInternals | None = None  # See `internals`.
     _instance: TaskInternals | None = None  # The inverse of `__zhero__`: the instance whose state this object holds.
-    _definition: TaskDefinition
+    _definition: ParsedOptions
     _signature: Signature
     _function: Callable[..., Any]
     _declaration: Any
@@ -90,7 +90,7 @@ class TaskInternals:
         return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, task._signature))
 
     @_OverridableProperty
-    def definition(self) -> TaskDefinition:
+    def definition(self) -> ParsedOptions:
         """The parsed options of the task.
 
         The copies that `Task.options` and `Task.on` make share this object with the original task. Other tasks never
@@ -281,7 +281,7 @@ class TaskInternals:
 
     # --- private ------------------------------------------------------------------------------------------------------
 
-    def _set_up(self, definition: TaskDefinition, function: Callable[..., Any], declaration: Any, label: str) -> None:
+    def _set_up(self, definition: ParsedOptions, function: Callable[..., Any], declaration: Any, label: str) -> None:
         """Check that the task's function is compatible with the task's options, and store both in this object.
 
         Args:

@@ -87,7 +87,7 @@ _NEVER_SUGGESTED = frozenset(
 
 
 @dataclass(frozen=True, slots=True)
-class TaskDefinition:
+class ParsedOptions:
     """The parsed options of a task.
 
     Attributes:
@@ -518,7 +518,7 @@ def warn_about_own_attribute(field: str, value: object, label: str) -> None:
         _log.warning("! %s. zhero ignores this attribute; rename it if it is not meant as an option", error)
 
 
-def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition:
+def parse_options(fields: Mapping[str, object], label: str) -> ParsedOptions:
     """Parse all options of a task, using the default for each one that is missing.
 
     Args:
@@ -545,7 +545,7 @@ def build_definition(fields: Mapping[str, object], label: str) -> TaskDefinition
         limits=limits.limits_from_options(values, label),
         on_failure=None if failure_task is None else routing_options.failure_handler_of(failure_task),
     )
-    return TaskDefinition(
+    return ParsedOptions(
         spec,
         values.get("description", ""),
         values.get("timeout"),

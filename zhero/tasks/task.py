@@ -1,7 +1,7 @@
 """The public `Task` class, which is the base of every task.
 
 A task can be defined in three forms: a function decorated with `@zhero.task`, a subclass of `Task`, or a dict passed to
-`zhero.task_from`. Each form produces a `Task` that holds the parsed options (`TaskDefinition`), a description of the
+`zhero.task_from`. Each form produces a `Task` that holds the parsed options (`ParsedOptions`), a description of the
 function's parameters (`Signature`), and the function itself.
 
 Defining a task does not register it anywhere: you pass each node its tasks explicitly. A task enqueues its jobs through
@@ -205,7 +205,7 @@ class Task(TaskInternals):
         fields = {field: value for field, value in attributes.items() if value is not getattr(Task, field, None)}
         fields = {field: value for field, value in fields.items() if not options.is_own_attribute(field, value)}
         state = object.__new__(Task)
-        state._set_up(options.build_definition(fields, label), task.run, cls, label)
+        state._set_up(options.parse_options(fields, label), task.run, cls, label)
         state._attach(task)
         task.name, task.description = state.name, state.description
         if not hasattr(cls, "function_name"):

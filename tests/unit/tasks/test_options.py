@@ -97,8 +97,7 @@ def test_warning_is_logged_if_a_frequency_looks_like_seconds_instead_of_millisec
 ) -> None:
     for frequency in (300, timedelta(milliseconds=300), 250, 0):
         assert (
-            options.build_definition({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms
-            is not None
+            options.parse_options({"name": "poll", "frequency": frequency}, "task poll").spec.frequency_ms is not None
         )
     (warning,) = caplog.messages
     assert "task poll: frequency=300" in warning
@@ -143,7 +142,7 @@ def test_invalid_timestamp_is_rejected_with_a_hint(given: Any, hint: str) -> Non
 
 
 def test_task_options_are_parsed_into_the_definition() -> None:
-    definition = options.build_definition(
+    definition = options.parse_options(
         {
             "name": "tick",
             "description": "now and then",
@@ -174,51 +173,49 @@ def test_task_options_are_parsed_into_the_definition() -> None:
 
 
 def test_omitted_options_have_their_defaults() -> None:
-    definition = options.build_definition({"name": "tick"}, "task tick")
+    definition = options.parse_options({"name": "tick"}, "task tick")
     assert definition.spec == TaskSpec("tick")
     assert (definition.timeout_ms, definition.retries, definition.backoff) == (None, 0, Backoff())
     assert definition.executor == "auto"
 
 
 def test_retries_option_is_parsed() -> None:
-    assert options.build_definition({"name": "tick", "retries": 3}, "task tick").retries == 3
+    assert options.parse_options({"name": "tick", "retries": 3}, "task tick").retries == 3
 
 
 @pytest.mark.parametrize("given", [None, 0, 1, 2])
 def test_backups_option_accepts_none_and_the_numbers_zero_to_two(given: int | None) -> None:
-    assert options.build_definition({"name": "tick", "backups": given}, "task tick").spec.backups == given
+    assert options.parse_options({"name": "tick", "backups": given}, "task tick").spec.backups == given
 
 
 @pytest.mark.parametrize(("given", "once"), [("at_least_once", False), ("at_most_once", True)])
 def test_delivery_option_sets_the_at_most_once_flag(given: str, once: bool) -> None:
-    assert options.build_definition({"name": "tick", "delivery": given}, "task tick").spec.once is once
+    assert options.parse_options({"name": "tick", "delivery": given}, "task tick").spec.once is once
 
 
 def test_at_most_once_delivery_cannot_be_combined_with_retries() -> None:
     with pytest.raises(TaskInvalid, match=r"^task tick: delivery='at_most_once' .* retries=3:"):
-        options.build_definition({"name": "tick", "delivery": "at_most_once", "retries": 3}, "task tick")
-    assert options.build_definition({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
+        options.parse_options({"name": "tick", "delivery": "at_most_once", "retries": 3}, "task tick")
+    assert options.parse_options({"name": "tick", "delivery": "at_most_once", "retries": 0}, "task tick").spec.once
 
 
 def test_periodic_task_with_replication_disabled_is_rejected() -> None:
     with pytest.raises(TaskInvalid, match=r"^task tick: backups=0 .* a node failure could skip a run"):
-        options.build_definition({"name": "tick", "frequency": 1000, "backups": 0}, "task tick")
-    assert options.build_definition({"name": "tick", "frequency": 1000, "backups": 1}, "task tick").spec.backups == 1
+        options.parse_options({"name": "tick", "frequency": 1000, "backups": 0}, "task tick")
+    assert options.parse_options({"name": "tick", "frequency": 1000, "backups": 1}, "task tick").spec.backups == 1
 
 
 def test_max_running_option_sets_a_concurrency_limit() -> None:
-    assert options.build_definition({"name": "sync", "max_running": 3}, "task sync").spec.limits == (
+    assert options.parse_options({"name": "sync", "max_running": 3}, "task sync").spec.limits == (
         CoreLimit("sync()", running=3),
     )
-    assert options.build_definition({"name": "sync", "max_running": None}, "task sync").spec == TaskSpec("sync")
+    assert options.parse_options({"name": "sync", "max_running": None}, "task sync").spec == TaskSpec("sync")
     with pytest.raises(TaskInvalid, match=r"^task sync: max_running cannot be combined with scope='all'"):
-        options.build_definition({"name": "sync", "max_running": 3, "scope": "all"}, "task sync")
+        options.parse_options({"name": "sync", "max_running": 3, "scope": "all"}, "task sync")
 
 
 def test_periodic_task_can_use_at_most_once_delivery() -> None:
-    assert options.build_definition(
-        {"name": "tick", "frequency": 1000, "delivery": "at_most_once"}, "task tick"
-    ).spec.once
+    assert options.parse_options({"name": "tick", "frequency": 1000, "delivery": "at_most_once"}, "task tick").spec.once
 
 
 @pytest.mark.parametrize(
@@ -277,21 +274,21 @@ def test_periodic_task_can_use_at_most_once_delivery() -> None:
 def test_invalid_value_error_names_task_and_option(field: str, values: list[Any]) -> None:
     for value in values:
         with pytest.raises(TaskInvalid, match=f"^task tick: {field}="):
-            options.build_definition({"name": "tick", field: value}, "task tick")
+            options.parse_options({"name": "tick", field: value}, "task tick")
 
 
 def test_cron_is_parsed_with_its_time_zone() -> None:
     given = {"name": "report", "cron": "0  9 * * MON-fri", "tz": "Europe/Berlin", "jitter": 30, "max_late": 3600}
-    spec = options.build_definition(given, "task report").spec
+    spec = options.parse_options(given, "task report").spec
     assert spec == TaskSpec("report", cron="0 9 * * mon-fri Europe/Berlin", jitter_ms=30_000, max_late_ms=3_600_000)
-    assert options.build_definition({"name": "report", "cron": "@Daily"}, "task report").spec.cron == "@daily UTC"
-    assert options.build_definition({"name": "report", "cron": None}, "task report").spec == TaskSpec("report")
+    assert options.parse_options({"name": "report", "cron": "@Daily"}, "task report").spec.cron == "@daily UTC"
+    assert options.parse_options({"name": "report", "cron": None}, "task report").spec == TaskSpec("report")
 
 
 @pytest.mark.parametrize("zone", ["Asia/Tokyo", ZoneInfo("Asia/Tokyo")])
 def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
     assert (
-        options.build_definition({"name": "tick", "cron": "@daily", "tz": zone}, "task tick").spec.cron
+        options.parse_options({"name": "tick", "cron": "@daily", "tz": zone}, "task tick").spec.cron
         == "@daily Asia/Tokyo"
     )
 
@@ -314,7 +311,7 @@ def test_time_zone_accepts_a_name_or_zoneinfo(zone: object) -> None:
 )
 def test_invalid_cron_options_are_rejected_with_advice(given: dict[str, Any], hint: str) -> None:
     with pytest.raises(TaskInvalid, match=f"^task tick: .*{re.escape(hint)}"):
-        options.build_definition({"name": "tick", **given}, "task tick")
+        options.parse_options({"name": "tick", **given}, "task tick")
 
 
 def test_every_task_option_has_a_test_case_with_an_invalid_value() -> None:
@@ -327,7 +324,7 @@ def test_every_task_option_has_a_test_case_with_an_invalid_value() -> None:
 
 
 def test_maximum_backoff_is_increased_to_match_a_longer_initial_backoff() -> None:
-    backoff = options.build_definition({"name": "tick", "backoff": timedelta(hours=5)}, "task tick").backoff
+    backoff = options.parse_options({"name": "tick", "backoff": timedelta(hours=5)}, "task tick").backoff
     assert backoff.first_ms == backoff.max_ms == 5 * 3600 * 1000
 
 
