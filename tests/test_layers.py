@@ -34,17 +34,20 @@ runtime.background runtime.program_exit
 cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox
 runtime.payload_registry
 views runtime.callers runtime.journal runtime.alarm runtime.lookups
+channel
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 runtime.preloader
 history
 runtime.driver_setup runtime.timers
 runtime.stepper
-exports queries tasks runtime.driver
+queries
+exports tasks runtime.driver runtime.client_channel
 hub runtime.adoption runtime.lifecycle
+runtime.node_channel
 admin client node hosting.child_process
 producer
 testing hosting.serving hosting.worker_boot web
-hosting.substitute celery
+celery
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
 cli
 __init__ __main__

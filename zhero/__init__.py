@@ -75,7 +75,7 @@ from .tasks.job import Job
 from .tasks.job_filter import JobFilter
 from .tasks.limits import Limit
 from .tasks.middleware import Carry, EnqueueContext, Middleware
-from .tasks.schedule_api import Plan
+from .tasks.schedules import Plan
 from .tasks.task import Task
 from .tasks.unique import Unique
 from .views.attempts import AttemptView, StepView

@@ -38,11 +38,11 @@ from .cluster.project import find_project
 from .diagnostics.logger import LOG
 from .errors import JobFailed, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
 from .tasks.decorator import task
+from .tasks.enqueue import Prepared, prepare, submit, submit_or_log
 from .tasks.function_names import function_name
-from .tasks.internals import internals
 from .tasks.loader import load
-from .tasks.prepared import PreparedJob
 from .tasks.task import Task
+from .tasks.template import definition_of
 
 __all__ = ["BackgroundTasks", "Node", "lifespan", "router"]
 
@@ -121,7 +121,7 @@ class _BackgroundJobs:
 
     def __init__(self, connection: HTTPConnection) -> None:
         self._node = _node(connection)
-        self._jobs: list[PreparedJob] = []
+        self._jobs: list[Prepared] = []
         # A WebSocket has no response to wait for.
         self._is_collecting = connection.scope["type"] == "http"
         if (stack := connection.scope.get(_ROUTE_EXIT_STACK)) is not None:
@@ -142,16 +142,17 @@ class _BackgroundJobs:
             ParamsInvalid: Other processes cannot import the function, or its arguments cannot be encoded.
         """
         target = func if isinstance(func, Task) else _function_to_task(func)
-        params = internals(target).params_of(args, kwargs)
+        params = definition_of(target).bind(args, kwargs)
         if target is not func:
-            params, target = {"function": target.name, "params": params}, _runner_task_for(target)
-        job = PreparedJob(target, params, self._node)
+            params = {"function": target.name, "params": definition_of(target).dump(params)}
+            target = _run_coroutine if definition_of(target).is_async else _run_function
+        job = prepare(self._node, target.__zhero__, [params])
         if self._is_collecting:
             self._jobs.append(job)
         else:
-            job.enqueue_soon()
+            submit_or_log(self._node, job)
 
-    def take_jobs(self) -> list[PreparedJob]:
+    def take_jobs(self) -> list[Prepared]:
         """Remove and return the jobs that `add_task` has collected. Later jobs are enqueued immediately instead."""
         jobs, self._jobs, self._is_collecting = self._jobs, [], False
         return jobs
@@ -162,9 +163,9 @@ class _BackgroundJobs:
             return
         for job in jobs:
             try:
-                await job.enqueue()
+                await submit(self._node, job)
             except (QueueFull, NotRunning, NotReached, NotAccepted) as error:
-                LOG.error("! background task not accepted task=%s error=%s", job.name, error)
+                LOG.error("! background task not accepted task=%s error=%s", job.template.task, error)
                 raise HTTPException(503, "background task not accepted") from error
 
 
@@ -173,7 +174,7 @@ async def _background(connection: HTTPConnection) -> AsyncIterator[_BackgroundJo
     yield background
     # Jobs are left here only if this version of FastAPI has no exit stack for the route.
     for job in background.take_jobs():
-        job.enqueue_soon()
+        submit_or_log(_node(connection), job)
 
 
 BackgroundTasks = Annotated[_BackgroundJobs, Depends(_background)]
@@ -227,10 +228,6 @@ def _is_project_module(module: str) -> bool:
     return any(path.is_relative_to(project) and not INSTALL_FOLDERS & set(path.parts) for path in paths)
 
 
-def _runner_task_for(target: Task) -> Task:
-    return _run_coroutine if internals(target).is_async else _run_function
-
-
 def _import_task(name: str) -> Task:
     """Import a function by its name ("module:qualified_name"), and return the function wrapped in a task.
 
@@ -240,20 +237,23 @@ def _import_task(name: str) -> Task:
     module, _, path = name.partition(":")
     function = attrgetter(path)(import_module(module)) if _is_project_module(module) else None
     if function is None or function_name(function) != name:
-        raise ParamsInvalid(f"{name} is not a function of this application's modules, so a job may not run it")
+        raise ParamsInvalid(
+            f"{name} is not a function of this application's modules, so a job may not run it: "
+            "deploy the module that defines it, or discard the job"
+        )
     return _function_to_task(function)
 
 
 @task(name="zhero.function")
 def _run_function(function: str, params: dict[str, Any]) -> None:
     """Run a plain function that was passed to BackgroundTasks.add_task."""
-    _import_task(function).call(params, None)
+    definition_of(_import_task(function)).call(params, None)
 
 
 @task(name="zhero.coroutine")
 async def _run_coroutine(function: str, params: dict[str, Any]) -> None:
     """Run a coroutine function that was passed to BackgroundTasks.add_task."""
-    await _import_task(function).call(params, None)
+    await definition_of(_import_task(function)).call(params, None)
 
 
 # --- routes -------------------------------------------------------------------------------------------------------

@@ -7,8 +7,6 @@ already running, and writes jobs to the journal if there are none.
 
 from __future__ import annotations
 
-import concurrent.futures
-import contextlib
 from collections.abc import Iterable
 from importlib import import_module
 from pathlib import Path
@@ -18,7 +16,7 @@ from typing import Any
 from flask import Flask
 from flask.cli import ScriptInfo
 
-from .core.schema.requests import Answer, Call, Enqueue
+from .channel import Channel, channel_of
 from .diagnostics.logger import LOG
 from .errors import NotRunning
 from .hosting.worker_boot import after_loading
@@ -114,7 +112,6 @@ class _FlaskNode(Node):
     def __init__(self, tasks: Any, **options: Any) -> None:
         super().__init__(tasks, **options)
         self._producer = producer_of(self, "your web server or `zhero run app:node`")
-        self.ids = self._producer.ids  # a command may fork; the node gets its own ids when it starts
         self._is_in_command = False
         self.describe_framework: Describer | None = None
 
@@ -126,17 +123,6 @@ class _FlaskNode(Node):
             self._is_in_command = context is not None and context.find_object(ScriptInfo) is not None
         return self._is_in_command
 
-    async def ask(self, call: Call) -> Answer:
-        return await (self._producer.ask(call) if self._is_client() else super().ask(call))
-
-    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        return self._producer.ask_soon(call) if self._is_client() else super().ask_soon(call)
-
-    def check_enqueue(self, call: Enqueue) -> None:
-        return self._producer.check_enqueue(call) if self._is_client() else super().check_enqueue(call)
-
-    def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
-        return contextlib.nullcontext() if self._is_client() else super().waiting()
-
-    def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
-        return contextlib.nullcontext() if self._is_client() else super().waiting_sync()
+    @property
+    def _channel(self) -> Channel:
+        return channel_of(self._producer) if self._is_client() else super()._channel

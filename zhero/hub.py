@@ -1,27 +1,24 @@
 """The operations that nodes and clients share: enqueueing, waiting for results, and inspecting the cluster.
 
 `Hub` sends each operation to the cluster as a request, and converts the reply to a public object such as `JobView`.
-`Node` and `Client` both inherit these operations from `Hub`. They differ in how they send a request (see `Channel`).
+`Node` and `Client` both inherit these operations from `Hub`. They differ in the `Channel` that they hold.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from dataclasses import replace
-from datetime import datetime, timedelta
+from collections.abc import Callable, Collection, Iterable, Mapping
+from datetime import datetime, timedelta, tzinfo
+from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Literal, Never, Unpack
 
+from .channel import blocking, channel_of
 from .codec.values import encode
-from .core.limits import NUMBER_MAX
-from .core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
-from .core.schema.members import Incarnation
+from .core.schema.ids import JobId
 from .core.schema.queues import QUEUE_PAUSE_PREFIX
 from .core.schema.requests import (
     ActionResult,
-    Answer,
     Call,
     CancelJob,
     ClusterStatus,
@@ -34,62 +31,36 @@ from .core.schema.requests import (
     JobList,
     ListJobs,
     PauseJobs,
-    Refused,
     RetryDeadLetter,
     StartTask,
     Stats,
     StopTask,
 )
 from .core.schema.search import Stage
-from .core.schema.values import JobInfo, Queue, SortKey
-from .errors import Bug, JobNotFound, NotReached, ParamsInvalid, TaskInvalid
+from .core.schema.values import Queue
+from .errors import JobNotFound, ParamsInvalid
 from .history import queries as history_queries
-from .queries.failures import FailureGroups, apply_to_all, group_failures, has_error
-from .queries.filters import check_text, parse_stage
+from .history.arguments import parse_search, parse_series, parse_text
+from .history.views import HistoryPage, LastRuns, Timeline
+from .queries import jobs
+from .queries.failures import FailureGroups, group_failures
+from .queries.filters import parse_stage
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
-from .tasks.history_api import HistoryApi
-from .tasks.internals import internals
-from .tasks.job import NO_OPTIONS, Job, JobOptions, enqueue_all, require_no_event_loop
+from .tasks import schedules
+from .tasks.enqueue import prepare, submit
+from .tasks.job import Job
+from .tasks.job_options import JobKeywords
 from .tasks.options import time_left_ms
 from .tasks.routing_options import parse_queue
-from .tasks.schedule_api import ScheduleApi
+from .tasks.schedules import Plan
 from .tasks.task import Task
+from .tasks.template import HubBase, template_for
 from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
-from .views.refusals import error_from_refusal
-
-A = TypeVar("A")
-H = TypeVar("H", bound=ScheduleApi)
-P = ParamSpec("P")
-R = TypeVar("R")
-
-PAGE_COUNT = 1_000
-"""The default page size of a job list, which applies if the caller passes `after` but no `limit`."""
-VIEWS_PER_ITERATION = 100
-"""The number of `JobView` objects that a job listing builds before it lets other coroutines run."""
 
 
-def _make_sync(
-    method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]], *, needs_loop: bool = True
-) -> Callable[Concatenate[H, P], R]:
-    """Return a blocking version of an async method, for threads with no event loop. See `Channel.run_sync`."""
-    name = method.__name__
-
-    def wait(hub: H, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        require_no_event_loop(f"{name}_sync()", f"`await {name}(...)` here")
-        bound = getattr(hub, name)
-        is_overridden = getattr(bound, "__func__", None) is not method  # an application's method may await anything
-        with hub.waiting_sync():
-            return cast("R", hub.run_sync(bound(*args, **kwargs), needs_loop=needs_loop or is_overridden))
-
-    wait.__name__ = f"{name}_sync"
-    wait.__qualname__ = f"{method.__qualname__}_sync"
-    wait.__doc__ = f"Call `{name}` and block until it returns. Use this in a thread with no event loop."
-    return wait
-
-
-class Hub(HistoryApi):
+class Hub(HubBase):
     """The common base class of `Node` and `Client`.
 
     Each async operation has a blocking version whose name ends in `_sync`, such as `result_sync`. Use it in threads
@@ -99,23 +70,9 @@ class Hub(HistoryApi):
     # --- enqueue --------------------------------------------------------------------------------------------------
 
     async def enqueue(
-        self,
-        task: str | Task,
-        params: Mapping[str, Any] | None = None,
-        *,
-        run_in: float | timedelta | None = None,
-        run_at: float | datetime | None = None,
-        priority: int | None = None,
-        id: str | None = None,
-        announce: bool | None = None,
-        queue: str | None = None,
-        expires: float | timedelta | datetime | None = None,
-        headers: Mapping[str, str] | None = None,
-        extra: bool | None = None,
+        self, task: str | Task, params: Mapping[str, Any] | None = None, **options: Unpack[JobKeywords]
     ) -> Job[Any]:
         """Enqueue a job and wait until the cluster has accepted it.
-
-        The keyword options override those that were set with `Task.options`.
 
         Example:
             ```python
@@ -125,15 +82,7 @@ class Hub(HistoryApi):
         Args:
             task: A task or its name.
             params: The job's keyword arguments.
-            run_in: The delay before the job may start, in seconds or as a `timedelta`.
-            run_at: The earliest start time, as an aware `datetime` or in milliseconds since the Unix epoch.
-            priority: An integer from -100 to 100. Jobs with a higher priority run first.
-            id: An idempotency key that becomes the job's id. Enqueueing twice with the same id creates one job.
-            announce: Whether to log the start and the end of the job.
-            queue: The name of the job's queue, in place of the task's queue.
-            expires: How long after it has become due the job may still start, or the time by which it must start.
-            headers: Strings that are stored with the job.
-            extra: Whether to enqueue an ordinary job of a periodic task, without affecting the schedule.
+            **options: Job options, as for `Task.options`. They override those that the task has.
 
         Returns:
             A handle to the job.
@@ -148,20 +97,19 @@ class Hub(HistoryApi):
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
             NotReached: No reply arrived, so it is unknown whether the job was enqueued.
         """
-        options = self._default_options(task).updated(
-            run_in=run_in, run_at=run_at, priority=priority, id=id, announce=announce
-        )
-        if not (queue is None and expires is None and headers is None and extra is None):
-            options = options.routed(queue=queue, expires=expires, headers=headers, extra=extra)
-        (job,) = await self._enqueue(task, [{} if params is None else params], options)
+        template = template_for(task, self).with_options(options)
+        (job,) = await submit(self, prepare(self, template, [{} if params is None else params]))
         return job
 
-    async def enqueue_many(self, task: str | Task, batch: Sequence[Mapping[str, Any]]) -> list[Job[Any]]:
+    async def enqueue_many(
+        self, task: str | Task, batch: Iterable[Mapping[str, Any]], **options: Unpack[JobKeywords]
+    ) -> list[Job[Any]]:
         """Enqueue several jobs in one request. Either all of them are enqueued or none is.
 
         Args:
-            task: A task or its name. Options set with `Task.options` apply to every job.
-            batch: One dict of keyword arguments for each job.
+            task: A task or its name.
+            batch: Any iterable with one dict of keyword arguments for each job.
+            **options: Job options, as for `Task.options`. They override those that the task has.
 
         Returns:
             The job handles, in the order of `batch`.
@@ -170,40 +118,7 @@ class Hub(HistoryApi):
             ParamsInvalid: Some arguments are invalid, or the batch is too large for one request.
             ZheroError: Any other error that `enqueue` raises.
         """
-        return await self._enqueue(task, batch, self._default_options(task))
-
-    def _default_options(self, task: str | Task) -> JobOptions:
-        """Return the default job options of a task, which is given as a `Task` or by its name.
-
-        If this process has no task with the given name, return empty options.
-        """
-        if isinstance(task, Task):
-            return internals(task).job_options
-        local_task = self.find_task(task) if isinstance(task, str) else None  # pyright: ignore[reportUnnecessaryIsInstance]
-        return NO_OPTIONS if local_task is None else internals(local_task).job_options.task_defaults
-
-    async def _enqueue(
-        self, task: str | Task, batch: Sequence[Mapping[str, Any]], options: JobOptions
-    ) -> list[Job[Any]]:
-        """Enqueue one job for each dict of arguments in `batch`.
-
-        If this process has the task's definition, check and convert the arguments first.
-        """
-        if not isinstance(task, str | Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            raise TaskInvalid(f"{task!r} is not a task: pass a task or its name")
-        local_task, name = (self.find_task(task), task) if isinstance(task, str) else (task, task.name)
-        kinds = {*map(type, batch)}  # a user may pass anything
-        if kinds != {dict} and not all(issubclass(kind, Mapping) for kind in kinds):
-            wrong = next(params for params in batch if not isinstance(params, Mapping))  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ParamsInvalid(f"task {name}: `params` must be a dict, not {type(wrong).__name__}")
-        if local_task is None:
-            return await enqueue_all(self, name, batch, options)
-        batch = internals(local_task).plain_batch(batch)
-        try:
-            return internals(local_task).typed(await enqueue_all(self, name, batch, options))
-        except ParamsInvalid:
-            with internals(local_task).redacting_errors(*batch):
-                raise
+        return await submit(self, prepare(self, template_for(task, self).with_options(options), batch))
 
     # --- jobs -----------------------------------------------------------------------------------------------------
 
@@ -222,7 +137,9 @@ class Hub(HistoryApi):
             JobNotFound: The job is unknown, or its result has expired (`result_ttl`).
             TimeoutError: The job did not finish in time. It is not cancelled.
         """
-        return await self._with_job_id(job_id, lambda job: Job[Any](self, f"job {job_id}", job).result(timeout))
+        return await jobs.with_job_id(
+            self._channel, job_id, lambda job: Job[Any](self._channel, f"job {job_id}", job).result(timeout)
+        )
 
     async def all_jobs(
         self,
@@ -261,7 +178,7 @@ class Hub(HistoryApi):
         elif queue is not None:
             await self.queue_length(queue)  # This raises if the name seems to be a mistake.
             call.queue_name = str(queue)
-        return await self._list_jobs(call, limit, after)
+        return await jobs.list_jobs(self._channel, call, limit, after)
 
     async def failed_jobs(
         self,
@@ -288,7 +205,7 @@ class Hub(HistoryApi):
         Raises:
             ParamsInvalid: `limit` or `after` is invalid.
         """
-        return await self._list_jobs(ListJobs(name, dead=True, text=text), limit, after, error)
+        return await jobs.list_jobs(self._channel, ListJobs(name, dead=True, text=text), limit, after, error)
 
     async def failure_groups(self, name: str | None = None, *, text: str = "") -> FailureGroups:
         """Group the dead letters by task and error. `name` and `text` select them as for `failed_jobs`.
@@ -297,7 +214,7 @@ class Hub(HistoryApi):
             A list of `FailureGroup`, largest first. Its attribute `silent` names the members that did not reply.
         """
         call = ListJobs(name, dead=True, text=text, is_brief=True)
-        return await group_failures(await self._list_jobs(call, None, None))
+        return await group_failures(await jobs.list_jobs(self._channel, call, None, None))
 
     async def retry_failed(self, name: str | None = None, *, text: str | None = None, error: str | None = None) -> int:
         """Retry all dead letters that `failed_jobs` lists for these arguments, and return how many were requeued.
@@ -306,7 +223,7 @@ class Hub(HistoryApi):
             ParamsInvalid: A filter is an empty string, which would select every dead letter.
             NotReached: A member did not reply. The dead letters of the other members have been retried.
         """
-        return await self._change_failed(name, text, error, RetryDeadLetter)
+        return await jobs.change_failed(self._channel, name, text, error, RetryDeadLetter)
 
     async def discard_failed(
         self, name: str | None = None, *, text: str | None = None, error: str | None = None
@@ -317,7 +234,7 @@ class Hub(HistoryApi):
             ParamsInvalid: A filter is an empty string, which would select every dead letter.
             NotReached: A member did not reply. The dead letters of the other members have been deleted.
         """
-        return await self._change_failed(name, text, error, DiscardDeadLetter)
+        return await jobs.change_failed(self._channel, name, text, error, DiscardDeadLetter)
 
     async def job(self, job_id: str) -> JobView:
         """Return a snapshot of a job, with its attempts. A finished job comes from the history.
@@ -331,14 +248,15 @@ class Hub(HistoryApi):
         try:
             view = await self.queued_job(job_id)
         except JobNotFound as error:
-            return (await self._find_finished(job_id, error))[0]
-        return await history_queries.with_attempts(self.ask, view)
+            return (await jobs.find_finished(self._channel, job_id, error))[0]
+        return await history_queries.with_attempts(self._channel.ask, view)
 
-    async def run_again(self, job_id: str) -> Job[Any]:
+    async def run_again(self, job_id: str, **options: Unpack[JobKeywords]) -> Job[Any]:
         """Enqueue a new job with the task, the arguments and the queue of a finished job from the history.
 
         Args:
             job_id: The id of the finished job.
+            **options: Job options, as for `Task.options`.
 
         Returns:
             A handle to the new job, which has a new id.
@@ -349,41 +267,26 @@ class Hub(HistoryApi):
             ZheroError: Any other error that `enqueue` raises.
         """
         try:
-            view, queue = await self._find_finished(job_id, JobNotFound(f"job {job_id!r} is not in the history"))
+            view, queue = await jobs.find_finished(
+                self._channel, job_id, JobNotFound(f"job {job_id!r} is not in the history")
+            )
         except JobNotFound:
             if (await self.queued_job(job_id)).state == "dead":
                 raise
             raise ParamsInvalid(f"job {job_id} has not finished, so it cannot run again yet") from None
         if not view.can_run_again:
             raise ParamsInvalid(f"job {job_id} cannot run again: {history_queries.why_not_again(view)}")
-        options = self._default_options(view.name).routed(queue=queue, extra=True if view.number else None)
-        (job,) = await self._enqueue(view.name, [view.params], options)
+        template = template_for(view.name, self).with_options({"queue": queue, "extra": bool(view.number)})
+        (job,) = await submit(self, prepare(self, template.with_options(options), [view.params]))
         return job
 
-    async def _find_finished(self, job_id: str, not_found: JobNotFound) -> tuple[JobView, str | None]:
-        """Return a job from the history and the queue that was chosen for it, or raise `not_found`."""
-        if not isinstance(job_id, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
-        found = await history_queries.find(self.ask, parse_job_id(job_id), job_id)
-        # The history does not have a custom id that is very long or contains a sensitive value.
-        if not found.rows and (job := await self._find_by_key(job_id)) is not None:
-            found = await history_queries.find(self.ask, job)
-        view = found.finished_view()
-        if view is None:
-            raise JobNotFound(f"{not_found} (no history from {', '.join(found.silent)})") if found.silent else not_found
-        return view, found.own_queue()
-
     async def queued_job(self, job_id: str) -> JobView:
-        """Return a snapshot of an unfinished job or a dead letter, without reading the history. For internal use.
+        """Return a snapshot of an unfinished job or a dead letter, without reading the history.
 
         Raises:
             JobNotFound: The job is unknown, or has finished and is not a dead letter.
         """
-        listed = await self._with_job_id(job_id, lambda job: self._request(FindJob(job), JobList))
-        views: dict[str, JobView] = {}
-        await self._build_views(listed.jobs, views)
-        (view,) = views.values()
-        return view
+        return await jobs.with_job_id(self._channel, job_id, partial(jobs.queued_view, self._channel))
 
     async def search(self, text: str, *, limit: int = 50, after: str | None = None) -> JobViews:
         """Find jobs in any state by their id, task name, error or any argument value, ignoring case.
@@ -402,7 +305,7 @@ class Hub(HistoryApi):
         Raises:
             ParamsInvalid: An argument is invalid.
         """
-        return await search_jobs(self._list_jobs, self.history, self.job, text, limit, after)
+        return await search_jobs(partial(jobs.list_jobs, self._channel), self.history, self.job, text, limit, after)
 
     async def workflow(self, job_id: str) -> WorkflowView:
         """Return the steps of a running or finished workflow, with their states, durations and dependencies.
@@ -413,7 +316,7 @@ class Hub(HistoryApi):
         Raises:
             JobNotFound: The job is unknown, or does not belong to a workflow.
         """
-        return await load_workflow(lambda call: self._request(call, JobList), self.history, self.job, job_id)
+        return await load_workflow(lambda call: self._channel.request(call, JobList), self.history, self.job, job_id)
 
     async def stack(self, job_id: str) -> str:
         """Return the current stack trace of a running job, on any node. Use this to diagnose a job that hangs.
@@ -428,7 +331,11 @@ class Hub(HistoryApi):
         Raises:
             JobNotFound: The job is unknown or has finished.
         """
-        return (await self._with_job_id(job_id, lambda job: self._request(FindJob(job, stack=True), JobList))).stack
+        return (
+            await jobs.with_job_id(
+                self._channel, job_id, lambda job: self._channel.request(FindJob(job, stack=True), JobList)
+            )
+        ).stack
 
     async def queue_length(self, queue: Queue | str) -> QueueLength:
         """Return the number of jobs in a queue, across the cluster.
@@ -444,7 +351,7 @@ class Hub(HistoryApi):
             ValueError: No task and no node names this queue, and no job has used it since the nodes started.
         """
         name = queue.value if isinstance(queue, Queue) else queue
-        counted = await self._request(CountJobs(), JobCounts)
+        counted = await self._channel.request(CountJobs(), JobCounts)
         counts = counted.named_queues | counted.queues
         if not isinstance(name, str) or name not in counts:  # pyright: ignore[reportUnnecessaryIsInstance]
             raise ValueError(f"there is no queue {name!r}; expected one of {', '.join(sorted(counts))}")
@@ -463,7 +370,7 @@ class Hub(HistoryApi):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._with_job_id(job_id, lambda job: self._request_action(CancelJob(job)))
+        return await self._change_job(job_id, CancelJob)
 
     async def retry(self, job_id: str) -> bool:
         """Run a permanently failed job (a dead letter) again, with its full number of retries.
@@ -480,7 +387,7 @@ class Hub(HistoryApi):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._with_job_id(job_id, lambda job: self._request_action(RetryDeadLetter(job)))
+        return await self._change_job(job_id, RetryDeadLetter)
 
     async def discard(self, job_id: str) -> bool:
         """Delete a permanently failed job (a dead letter), or cancel a job whose state is "doubtful".
@@ -494,7 +401,203 @@ class Hub(HistoryApi):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._with_job_id(job_id, lambda job: self._request_action(DiscardDeadLetter(job)))
+        return await self._change_job(job_id, DiscardDeadLetter)
+
+    async def _change_job(self, job_id: str, change: Callable[[JobId], Call]) -> bool:
+        channel = self._channel
+        return await jobs.with_job_id(channel, job_id, lambda job: jobs.request_action(channel, change(job)))
+
+    # --- history ------------------------------------------------------------------------------------------------------
+
+    async def history(
+        self,
+        name: str | Task | None = None,
+        *,
+        params: Mapping[str, Any] | None = None,
+        status: str | Collection[str] | None = None,
+        text: str = "",
+        queue: str | None = None,
+        parent: str | None = None,
+        schedule: str | None = None,
+        since: datetime | timedelta | None = None,
+        until: datetime | timedelta | None = None,
+        limit: int = 50,
+        after: str | None = None,
+    ) -> HistoryPage:
+        """List the finished jobs of the cluster that match all given filters. The job that finished last comes first.
+
+        Example:
+            ```python
+            await node.history("send_invoice", params={"customer": 7}, since=timedelta(days=1))
+            ```
+
+        Args:
+            name: A task or its name.
+            params: Argument values. They are compared as text, so "7" also matches the number 7.
+            status: One or more outcomes, such as "succeeded", "failed", "cancelled" or "expired".
+            text: A text that occurs in the job's id, task name, error or any argument value, ignoring case.
+            queue: The name of the job's queue.
+            parent: The id of the workflow or broadcast that the job belongs to, or of the job that enqueued it.
+            schedule: The name of a periodic task, or "plan:" followed by the name of a dynamic schedule.
+            since: The earliest end time: an aware `datetime`, or a `timedelta` that means how long ago.
+            until: The latest end time, in the same form.
+            limit: The page size, from 1 to 1,000.
+            after: The `more` cursor of the previous page.
+
+        Returns:
+            A list of `JobView`. Its attribute `more` is the cursor for the next page, and `silent` names the members
+            that did not reply. Use `job` to see the attempts of a job.
+
+        Raises:
+            ParamsInvalid: An argument is invalid.
+        """
+        task, now_s = name.name if isinstance(name, Task) else name, self._channel.time_of_day_ms() / 1000
+        search = parse_search(task, params, status, text, queue, schedule, (since, until), (limit, after), now_s)
+        return await history_queries.search(
+            self._channel.ask, search, None if parent is None else parse_text("parent", parent)
+        )
+
+    async def last_runs(self) -> LastRuns:
+        """Return the last finished job of each periodic task and each dynamic schedule.
+
+        Returns:
+            A dict from the name of the task, or from "plan:" and the name of the schedule, to a `JobView`. Its
+            attribute `silent` names the members that did not reply.
+        """
+        return await history_queries.last_runs(self._channel.ask)
+
+    async def timeline(
+        self,
+        name: str | Task | None = None,
+        *,
+        since: datetime | timedelta = timedelta(hours=1),
+        until: datetime | timedelta | None = None,
+        step: Literal["minute", "hour"] | None = None,
+    ) -> Timeline:
+        """Return the counts, run times and wait times of each task over time, and the times of deploys.
+
+        Args:
+            name: A task or its name. By default, all tasks are included.
+            since: The start of the time range: an aware `datetime`, or a `timedelta` that means how long ago.
+            until: The end of the time range, in the same form. The default is now.
+            step: The length of each period. Minutes are available for the last day, and are the default for a range of
+                up to six hours.
+
+        Raises:
+            ParamsInvalid: An argument is invalid.
+        """
+        task = name.name if isinstance(name, Task) else name
+        return await history_queries.timeline(
+            self._channel.ask, parse_series(task, since, until, step, self._channel.time_of_day_ms() / 1000)
+        )
+
+    # --- dynamic schedules --------------------------------------------------------------------------------------------
+
+    async def plan(
+        self,
+        /,
+        name: str,
+        task: str | Task,
+        params: Mapping[str, Any] | None = None,
+        *,
+        cron: str | None = None,
+        tz: str | tzinfo | None = None,
+        frequency: float | timedelta = 0,
+        until: float | datetime | timedelta | None = None,
+        times: int | None = None,
+        **unsupported: Never,
+    ) -> Plan:
+        """Create or update a named schedule that enqueues a job repeatedly.
+
+        At each due time, one job is enqueued for the whole cluster. The call is atomic and idempotent, so every process
+        can make it at startup. With unchanged timing, the schedule keeps its timer and its remaining runs, and does not
+        start again if it has ended. Changed timing takes effect at once. A paused schedule stays paused.
+
+        The schedule is replicated and written to the journal. It survives as long as a running node or a journal has a
+        copy of it.
+
+        Example:
+            ```python
+            await node.plan("sync-acme", sync, {"customer": 7}, cron="0 * * * *")
+            ```
+
+        Args:
+            name: The name of the schedule, at most 200 characters.
+            task: A task or its name. The options `priority` and `announce` of `Task.options` apply to each job.
+            params: The keyword arguments of each job. Sensitive arguments are not allowed.
+            cron: A cron expression, as for the task option `cron`.
+            tz: The time zone of `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
+            frequency: A period to use instead of `cron`, in milliseconds or as a `timedelta`. The first job is due
+                after one period.
+            until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
+                the first call that passed it. No run starts after that time.
+            times: The number of jobs after which the schedule ends.
+            **unsupported: Any other option, such as `max_late` or `jitter`, is rejected.
+
+        Returns:
+            A snapshot of the schedule.
+
+        Raises:
+            TaskNotFound: No node has the task.
+            ParamsInvalid: An argument is invalid. The message names it.
+        """
+        schedules.refuse_unsupported(name, unsupported)
+        timing = schedules.parse_timing(name, cron, tz, frequency, until, times, self._channel.time_of_day_ms())
+        return await schedules.set_schedule(self, name, template_for(task, self), params, timing, until)
+
+    async def plans(self) -> list[Plan]:
+        """Return a snapshot of every dynamic schedule that has not ended, sorted by name."""
+        return await schedules.list_schedules(self)
+
+    async def pause_plan(self, name: str) -> None:
+        """Pause a dynamic schedule. Runs that become due during the pause are skipped.
+
+        Args:
+            name: The name of the schedule.
+
+        Raises:
+            JobNotFound: No schedule has this name.
+        """
+        await schedules.change(self._channel, "pause", name)
+
+    async def resume_plan(self, name: str) -> None:
+        """Resume a paused dynamic schedule. Its next job is enqueued at the first due time after now.
+
+        Args:
+            name: The name of the schedule.
+
+        Raises:
+            JobNotFound: No schedule has this name.
+        """
+        await schedules.change(self._channel, "resume", name)
+
+    async def run_plan(self, name: str, **options: Unpack[JobKeywords]) -> Job[Any]:
+        """Enqueue a schedule's task with the schedule's arguments now. The regular runs are not affected.
+
+        Args:
+            name: The name of the schedule.
+            **options: Job options, as for `Task.options`.
+
+        Returns:
+            A handle to the job.
+
+        Raises:
+            JobNotFound: No schedule has this name.
+        """
+        return await schedules.run_now(self, name, options)
+
+    async def remove_plan(self, name: str) -> None:
+        """Remove a dynamic schedule. A job that it has already enqueued still runs, unless you cancel it.
+
+        A schedule that has ended can be removed too. `plan` then starts it again from the beginning.
+
+        Args:
+            name: The name of the schedule.
+
+        Raises:
+            JobNotFound: No schedule has this name.
+        """
+        await schedules.change(self._channel, "remove", name)
 
     # --- tasks ----------------------------------------------------------------------------------------------------
 
@@ -511,7 +614,7 @@ class Hub(HistoryApi):
             TaskNotFound: No node has the task.
             TaskInvalid: The task is not periodic.
         """
-        return await self._request_action(StopTask(name))
+        return await jobs.request_action(self._channel, StopTask(name))
 
     async def start_task(self, name: str) -> bool:
         """Resume scheduling a periodic task after `stop_task`. Its next run is due one period from now.
@@ -526,7 +629,7 @@ class Hub(HistoryApi):
             TaskNotFound: No node has the task.
             TaskInvalid: The task is not periodic.
         """
-        return await self._request_action(StartTask(name))
+        return await jobs.request_action(self._channel, StartTask(name))
 
     async def pause(
         self,
@@ -557,10 +660,10 @@ class Hub(HistoryApi):
             ParamsInvalid: `until` is invalid, or an argument in `where` is unknown, sensitive or cannot be encoded.
         """
         try:
-            for_ms = 0 if until is None else time_left_ms(until, self.wall_ms())
+            for_ms = 0 if until is None else time_left_ms(until, self._channel.wall_ms())
         except ValueError as error:
             raise ParamsInvalid(f"until={until!r}: {error}") from None
-        return await self.pause_typed(_pause_target(name, where, queue), where or {}, for_ms=for_ms) or []
+        return (await set_pause(self, _pause_target(name, where, queue), where or {}, for_ms=for_ms)).unreachable
 
     async def resume(
         self, name: str | Task | None = None, where: Mapping[str, Any] | None = None, *, queue: str | None = None
@@ -581,38 +684,7 @@ class Hub(HistoryApi):
             TaskNotFound: No node has the task.
             ParamsInvalid: An argument in `where` is unknown or cannot be encoded.
         """
-        return await self.pause_typed(_pause_target(name, where, queue), where or {}, lifted=True) is not None
-
-    async def pause_typed(
-        self,
-        name: str | Task,
-        where: Mapping[str, Any],
-        texts: dict[str, str] | None = None,
-        *,
-        for_ms: int = 0,
-        lifted: bool = False,
-    ) -> list[str] | None:
-        """Pause or resume the jobs of a task. For internal use.
-
-        Unlike `pause` and `resume`, this method also accepts argument values as unparsed text from the command line.
-
-        Args:
-            name: A task or its name.
-            where: The argument values that select the jobs.
-            texts: The raw text of the values that came from the command line, by name.
-            for_ms: The length of the pause, or 0 for no end.
-            lifted: Whether to resume the jobs instead of pausing them.
-
-        Returns:
-            The names of the members that did not reply, or None if `lifted` is set but the jobs were not paused.
-        """
-        task = name if isinstance(name, str) else name.name
-        local_task = self.find_task(task) if isinstance(name, str) else name
-        if local_task is not None:
-            where = internals(local_task).some_params(where, is_resume=lifted)
-        call = PauseJobs(task, encode({**where}, "params"), for_ms, lifted, texts or None)
-        answer = await self._request(call, ActionResult)
-        return answer.unreachable if answer.done else None
+        return (await set_pause(self, _pause_target(name, where, queue), where or {}, is_resume=True)).done
 
     # --- the cluster ----------------------------------------------------------------------------------------------
 
@@ -621,14 +693,14 @@ class Hub(HistoryApi):
 
         The attribute `silent` of the result names the members that did not reply.
         """
-        return StatsView.of(await self._request(GetStats(), Stats))
+        return StatsView.of(await self._channel.request(GetStats(), Stats))
 
     async def status(self) -> ClusterView:
         """Return a snapshot of the cluster: its members, its elected leader (`owner`), and the length of each queue.
 
         The attribute `silent` of the snapshot names the members that did not reply.
         """
-        return ClusterView.of(await self._request(GetStatus(), ClusterStatus))
+        return ClusterView.of(await self._channel.request(GetStatus(), ClusterStatus))
 
     # --- backup and restore ---------------------------------------------------------------------------------------
 
@@ -648,7 +720,7 @@ class Hub(HistoryApi):
         """
         from .exports.operations import export_to_file  # Imported late, because few programs need it.
 
-        return await export_to_file(self.ask, Path(file), salvage=salvage)
+        return await export_to_file(self._channel.ask, Path(file), salvage=salvage)
 
     async def import_jobs(self, file: str | PathLike[str], *, paused: bool = False) -> ImportSummary:
         """Add all of an export to the cluster or nothing, as `zhero import` does. Repeating an import adds nothing.
@@ -668,161 +740,67 @@ class Hub(HistoryApi):
         """
         from .exports.operations import import_from_file  # Imported late, because few programs need it.
 
-        return await import_from_file(self.ask, Path(file), paused=paused)
+        return await import_from_file(self._channel.ask, Path(file), paused=paused)
 
     # --- blocking versions --------------------------------------------------------------------------------------------
 
-    enqueue_sync = _make_sync(enqueue, needs_loop=False)
-    enqueue_many_sync = _make_sync(enqueue_many, needs_loop=False)
-    result_sync = _make_sync(result)
-    all_jobs_sync = _make_sync(all_jobs, needs_loop=False)
-    failed_jobs_sync = _make_sync(failed_jobs, needs_loop=False)
-    failure_groups_sync = _make_sync(failure_groups, needs_loop=False)
-    retry_failed_sync = _make_sync(retry_failed)
-    discard_failed_sync = _make_sync(discard_failed)
-    job_sync = _make_sync(job)
-    queued_job_sync = _make_sync(queued_job, needs_loop=False)
-    run_again_sync = _make_sync(run_again)
-    history_sync = _make_sync(HistoryApi.history)
-    last_runs_sync = _make_sync(HistoryApi.last_runs)
-    timeline_sync = _make_sync(HistoryApi.timeline)
-    search_sync = _make_sync(search)
-    workflow_sync = _make_sync(workflow)
-    stack_sync = _make_sync(stack, needs_loop=False)
-    queue_length_sync = _make_sync(queue_length, needs_loop=False)
-    cancel_sync = _make_sync(cancel, needs_loop=False)
-    retry_sync = _make_sync(retry, needs_loop=False)
-    discard_sync = _make_sync(discard, needs_loop=False)
-    stop_task_sync = _make_sync(stop_task, needs_loop=False)
-    start_task_sync = _make_sync(start_task, needs_loop=False)
-    pause_sync = _make_sync(pause, needs_loop=False)
-    resume_sync = _make_sync(resume, needs_loop=False)
-    plan_sync = _make_sync(ScheduleApi.plan)
-    plans_sync = _make_sync(ScheduleApi.plans)
-    pause_plan_sync = _make_sync(ScheduleApi.pause_plan)
-    resume_plan_sync = _make_sync(ScheduleApi.resume_plan)
-    run_plan_sync = _make_sync(ScheduleApi.run_plan)
-    remove_plan_sync = _make_sync(ScheduleApi.remove_plan)
-    stats_sync = _make_sync(stats, needs_loop=False)
-    status_sync = _make_sync(status, needs_loop=False)
-    export_jobs_sync = _make_sync(export_jobs)
-    import_jobs_sync = _make_sync(import_jobs)
+    enqueue_sync = blocking(enqueue, needs_loop=False)
+    enqueue_many_sync = blocking(enqueue_many, needs_loop=False)
+    result_sync = blocking(result)
+    all_jobs_sync = blocking(all_jobs, needs_loop=False)
+    failed_jobs_sync = blocking(failed_jobs, needs_loop=False)
+    failure_groups_sync = blocking(failure_groups, needs_loop=False)
+    retry_failed_sync = blocking(retry_failed)
+    discard_failed_sync = blocking(discard_failed)
+    job_sync = blocking(job)
+    queued_job_sync = blocking(queued_job, needs_loop=False)
+    run_again_sync = blocking(run_again)
+    history_sync = blocking(history)
+    last_runs_sync = blocking(last_runs)
+    timeline_sync = blocking(timeline)
+    search_sync = blocking(search)
+    workflow_sync = blocking(workflow)
+    stack_sync = blocking(stack, needs_loop=False)
+    queue_length_sync = blocking(queue_length, needs_loop=False)
+    cancel_sync = blocking(cancel, needs_loop=False)
+    retry_sync = blocking(retry, needs_loop=False)
+    discard_sync = blocking(discard, needs_loop=False)
+    stop_task_sync = blocking(stop_task, needs_loop=False)
+    start_task_sync = blocking(start_task, needs_loop=False)
+    pause_sync = blocking(pause, needs_loop=False)
+    resume_sync = blocking(resume, needs_loop=False)
+    plan_sync = blocking(plan)
+    plans_sync = blocking(plans)
+    pause_plan_sync = blocking(pause_plan)
+    resume_plan_sync = blocking(resume_plan)
+    run_plan_sync = blocking(run_plan)
+    remove_plan_sync = blocking(remove_plan)
+    stats_sync = blocking(stats, needs_loop=False)
+    status_sync = blocking(status, needs_loop=False)
+    export_jobs_sync = blocking(export_jobs)
+    import_jobs_sync = blocking(import_jobs)
 
-    # --- private ------------------------------------------------------------------------------------------------------
 
-    async def _with_job_id(self, job_id: str, operation: Callable[[JobId], Awaitable[R]]) -> R:
-        """Convert the text `job_id` to an internal job id, call `operation` with that id, and return its result.
+async def set_pause(
+    hub: Hub,
+    task: str | Task,
+    where: Mapping[str, Any],
+    texts: dict[str, str] | None = None,
+    *,
+    for_ms: int = 0,
+    is_resume: bool = False,
+) -> ActionResult:
+    """Pause or resume the jobs of a task that have the argument values `where`.
 
-        `job_id` can be an id that zhero generated, or an id that the application chose.
-        """
-        if not isinstance(job_id, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
-        job = parse_job_id(job_id)
-        not_found: JobNotFound | None = None
-        if job is not None:
-            try:
-                result = await operation(job)
-            except JobNotFound as error:
-                not_found = error
-            else:
-                if result is not False:
-                    return result
-        # An id that the application chose can look like a generated id (32 hexadecimal digits). So if `operation` found
-        # no job or returned False above, also try `job_id` as a chosen id.
-        keyed_job = await self._find_by_key(job_id)
-        if keyed_job is not None:
-            try:
-                return await operation(keyed_job)
-            except JobNotFound as error:
-                raise JobNotFound(str(error).replace(format_job_id(keyed_job), repr(job_id))) from None
-        if job is None or not_found is not None:
-            raise not_found or JobNotFound(
-                f"job {job_id!r} is not known: either it never existed, or it finished more than `id_ttl` ago. "
-                "Pass an id that you chose, or a generated id of 32 hexadecimal digits"
-            )
-        return cast("R", False)
-
-    async def _find_by_key(self, key: str) -> JobId | None:
-        """Return the internal id of the job whose application-chosen id is `key`, or None if no job has that id."""
-        answer = await self.ask(FindJob(NO_JOB, key))
-        if not isinstance(answer, JobList):
-            return None
-        if len(answer.jobs) > 1:
-            candidates = ", ".join(f"{format_job_id(info.job)} ({info.task})" for info in answer.jobs)
-            raise ParamsInvalid(
-                f"jobs of several tasks have the id {key!r}; use one of these generated ids instead: {candidates}"
-            )
-        return answer.jobs[0].job if answer.jobs else None
-
-    async def _change_failed(
-        self, name: str | None, text: str | None, error: str | None, change: Callable[[JobId], Call]
-    ) -> int:
-        for argument, value in {"name": name, "text": text, "error": error}.items():
-            if value == "":  # An unset variable must not select every dead letter.
-                raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all failed jobs")
-        call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
-        check_text(call.text)
-        listed = await self._request(call, JobList)
-        count = await apply_to_all(listed.jobs, error, lambda job: self._request_action(change(job)))
-        if listed.unreachable:
-            silent = ", ".join(listed.unreachable)
-            raise NotReached(f"done for {count} failed jobs, but {silent} did not reply and may have more: try again")
-        return count
-
-    async def _list_jobs(
-        self, call: ListJobs, limit: int | None, after: str | None, error: str | None = None
-    ) -> JobViews:
-        check_text(call.text)
-        cursor = None if after is None else _parse_cursor(after)
-        if limit is None:
-            limit = PAGE_COUNT if cursor is not None else 0
-        elif isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            raise ParamsInvalid(f"limit={limit!r}: expected an integer of at least 1")
-        # Request one extra job, to learn whether there is another page.
-        listed = await self._request(replace(call, limit=limit + 1 if limit else 0, after=cursor), JobList)
-        jobs = listed.jobs[:limit] if limit else listed.jobs
-        at_ms, job = jobs[-1].sort_key if len(jobs) < len(listed.jobs) else (0, NO_JOB)
-        views = JobViews(
-            (), listed.unreachable, listed.total, None if job == NO_JOB else f"{at_ms}.{format_job_id(job)}"
-        )
-        await self._build_views(jobs, views, lambda info: has_error(info, error))
-        views.total = max(views.total, len(views))
-        return views
-
-    async def _build_views(
-        self, infos: list[JobInfo], views: dict[str, JobView], includes: Callable[[JobInfo], bool] = lambda info: True
-    ) -> None:
-        """Move each job from the list `infos` to the dict `views`, and convert it to a `JobView` on the way.
-
-        Only the jobs that `includes` selects are kept. This method pauses regularly to let other coroutines run.
-        """
-        names: dict[Incarnation, str] | None = None
-        # Empty `infos` gradually, because freeing a million objects at once would block the event loop.
-        infos.reverse()
-        while infos:
-            info = infos.pop()
-            if infos and not len(infos) % VIEWS_PER_ITERATION:
-                await asyncio.sleep(0)
-            if not includes(info):
-                continue
-            if info.node is not None and names is None:
-                status = await self._request(GetStatus(), ClusterStatus)
-                names = {member.member.incarnation: member.member.name for member in status.members}
-            view = JobView.of(info, names)
-            if view.id in views:  # jobs of different tasks can have the same caller-chosen id
-                view = JobView.of(replace(info, key=""), names)
-            views[view.id] = view
-
-    async def _request_action(self, call: Call) -> bool:
-        return (await self._request(call, ActionResult)).done
-
-    async def _request(self, call: Call, kind: type[A]) -> A:
-        answer: Answer = await self.ask(call)
-        if isinstance(answer, Refused):
-            raise error_from_refusal(answer)
-        if not isinstance(answer, kind):
-            raise Bug(f"the request {type(call).__name__} got an unexpected reply of type {type(answer).__name__}")
-        return answer
+    Args:
+        texts: The unparsed form of the values that came from the command line.
+        for_ms: The length of the pause, or 0 for no end.
+    """
+    template = template_for(task, hub)
+    if template.definition is not None:
+        where = template.definition.dump_selection(where, is_resume=is_resume)
+    call = PauseJobs(template.task, encode({**where}, "params"), for_ms, is_resume, texts or None)
+    return await channel_of(hub).request(call, ActionResult)
 
 
 def _pause_target(name: str | Task | None, where: object, queue: str | None) -> str | Task:
@@ -835,16 +813,3 @@ def _pause_target(name: str | Task | None, where: object, queue: str | None) -> 
         return QUEUE_PAUSE_PREFIX + parse_queue(queue)
     except ValueError as error:
         raise ParamsInvalid(f"queue={queue!r}: {error}") from None
-
-
-def _parse_cursor(more: str) -> SortKey:
-    """Parse a pagination cursor (`JobViews.more`), and return the sort key of the last job on the previous page.
-
-    Raises:
-        ParamsInvalid: The cursor is invalid.
-    """
-    at_ms, _, digits = str(more).partition(".")
-    job = parse_job_id(digits)
-    if job is None or not at_ms.removeprefix("-").isdecimal() or abs(int(at_ms[:20])) > NUMBER_MAX:
-        raise ParamsInvalid(f"after={more!r}: not a valid cursor; pass the `more` attribute of the previous page")
-    return int(at_ms), job

@@ -11,7 +11,6 @@ import concurrent.futures
 import contextlib
 import logging
 import math
-import os
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -24,11 +23,11 @@ from types import ModuleType, TracebackType
 from typing import Any, Self, TypeVar, cast
 
 from ._version import __version__
+from .channel import Channel, channel_of
 from .cluster.secrets import permissions_warning
 from .core.limits import BOUNDS, PROFILES
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
 from .core.schema.releases import UNSUPPORTED_RELEASE
-from .core.schema.requests import Answer, Call, Enqueue, Refusal
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import TaskSpec
 from .core.schema.workflows import WORKFLOW_TASK
@@ -37,7 +36,6 @@ from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snoo
 from .history.service import HistoryConfig
 from .hub import Hub
 from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
-from .runtime.blocking import result_of, running_loop
 from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.driver_setup import DriverSetup, open_journal_in
@@ -52,13 +50,13 @@ from .runtime.inbox.reader import InboxReader
 from .runtime.journal.data_dir import DataDir, lock_free_slot
 from .runtime.lifecycle import Lifecycle
 from .runtime.network.network import NetworkConfig
+from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
 from .settings.process_kind import wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
 from .tasks.decorator import task
 from .tasks.draft import Draft
 from .tasks.from_clients import validate_client_call
-from .tasks.internals import internals
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
@@ -67,9 +65,9 @@ from .tasks.running_nodes import add_created_node, running_nodes
 from .tasks.schedule_jobs import run_schedule_job
 from .tasks.starts import bind_limits, permit_tasks_for
 from .tasks.task import Task
+from .tasks.template import definition_of
 from .views.events import BUFFER_MAX_COUNT, Events, to_public_event
 from .views.models import MemberView
-from .views.refusals import error_from_refusal
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -85,6 +83,9 @@ SEVERITIES = {
     "warning": logging.WARNING,
     "error": logging.ERROR,
 }
+
+substitutes: list[Callable[[Node], Node | None]] = []
+"""During a test, a function that returns the test node for a node of the application."""
 
 
 class Node(Hub):
@@ -214,16 +215,13 @@ class Node(Hub):
         allow: str | Iterable[str] | None = None,
         middleware: Iterable[MiddlewareLike] = (),
     ) -> None:
-        super().__init__()
-        if is_importing_tasks():  # each child that the fork server starts must generate its own job ids
-            os.register_at_fork(after_in_child=self.renew_ids)
         self._middleware = parse_hub_middleware(middleware)
-        self.around = enqueue_middleware(self._middleware)
+        self._enqueue_middleware = enqueue_middleware(self._middleware)
         self.settings = settings.resolve_parameters(locals())
         for queue in self.settings.queues.keys() - {OTHER_QUEUES}:
             parse_queue(queue)  # This warns about a built-in name.
         self.name = self.settings.name
-        self.payload_max_bytes = self.settings.max_payload
+        self._payload_max_bytes = self.settings.max_payload
         self._log = LOG
         self._actions: dict[str, Task] = {}
         self._tasks: dict[str, Task] = {}
@@ -234,6 +232,7 @@ class Node(Hub):
         self._adoption: JournalAdopter | None = None
         self._inbox: InboxReader | None = None
         self._lifecycle = Lifecycle(self.name, self.settings.drain_timeout, self._open, self._on_fork)
+        self._own_channel = self._create_channel()
         self._events: weakref.WeakSet[Events] = weakref.WeakSet()
         source = self.settings.tasks or () if tasks is None else tasks
         is_collection = isinstance(source, Iterable) and not isinstance(source, str | Mapping)
@@ -256,12 +255,14 @@ class Node(Hub):
         loaded_tasks = load([run_action, run_flow, run_plan, *_with_failure_tasks(load([*tasks]))])
         by_name = {loaded.name: loaded for loaded in loaded_tasks}
         by_name.update(permit_tasks_for([*by_name.values()]))
-        handlers = {name: internals(loaded).handler(self, self._middleware) for name, loaded in by_name.items()}
+        handlers = {
+            name: definition_of(loaded).handler(loaded, self, self._middleware) for name, loaded in by_name.items()
+        }
         if self.settings.max_running:
             handlers = {name: replace(handler, is_exclusive=True) for name, handler in handlers.items()}
         with self._tasks_lock:
-            check_shared_limits(internals(loaded).spec for loaded in by_name.values())
-            self._tasks = by_name
+            check_shared_limits(definition_of(loaded).spec for loaded in by_name.values())
+            self._tasks = self._own_channel.tasks = by_name
             bind_limits(self, by_name.values())
             driver, specs = self._driver, self._specs()
             if driver is None or driver.is_on_loop:
@@ -278,11 +279,8 @@ class Node(Hub):
 
     def _specs(self) -> list[TaskSpec]:
         """Return the task descriptions that are sent to the other members."""
-        tasks = [internals(own_task) for own_task in self._tasks.values()]
-        specs = [
-            replace(own_task.spec, function=own_task.function_name, definition=own_task.job_options.definition)
-            for own_task in tasks
-        ]
+        definitions = map(definition_of, self._tasks.values())
+        specs = [replace(own.spec, function=own.code.function, definition=own.code.text) for own in definitions]
         return [with_cluster_limit(spec, self.settings.max_running) for spec in specs]
 
     def task(self, fields: Mapping[str, object]) -> Draft:
@@ -300,7 +298,7 @@ class Node(Hub):
             TaskNotFound: This node has no task with that name.
             ParamsInvalid: A field is unknown or invalid, or the arguments do not match the task.
         """
-        return Draft(self, self.find_task, fields)
+        return Draft(self, fields)
 
     @property
     def tasks(self) -> dict[str, Task]:
@@ -323,18 +321,6 @@ class Node(Hub):
         """
         self._actions[function.__name__] = task(name=function.__name__)(function)
         return function
-
-    async def run_named_action(self, name: str, params: dict[str, Any]) -> Any:
-        """Call a function that was registered with `@node.action` in this process, and return its result.
-
-        Raises:
-            TaskNotFound: This node has no action with that name.
-        """
-        action = self._actions.get(name)
-        if action is None:
-            raise TaskNotFound(f"no action named {name!r} on this node: register it with @node.action")
-        result = internals(action).call(dict(internals(action).plain_params(params)), self)
-        return await result if asyncio.iscoroutine(result) else result
 
     def log(self, message: str, severity: str = "info") -> None:
         """Write a message to the `zhero` logger. Sensitive arguments of the current job are redacted.
@@ -363,7 +349,7 @@ class Node(Hub):
 
         "forked" means that this process is a forked child, and the node runs in its parent.
         """
-        return self._lifecycle.state.value
+        return (self._substitute() or self)._lifecycle.state.value
 
     @property
     def is_on_loop(self) -> bool:
@@ -378,7 +364,8 @@ class Node(Hub):
     async def __aenter__(self) -> Self:
         # called here, so that its exception aborts the import and not a background asyncio task
         refuse_while_imported()
-        await self._lifecycle.enter()
+        if self._substitute() is None:
+            await self._lifecycle.enter()
         return self
 
     async def __aexit__(
@@ -392,7 +379,7 @@ class Node(Hub):
         self.name = self._lifecycle.name = config.name
         refuse_greenlets()
         watch_forks()
-        self.renew_ids()
+        self._own_channel.renew_ids()
         exposure = "" if config.secret_file is None else permissions_warning(config.secret_file)
         if exposure:
             self._log.warning("! %s: run `chmod 600` on the file if this host has other users", exposure)
@@ -435,7 +422,7 @@ class Node(Hub):
             and can_run_recovery_nodes(setup.network_config, driver.endpoint, majority=config.limits.majority)
         )
         with self._tasks_lock:
-            self._driver = driver
+            self._driver = self._own_channel.driver = driver
             driver.start(self._specs(), awaits_local_journals=recovers_journals)
         running_nodes.append(self)
         if recovers_journals:
@@ -517,6 +504,8 @@ class Node(Hub):
         Raises:
             ConfigError: `drain_timeout` is not a duration. The node keeps running.
         """
+        if self._substitute() is not None:
+            return 0
         ended = self._lifecycle.stop_within(self._drain_timeout_s(drain_timeout))
         return 0 if ended is None or self._is_in_job() else await self._lifecycle.wait_closed()
 
@@ -547,7 +536,8 @@ class Node(Hub):
             NotRunning: The node has been stopped.
         """
         refuse_while_imported()
-        if not is_importing_tasks():  # in a child process, this object forwards calls to the parent's node instead
+        # In a child process, this object sends its calls to the parent's node instead.
+        if self._substitute() is None and not is_importing_tasks():
             self._lifecycle.start()
 
     def stop(self, drain_timeout: float | timedelta | None = None) -> int:
@@ -566,6 +556,8 @@ class Node(Hub):
         Raises:
             ConfigError: `drain_timeout` is not a duration. The node keeps running.
         """
+        if self._substitute() is not None:
+            return 0
         limit_s = self._drain_timeout_s(drain_timeout)
         if self._is_in_job():
             self._lifecycle.stop_within(limit_s)
@@ -686,87 +678,36 @@ class Node(Hub):
 
     # --- sending calls ------------------------------------------------------------------------------------------------
 
-    def find_task(self, name: str) -> Task | None:
-        """Return this node's task with the given name, or None."""
+    @property
+    def _channel(self) -> Channel:
+        if substitutes and (substitute := self._substitute()) is not None:
+            return substitute._channel
+        if self._driver is None and (parent := parent_node()) is not None:
+            return channel_of(parent)
+        return self._own_channel
+
+    def _create_channel(self) -> NodeChannel:
+        return NodeChannel(self._lifecycle)
+
+    def _find_task(self, name: str) -> Task | None:
         return self._tasks.get(name)
 
-    async def ask(self, call: Call) -> Answer:
-        """Send a call to the engine and wait for its reply. Safe to call from any event loop.
-
-        Raises:
-            NotRunning: The node is not running.
-        """
-        if self._driver is None and (parent := parent_node()) is not None:
-            return await parent.ask(call)
-        driver = self._running()
-        if driver.running_jobs and type(call) is Enqueue:
-            _note_children(call)
-        if running_loop() is driver.loop:
-            return await driver.ask(call)
-        return await result_of(driver.ask_soon(call))
-
-    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        """Send a call to the engine from any thread, and return a future of its reply."""
-        if self._driver is None and (parent := parent_node()) is not None:
-            return parent.ask_soon(call)
-        driver = self._running()
-        if driver.running_jobs and type(call) is Enqueue:
-            _note_children(call)
-        return driver.ask_soon(call)
-
-    def check_enqueue(self, call: Enqueue) -> None:
-        """Raise the error with which this node would refuse an enqueue call now. Safe to call from any thread."""
-        driver = self._driver
-        # In a burst of calls, the engine has not seen the earlier ones, so its state would be outdated anyway.
-        if driver is None or (driver.thread_calls and call.task in self._tasks):
-            return
-        refused = driver.foresee_refusal(call)
-        # The engine may not have received the tasks that another thread has just set.
-        if refused is not None and not (refused.reason is Refusal.UNKNOWN_TASK and call.task in self._tasks):
-            self._running()  # In a forked child, the engine's state is that of the parent at the fork.
-            raise error_from_refusal(refused)
-
     def _running(self) -> Driver:
-        driver = self._driver
-        if driver is None or self._lifecycle.is_forked:
-            raise self._lifecycle.state_error()
-        return driver
+        return (self._substitute() or self)._own_channel.running()
 
-    def waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return an async context manager for a job to use while it waits for another job.
-
-        Inside the context, the waiting job does not count against the node's `workers` limit.
-        """
-        if self._driver is None and (parent := parent_node()) is not None:
-            return parent.waiting()
-        driver = self._running()
-        is_on_node_loop = asyncio.get_running_loop() is driver.loop
-        return driver.waiting() if is_on_node_loop else contextlib.nullcontext()
-
-    def waiting_sync(self) -> contextlib.AbstractContextManager[None]:
-        """Return a context manager for a job to use while it blocks its thread to wait for another job.
-
-        Inside the context, the waiting job does not count against the node's `workers` limit.
-        """
-        if self._driver is None and (parent := parent_node()) is not None:
-            return parent.waiting_sync()
-        return self._running().waiting_sync()
+    def _substitute(self) -> Node | None:
+        """Return the test node that works in place of this node, which then neither starts nor stops."""
+        return substitutes[-1](self) if substitutes else None
 
 
 def _with_failure_tasks(tasks: Iterable[Task]) -> list[Task]:
     """Return `tasks` and their `on_failure` tasks, so that a handler runs even if the application does not list it."""
     found = list(tasks)
     for owner in found:  # The loop also visits the tasks that it appends.
-        handler: Task | None = internals(owner).definition.on_failure
+        handler: Task | None = definition_of(owner).options.on_failure
         if handler is not None and all(other.name != handler.name for other in found):
             found.append(handler)
     return found
-
-
-def _note_children(call: Enqueue) -> None:
-    """Record in the history that the current job, if there is one, has enqueued these jobs."""
-    if (notes := current_notes()) is not None:
-        notes.add_children(call.jobs)
 
 
 def _parse_drain_timeout(timeout: object) -> float:
@@ -781,7 +722,12 @@ def _parse_drain_timeout(timeout: object) -> float:
 @task(name="runAction", description="call a function that was registered with @node.action")
 async def run_action(api: Node, action: str, **params: Any) -> Any:
     """Run a function that was registered with `@node.action`. If the function raises, the job fails."""
-    return await api.run_named_action(action, params)
+    found = api._actions.get(action)  # pyright: ignore[reportPrivateUsage]
+    if found is None:
+        raise TaskNotFound(f"no action named {action!r} on this node: register it with @node.action")
+    definition = definition_of(found)
+    result = definition.call(definition.dump(params), api)
+    return await result if asyncio.iscoroutine(result) else result
 
 
 @task(name=WORKFLOW_TASK, description="wait for the steps of a workflow")

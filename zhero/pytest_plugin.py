@@ -18,10 +18,9 @@ from typing import Any
 
 import pytest
 
-from .hosting.substitute import redirect_nodes_to
 from .node import Node
 from .tasks.loader import load
-from .testing import TestNode
+from .testing import TestNode, redirect_nodes_to
 
 Enqueued = Callable[..., list[dict[str, Any]]]
 """The type of the `zhero_enqueued` fixture: a function that returns the arguments of each enqueued job.
@@ -101,7 +100,7 @@ def zhero_enqueued(request: pytest.FixtureRequest) -> Iterator[Enqueued]:
 
         def enqueued(name: Any = None) -> list[dict[str, Any]]:
             if hasattr(name, "module_path"):  # a Django task
-                name.get_backend().process.hub()  # makes the test's node adopt the tasks, even before the first enqueue
+                name.get_backend()._process.hub()  # The test's node adopts the tasks, even before the first enqueue.
                 name = name.module_path
             return node.enqueued(name)
 

@@ -34,6 +34,7 @@ from .errors import Signal
 from .runtime.cron import split_zone
 from .runtime.execution.context import RUNNING, Context, RunningJob, current
 from .tasks.middleware import EnqueueContext, Middleware
+from .tasks.template import template_for
 from .views.failure_reports import JOB_FINISHED, REPORTERS, FailureReport
 from .views.redaction import Redactor
 
@@ -305,8 +306,9 @@ def _monitor_of(job: Context) -> dict[str, object] | None:
         return monitor
     if not job.number:
         return None
-    task = None if job.node is None else job.node.find_task(job.task)
-    return _monitor(job.task) if task is None else _monitor(job.task, task.spec.cron, task.spec.frequency_ms)
+    if (definition := template_for(job.task, job.node).definition) is None:
+        return _monitor(job.task)
+    return _monitor(job.task, definition.spec.cron, definition.spec.frequency_ms)
 
 
 def _monitor(name: str, cron: str = "", frequency_ms: int = 0) -> dict[str, object]:

@@ -17,12 +17,12 @@ from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from .diagnostics.logger import LOG
-from .errors import TaskInvalid
+from .errors import NotBound, TaskInvalid
 from .settings.process_kind import is_test
-from .tasks.internals import internals
-from .tasks.prepared import PreparedJob
-from .tasks.running_nodes import running_nodes
+from .tasks.enqueue import Prepared, prepare, submit_or_log
+from .tasks.running_nodes import node_for, running_nodes
 from .tasks.task import Task
+from .tasks.template import definition_of
 from .testing import TestNode
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ _ABORTED = "! jobs discarded: a statement has failed, so PostgreSQL rolls the tr
 
 @dataclass
 class _TransactionJobs:
-    jobs: list[PreparedJob] = field(default_factory=list[PreparedJob])
+    jobs: list[Prepared] = field(default_factory=list[Prepared])
     connections: set[Connection] = field(default_factory=set[Connection])
     committed: bool = False
 
@@ -50,7 +50,7 @@ class _DeferredJobs:
     `uncommitted` is the number of outer transactions that must still commit.
     """
 
-    jobs: list[PreparedJob]
+    jobs: list[Prepared]
     uncommitted: int
 
 
@@ -88,7 +88,11 @@ def enqueue_after_commit(
     """
     if not isinstance(task, Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # Callers may be untyped.
         raise TaskInvalid(f"enqueue_after_commit needs a task, not {task!r}: decorate the function with @zhero.task")
-    job = PreparedJob(task, internals(task).params_of(args, kwargs))
+    try:
+        hub = node_for(task.__zhero__)
+    except NotBound:  # A node may still start before the commit. It then checks the size of the arguments.
+        hub = None
+    job = prepare(hub, task.__zhero__, [definition_of(task).bind(args, kwargs)])
     current = session() if callable(session) else session  # Calling a scoped session returns the current one.
     sync = cast("Session", getattr(current, "sync_session", current))
     transaction = _innermost(sync) or sync.begin()
@@ -165,21 +169,21 @@ def _has_outer_transaction(bind: object) -> TypeGuard[Connection]:
     return not is_autocommit()
 
 
-def _enqueue(jobs: list[PreparedJob], note: str = "The transaction was committed") -> None:
+def _enqueue(jobs: list[Prepared], note: str = "The transaction was committed") -> None:
     """Try to enqueue every job. If some attempts fail, raise the first error after all jobs have been tried."""
     errors: list[Exception] = []
     for job in jobs:
         try:
-            job.enqueue_soon()
+            submit_or_log(node_for(job.template), job)
         except Exception as error:
-            LOG.error("! enqueue after commit failed task=%s error=%r", job.name, error)
+            LOG.error("! enqueue after commit failed task=%s error=%r", job.template.task, error)
             errors.append(error)
     if errors:
         errors[0].add_note(f"{note}, but {len(errors)} of its {len(jobs)} jobs could not be enqueued.")
         raise errors[0]
 
 
-def _release(committed: list[_DeferredJobs]) -> list[PreparedJob]:
+def _release(committed: list[_DeferredJobs]) -> list[Prepared]:
     """Record that a database connection has committed the transaction for which the jobs in `committed` were waiting.
 
     Return the jobs that can now be enqueued, because all the transactions that they waited for have committed.

@@ -15,7 +15,8 @@ import itertools
 import threading
 import time
 from collections import Counter
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Generator, Iterable
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -30,11 +31,13 @@ from .core.schema.requests import Answer, Call, Enqueue
 from .core.schema.timestamps import deadline_after
 from .core.schema.values import TaskSpec
 from .errors import TaskNotFound
-from .node import Node
+from .node import Node, substitutes
 from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.execution.caller_thread import CallerThread
 from .runtime.execution.context import RUNNING
+from .runtime.lifecycle import Lifecycle
+from .runtime.node_channel import NodeChannel
 from .tasks.middleware import MiddlewareLike, enqueue_middleware
 from .tasks.options import duration_ms, timestamp_ms
 from .tasks.task import Task
@@ -115,10 +118,6 @@ class TestNode(Node):
             middleware=middleware,
         )
         self.settings = replace(self.settings, queues={})  # A test runs the jobs of all queues.
-        self._lock = threading.Lock()
-        self._enqueue_order: dict[str, None] = {}  # Job IDs, as an ordered set.
-        self._pending_calls: Counter[str] = Counter()  # the number of unanswered calls, by the id of the calling job
-        self._test_thread: CallerThread | None = None  # set by `start`, in a synchronous test
 
     def start(self) -> None:
         """Start the node for a synchronous test.
@@ -129,46 +128,26 @@ class TestNode(Node):
         """
         test_thread = CallerThread()
         super().start()
-        if self._test_thread is None:
-            self._test_thread = test_thread
+        if self._test_channel.test_thread is None:
+            self._test_channel.test_thread = test_thread
             driver = self._running()
             driver.loop.call_soon_threadsafe(driver.run_threads_in, test_thread)
 
-    def learn(self, other: Node) -> None:
+    def _create_channel(self) -> NodeChannel:
+        self._test_channel = _TestChannel(
+            self._lifecycle, self if self._inline else None, self._start_at_ms is not None
+        )
+        return self._test_channel
+
+    def _adopt(self, other: Node) -> None:
         """Add the tasks and middleware of another node to this one. Tasks that this node already has are kept."""
         self._middleware = (*self._middleware, *other._middleware)
-        self.around = enqueue_middleware(self._middleware)
+        self._enqueue_middleware = enqueue_middleware(self._middleware)
         own = self.tasks
         self.set_tasks([*own.values(), *[task for name, task in other.tasks.items() if name not in own]])
 
-    def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
-        """Block until the future completes, and return its result.
-
-        If the caller is the thread that started the node, that thread runs synchronous jobs while it waits.
-        """
-        return future.result(timeout) if self._test_thread is None else self._test_thread.wait(future, timeout)
-
-    def run_sync(self, question: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
-        """Run a coroutine on the node's event loop, block until it has finished, and return its result.
-
-        If the caller is the thread that started the node, that thread runs synchronous jobs while it waits.
-        """
-        return self.wait(asyncio.run_coroutine_threadsafe(question, self._running().loop), None)
-
     def _clock(self) -> Clock:
         return Clock(start_at_ms=self._start_at_ms)
-
-    def wall_ms(self) -> float:
-        """Return the current time, in milliseconds since the Unix epoch, for converting a job's `run_at` to a delay.
-
-        If the node was created with the argument `now`, return the time of the node's clock. Otherwise return the real
-        time.
-        """
-        return super().wall_ms() if self._start_at_ms is None else self._running().clock.now_ms()
-
-    def time_of_day_ms(self) -> int:
-        """Return the time of the test node's clock, in milliseconds since the Unix epoch."""
-        return self._running().clock.now_ms()
 
     def _specs(self) -> list[TaskSpec]:
         """Return the descriptions of the node's tasks, with `result_ttl` raised to the maximum unless it is 0.
@@ -219,7 +198,7 @@ class TestNode(Node):
             raise RuntimeError(
                 "advance_sync() would block the event loop of this node: use `await node.advance()` here"
             )
-        return self.wait(self._advance_on_node_loop(driver, seconds, timeout), None)
+        return self._channel.wait(self._advance_on_node_loop(driver, seconds, timeout), None)
 
     def enqueued(self, name: str | Task | None = None) -> list[dict[str, Any]]:
         """Return the arguments of each job that is in the queue, oldest job first.
@@ -242,61 +221,15 @@ class TestNode(Node):
             raise TaskNotFound(f"no task is named {name!r}; this node has: {', '.join(sorted(self.tasks)) or 'none'}")
         jobs = asyncio.run_coroutine_threadsafe(self.all_jobs(name), driver.loop).result(LIST_TIMEOUT_S)
         periodic = {spec.name for spec in self._specs() if spec.is_periodic}
-        with self._lock:
-            ordered = [jobs.pop(job) for job in self._enqueue_order if job in jobs]
+        ordered = [jobs.pop(job) for job in self._test_channel.enqueue_order.copy() if job in jobs]
         # The remaining jobs were created by the node: workflow steps and scheduled runs.
         ordered += [job for _, job in sorted(jobs.items()) if job.name not in periodic]
         return [dict(job.params) for job in ordered]
-
-    def _record_enqueue(self, call: Call) -> None:
-        """If `call` enqueues jobs, record their ids, so that `enqueued` can list the jobs oldest first."""
-        # The order cannot be derived from the job ids, because the application can choose its own ids.
-        if isinstance(call, Enqueue):
-            with self._lock:
-                self._enqueue_order.update(dict.fromkeys(display_id(job, call.key) for job, _ in call.jobs))
 
     def _advance_on_node_loop(
         self, driver: Driver, seconds: float | timedelta, timeout: float
     ) -> concurrent.futures.Future[list[JobEvent]]:
         return asyncio.run_coroutine_threadsafe(self.advance(seconds, timeout=timeout), driver.loop)
-
-    async def ask(self, call: Call) -> Answer:
-        """Send a call like `Node.ask`, and record that the current job is waiting for a reply."""
-        job_id = _current_job_id()
-        self._count_pending_calls(job_id, 1)
-        self._record_enqueue(call)
-        try:
-            answer = await super().ask(call)
-        finally:
-            self._count_pending_calls(job_id, -1)
-        if self._runs_inline(call):
-            await self.advance()
-        return answer
-
-    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        """Send a call like `Node.ask_soon`, and record that the current job is waiting for a reply."""
-        job_id = _current_job_id()
-        self._count_pending_calls(job_id, 1)
-        self._record_enqueue(call)
-        future = super().ask_soon(call)
-        future.add_done_callback(lambda _: self._count_pending_calls(job_id, -1))
-        if self._runs_inline(call) and not self._running().is_on_loop:
-            self.advance_sync()
-        return future
-
-    def _runs_inline(self, call: Call) -> bool:
-        """Return whether the request `call` must wait until the jobs that it enqueues have run.
-
-        The result is True for an enqueue request from outside a job, if the node was created with `inline=True`.
-        """
-        # A request from inside a job need not wait, because the test's own enqueue call already waits for all jobs.
-        return self._inline and isinstance(call, Enqueue) and not _current_job_id()
-
-    def _count_pending_calls(self, job_id: str, delta: int) -> None:
-        with self._lock:
-            self._pending_calls[job_id] += delta
-            if not self._pending_calls[job_id]:
-                del self._pending_calls[job_id]
 
     async def _wait_until_idle(self, driver: Driver, timeout: float) -> int:
         """Wait until no job can make progress, and return the next time on the node's clock at which work is due."""
@@ -318,17 +251,103 @@ class TestNode(Node):
         """Return whether any running job is doing work, as opposed to waiting for a reply from the node."""
         if not await self.queue_length("processing"):
             return False
-        return any(not self._pending_calls[job.id] for job in await self._running_jobs())
+        return any(not self._test_channel.pending_calls[job.id] for job in await self._running_jobs())
 
     async def _running_jobs(self) -> list[JobView]:
         return [job for job in (await self.all_jobs()).values() if job.state == "running"]
 
 
+class _TestChannel(NodeChannel):
+    """The channel of a test node, which records the calls and uses the node's clock.
+
+    Args:
+        inline_node: The node, if an enqueue call must wait until its jobs have run.
+        has_own_time: Whether `run_at` is compared with the node's clock instead of the real time.
+
+    Attributes:
+        enqueue_order: The ids of the enqueued jobs, as an ordered set. Custom ids do not show their order.
+        pending_calls: The number of unanswered calls, by the id of the calling job.
+        test_thread: The thread of a synchronous test, which runs synchronous jobs while it waits.
+    """
+
+    def __init__(self, lifecycle: Lifecycle, inline_node: TestNode | None, has_own_time: bool) -> None:
+        super().__init__(lifecycle)
+        self._inline_node = inline_node
+        self._has_own_time = has_own_time
+        self._lock = threading.Lock()
+        self.enqueue_order: dict[str, None] = {}
+        self.pending_calls: Counter[str] = Counter()
+        self.test_thread: CallerThread | None = None
+
+    async def ask(self, call: Call) -> Answer:
+        job_id = self._record(call)
+        try:
+            answer = await super().ask(call)
+        finally:
+            self._count_pending_calls(job_id, -1)
+        # A call from inside a job need not wait, because the test's own enqueue call already waits for all jobs.
+        if self._inline_node is not None and isinstance(call, Enqueue) and not job_id:
+            await self._inline_node.advance()
+        return answer
+
+    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
+        job_id = self._record(call)
+        future = super().ask_soon(call)
+        future.add_done_callback(lambda _: self._count_pending_calls(job_id, -1))
+        if self._inline_node is not None and isinstance(call, Enqueue) and not (job_id or self.running().is_on_loop):
+            self._inline_node.advance_sync()
+        return future
+
+    def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
+        return future.result(timeout) if self.test_thread is None else self.test_thread.wait(future, timeout)
+
+    def run_sync(self, coroutine: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
+        return self.wait(asyncio.run_coroutine_threadsafe(coroutine, self.running().loop), None)
+
+    def wall_ms(self) -> float:
+        return self.time_of_day_ms() if self._has_own_time else super().wall_ms()
+
+    def time_of_day_ms(self) -> int:
+        return self.running().clock.now_ms()
+
+    def _record(self, call: Call) -> str:
+        """Record a call, and return the id of the job that makes it, or an empty string outside a job."""
+        running = RUNNING.get(None)
+        job_id = "" if running is None else display_id(running.run.job, running.run.header.key)
+        self._count_pending_calls(job_id, 1)
+        if isinstance(call, Enqueue):
+            self.enqueue_order.update(dict.fromkeys(display_id(job, call.key) for job, _ in call.jobs))
+        return job_id
+
+    def _count_pending_calls(self, job_id: str, delta: int) -> None:
+        with self._lock:
+            self.pending_calls[job_id] += delta
+            if not self.pending_calls[job_id]:
+                del self.pending_calls[job_id]
+
+
+@contextmanager
+def redirect_nodes_to(test_node: TestNode) -> Generator[None]:
+    """Make `test_node` work in place of the application's nodes, with their tasks and middleware.
+
+    The application's own node would join a cluster, and its jobs would run outside the test's database transaction.
+    """
+    adopted: set[Node] = set()
+
+    def substitute(node: Node) -> Node | None:
+        if isinstance(node, TestNode):
+            return None
+        if node not in adopted:
+            adopted.add(node)
+            test_node._adopt(node)  # pyright: ignore[reportPrivateUsage]
+        return test_node
+
+    substitutes.append(substitute)
+    try:
+        yield
+    finally:
+        substitutes.remove(substitute)
+
+
 def _without_rates(spec: TaskSpec) -> TaskSpec:
     return replace(spec, limits=tuple([replace(limit, starts=0, per_ms=0, burst=1) for limit in spec.limits]))
-
-
-def _current_job_id() -> str:
-    """Return the id of the current job, or an empty string outside a job."""
-    running = RUNNING.get(None)
-    return "" if running is None else display_id(running.run.job, running.run.header.key)

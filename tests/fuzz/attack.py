@@ -24,6 +24,7 @@ from msgpack import packb, unpackb
 
 import zhero
 from tests.fuzz.frames import HEADER, FrameMutator, golden
+from zhero.channel import channel_of
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import Keyring, keys_of
 from zhero.codec import frames as wire
@@ -91,7 +92,7 @@ def run_outsider(count: int, seed: int) -> int:
 async def member_incarnations() -> list[Incarnation]:
     """Return the incarnations of all members, which any holder of the secret can request."""
     async with zhero.Client(join=os.environ["ENDPOINT"]) as client:
-        answer = await client.ask(GetStatus())
+        answer = await channel_of(client).ask(GetStatus())
         assert isinstance(answer, ClusterStatus)
         return [status.member.incarnation for status in answer.members]
 

@@ -26,6 +26,7 @@ from typing import Any
 import zhero
 from tests.fuzz.decoding import resident_mib
 from tests.support.waiting import until
+from zhero.channel import channel_of
 from zhero.cluster.secrets import generate
 from zhero.core.schema.requests import ClusterStatus, GetStatus
 
@@ -178,6 +179,6 @@ def alive(node: zhero.Node, name: str) -> bool:
 
 async def heartbeat_endpoint_of(node: zhero.Node) -> str:
     """Return the node's heartbeat endpoint."""
-    answer = await node.ask(GetStatus())
+    answer = await channel_of(node).ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
     return next(member.member.heartbeat_endpoint for member in answer.members if member.member.name == node.name)

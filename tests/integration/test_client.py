@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from tests.support.waiting import until
-from zhero import client as client_module
+from zhero.channel import channel_of
 from zhero.client import Client
 from zhero.cluster.directory import Directory, NodeEntry
 from zhero.codec import values as codec
@@ -40,6 +40,7 @@ from zhero.errors import (
     TaskInvalid,
     TaskNotFound,
 )
+from zhero.runtime import client_channel
 from zhero.runtime.network.transport import Transport
 
 CLUSTER = "client-test"
@@ -147,7 +148,7 @@ def test_client_finds_the_node_on_this_host(own_runtime_dir: Path) -> None:
         async with manual_node(own_runtime_dir), Client(CLUSTER) as client:
             status = await client.status()
             assert [member.name for member in status.members] == ["hand"]
-            assert client.payload_max_bytes == Limits().payload_max_bytes
+            assert channel_of(client).welcome.payload_max_bytes == Limits().payload_max_bytes
 
     run_with_timeout(work())
 
@@ -466,7 +467,7 @@ def test_client_waits_longer_for_an_enqueue_reply_than_for_a_query_reply(
 def test_client_requests_a_result_again_if_the_reply_is_lost(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_module, "LONG_CALL_RESEND_S", 0.1)
+    monkeypatch.setattr(client_channel, "LONG_CALL_RESEND_S", 0.1)
 
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
@@ -493,8 +494,8 @@ def test_client_raises_an_error_when_the_node_stops_replying(own_runtime_dir: Pa
 
 
 def test_waiting_for_a_result_fails_when_the_node_dies(own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.05)
-    monkeypatch.setattr(client_module, "LONG_CALL_RECONNECT_S", 0.5)
+    monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.05)
+    monkeypatch.setattr(client_channel, "LONG_CALL_RECONNECT_S", 0.5)
 
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER, timeout=1) as client:
@@ -511,7 +512,7 @@ def test_waiting_for_a_result_fails_when_the_node_dies(own_runtime_dir: Path, mo
 def test_client_keeps_waiting_for_a_result_while_the_node_is_responsive(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.02)
+    monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.02)
 
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
@@ -519,7 +520,9 @@ def test_client_keeps_waiting_for_a_result_while_the_node_is_responsive(
             job = await client.enqueue("add")
             waiting = asyncio.ensure_future(job.result())
             await until(
-                lambda: sum(isinstance(item, Hello) for item in node.received) > 3 * client_module.UNANSWERED_HELLOS_MAX
+                lambda: (
+                    sum(isinstance(item, Hello) for item in node.received) > 3 * client_channel.UNANSWERED_HELLOS_MAX
+                )
             )
             assert not waiting.done()
             node.finish(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))
@@ -544,7 +547,7 @@ def test_closing_the_client_fails_calls_that_wait_for_a_result(own_runtime_dir: 
 def test_client_repeats_the_handshake_when_its_node_restarts_at_the_same_endpoint(
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.05)
+    monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.05)
 
     async def work() -> None:
         async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
@@ -567,7 +570,7 @@ def test_client_repeats_the_handshake_when_its_node_restarts_at_the_same_endpoin
 async def two_nodes(root: Path, **client_options: Any) -> AsyncGenerator[tuple[Client, ManualNode, ManualNode]]:
     """Yield a client, the node that it is connected to, and a second node."""
     async with manual_node(root) as one, manual_node(root) as other, Client(CLUSTER, **client_options) as client:
-        is_first = client.welcome.member.endpoint == one.endpoint
+        is_first = channel_of(client).welcome.member.endpoint == one.endpoint
         yield (client, one, other) if is_first else (client, other, one)
 
 
@@ -578,7 +581,7 @@ def test_client_switches_to_another_node_when_the_connected_node_is_shutting_dow
             await client.enqueue("add")
             node.apply_effects(node.engine.call(99, Leave(60_000), 1_000))  # its running job keeps it draining
             jobs = await asyncio.gather(*(client.enqueue("add") for _ in range(5)))
-            assert client.welcome.member.endpoint == other.endpoint
+            assert channel_of(client).welcome.member.endpoint == other.endpoint
             assert {job.id for job in jobs} == set(await client.all_jobs("add"))
             assert sum(len(call.jobs) for call in other.calls(Enqueue)) == 5
 
@@ -633,7 +636,7 @@ def test_at_most_once_job_goes_to_a_second_node_only_if_the_first_has_exited(
 ):
     """The two nodes do not know each other, like the sides of a network partition."""
     if fault == "partition":
-        monkeypatch.setattr(client_module, "HELLO_INTERVAL_S", 0.2)
+        monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.2)
 
     async def work():
         async with two_nodes(own_runtime_dir, timeout=2) as (client, node, other):
@@ -655,7 +658,7 @@ def test_closing_the_client_waits_for_pending_enqueue_calls(own_runtime_dir: Pat
             node.types_to_drop = [ClientRequest]  # the first request is lost and must be resent
             async with Client(CLUSTER, timeout=1) as client:
                 enqueuing = asyncio.ensure_future(client.enqueue("add"))
-                soon = await asyncio.to_thread(client.ask_soon, Enqueue("add", [(JobId(7), NO_PARAMS)]))
+                soon = await asyncio.to_thread(channel_of(client).ask_soon, Enqueue("add", [(JobId(7), NO_PARAMS)]))
             assert node.engine.shards.jobs_count == 2
             assert enqueuing.result().id
             assert soon.result() == Accepted([JobId(7)])
@@ -671,7 +674,7 @@ def test_job_submitted_just_before_the_client_closes_is_still_accepted(
         async with manual_node(own_runtime_dir) as node:
             with contextlib.suppress(LookupError):
                 async with Client(CLUSTER) as client:
-                    soon = client.ask_soon(Enqueue("add", [(JobId(7), NO_PARAMS)]))
+                    soon = channel_of(client).ask_soon(Enqueue("add", [(JobId(7), NO_PARAMS)]))
                     if error is not None:
                         raise error
             assert soon.result() == Accepted([JobId(7)])
@@ -835,7 +838,7 @@ def test_non_blocking_enqueue_calls_are_sent_in_order_and_in_batches(own_runtime
         async with manual_node(own_runtime_dir) as node:
             async with Client(CLUSTER, timeout=TIMEOUT_S) as client:
                 for call in calls:
-                    client.ask_soon(call)
+                    channel_of(client).ask_soon(call)
             assert node.calls(Enqueue) == calls
             assert node.frames_count < 10
 

@@ -156,7 +156,7 @@ from django.db import transaction
 after = tasks.add.using(backend="after")
 with transaction.atomic():
     result = after.enqueue(1)
-    print(result.status, result.enqueued_at, after.get_backend().process.hub().all_jobs_sync())
+    print(result.status, result.enqueued_at, after.get_backend()._process.hub().all_jobs_sync())
 print(ended(result).return_value)
 try:
     with transaction.atomic():

@@ -81,10 +81,10 @@ def test_call_with_ambiguous_argument_names_is_enqueued_in_the_wrapped_form(proj
     program = """
 from unittest import mock
 from zhero.django import backend
-backend.enqueue_all = enqueue_all = mock.AsyncMock(wraps=backend.enqueue_all)
+backend.submit = submit = mock.AsyncMock(wraps=backend.submit)
 def is_routed_by_signature():
-    options = enqueue_all.call_args.args[-1]
-    return bool(options.function or options.definition)
+    template = submit.call_args.args[-1].template
+    return bool(template.function or template.code)
 
 @task()
 def echo(first, /, *rest, **more):

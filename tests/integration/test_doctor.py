@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 import zhero
+from zhero.channel import channel_of
 from zhero.cli.main import main
 from zhero.cluster.directory import Directory, NodeEntry, runtime_dir
 
@@ -184,7 +185,7 @@ def test_doctor_reports_no_problem_if_a_cluster_member_uses_the_configured_port(
 def test_handshake_includes_the_current_time_of_the_node() -> None:
     async def ahead_ms() -> int:
         async with zhero.Node([], name="one"), zhero.Client() as client:
-            return client.welcome.now_ms - time.time_ns() // 1_000_000
+            return channel_of(client).welcome.now_ms - time.time_ns() // 1_000_000
 
     assert abs(asyncio.run(ahead_ms())) < PATIENCE_S * 1000
 

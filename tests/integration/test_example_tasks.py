@@ -20,6 +20,7 @@ import pytest
 import zhero
 from tests.support.waiting import until
 from zhero.tasks.loader import load
+from zhero.tasks.template import definition_of
 
 ROOT = Path(__file__).parents[2]
 TASKS = ROOT / "tasks"
@@ -69,7 +70,7 @@ async def run_periodic_now(node: zhero.Node, name: str) -> Any:
 
 def test_all_example_tasks_load_without_warnings(caplog: pytest.LogCaptureFixture) -> None:
     loaded = load(TASKS)
-    assert {task.name: (task.scope, task.spec.frequency_ms) for task in loaded} == EXPECTED_TASKS
+    assert {task.name: (task.scope, definition_of(task).spec.frequency_ms) for task in loaded} == EXPECTED_TASKS
     assert [task.name for task in loaded if not task.description] == []
     assert caplog.records == []
 

@@ -250,7 +250,7 @@ async def test_flow_fails_with_a_reason_if_a_step_result_cannot_be_used() -> Non
         flow.map(upper, flow.add(upper, "a"))
         with pytest.raises(zhero.JobFailed, match="word is not a list"):
             await result_of(flow)
-        big = "x" * (node.payload_max_bytes - 100)
+        big = "x" * (node.settings.max_payload - 100)
         flow = zhero.Flow("too large")
         flow.add(join, [flow.add(upper, big), flow.add(upper, big)])
         with pytest.raises(zhero.JobFailed, match="max_payload"):
@@ -294,7 +294,7 @@ async def test_invalid_flow_is_rejected_before_enqueueing() -> None:
     with pytest.raises(TypeError, match=r"flow\.map"):
         list(first)
     with pytest.raises(zhero.ParamsInvalid, match="has no steps"):
-        zhero.Flow("empty")._build_enqueue(TestNode([]))
+        zhero.Flow("empty").on(TestNode([])).enqueue_soon()
     async with TestNode(TASKS) as node:
         second = flow.add(upper, first)
         flow.then(second, first)

@@ -19,6 +19,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
+from zhero.channel import channel_of
 
 pytestmark = pytest.mark.slow
 
@@ -215,7 +216,7 @@ def test_backup_nodes_run_the_jobs_of_a_node_that_never_restarts(workspace: Work
             workspace.start(number)
         await wait_for_cluster(3)
         async with client(workspace.address(0)) as cluster_client:  # so that node 0 is the primary of these jobs
-            assert cluster_client.welcome.member.name == "node-0"
+            assert channel_of(cluster_client).welcome.member.name == "node-0"
             jobs = await cluster_client.enqueue_many("note", [{"n": n, "wait": 0.2} for n in range(100)])
             later = await cluster_client.enqueue("note", {"n": 1000}, run_in=3)
         assert len(jobs) == 100

@@ -21,6 +21,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import until_sync
+from zhero.channel import channel_of
 from zhero.cluster.directory import Directory
 from zhero.runtime.journal.journal import Journal
 from zhero.runtime.network.heartbeat_thread import HeartbeatThread
@@ -198,7 +199,7 @@ def test_job_can_stop_its_own_node(kind: str) -> None:
         ended.append((api.stop(), asyncio.run(api.aclose())))
 
     with started(on_loop if kind == "async" else in_thread, drain_timeout=600) as node:
-        node.find_task("last").on(node).enqueue_soon()  # type: ignore[union-attr]
+        node.tasks["last"].on(node).enqueue_soon()
         asyncio.run(asyncio.wait_for(node.wait_stopped(), TIMEOUT_S))
         assert node.stop() == 0
     assert ended == [(0, 0)]
@@ -375,7 +376,7 @@ def test_closing_the_loop_stops_only_its_own_node(caplog: pytest.LogCaptureFixtu
         leaves = zhero.Node([add], name="leaves", profile="fast")
         loop.run_until_complete(leaves.__aenter__())
         until_sync(lambda: len(stays.members()) == 2)
-        waiting = leaves.ask_soon  # calls from other threads must fail too
+        waiting = channel_of(leaves).ask_soon  # calls from other threads must fail too
         loop.close()
         assert leaves.stop() == 0
         assert "stopped because its event loop was closed" in caplog.text

@@ -15,6 +15,7 @@ import zmq
 
 import zhero
 from tests.support.waiting import until
+from zhero.channel import channel_of
 from zhero.cli.main import main
 from zhero.cluster.identity import make_key_file, read_identity
 from zhero.cluster.secrets import Keyring
@@ -68,7 +69,7 @@ async def wait_for_drop(target: zhero.Node, reason: str) -> None:
 
 
 async def member(target: zhero.Node, name: str) -> MemberInfo:
-    answer = await target.ask(GetStatus())
+    answer = await channel_of(target).ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
     return next(status.member for status in answer.members if status.member.name == name)
 
@@ -164,7 +165,7 @@ async def main():
     async with zhero.Node([], name="impostor", cluster="identity-test", profile="fast", workers=0) as node:
         while len(node.members()) < 3:
             await asyncio.sleep(0.02)
-        members = (await node.ask(GetStatus())).members
+        members = (await channel_of(node).ask(GetStatus())).members
         victim = next(item.member.incarnation for item in members if item.member.name == "two")
         await asyncio.sleep(600)
 

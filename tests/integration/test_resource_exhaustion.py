@@ -18,6 +18,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
+from zhero.channel import channel_of
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import generate
 from zhero.core.schema.requests import ClusterStatus, GetStatus
@@ -127,7 +128,7 @@ def running(program: str, *arguments: str) -> Generator[None]:
 
 async def addresses(target: zhero.Node) -> list[tuple[str, int]]:
     """Return the addresses of the node's inbox and heartbeat socket."""
-    answer = await target.ask(GetStatus())
+    answer = await channel_of(target).ask(GetStatus())
     assert isinstance(answer, ClusterStatus)
     member = next(status.member for status in answer.members if status.member.name == "one")
     return [parse_endpoint(member.endpoint) or ("", 0), parse_endpoint(member.heartbeat_endpoint) or ("", 0)]

@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
+from zhero.channel import channel_of
 from zhero.testing import TestNode
 
 START = datetime(2026, 1, 5, 0, 0, 30, tzinfo=UTC)
@@ -46,7 +47,7 @@ async def occupy_worker_until(node: TestNode, end: datetime) -> None:
     await node.enqueue(blocker)
     await is_running.wait()
     driver = node._running()  # `advance` would wait for the blocking job
-    while (left_ms := round(end.timestamp() * 1000) - node.time_of_day_ms()) > 0:
+    while (left_ms := round(end.timestamp() * 1000) - channel_of(node).time_of_day_ms()) > 0:
         driver.skip(min(left_ms, 60_000))
         await node.status()
     is_released.set()

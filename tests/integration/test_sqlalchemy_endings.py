@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, cre
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
 
 import zhero
+from zhero.channel import channel_of
 from zhero.sqlalchemy import enqueue_after_commit
 from zhero.testing import TestNode
 
@@ -46,7 +47,7 @@ def in_production():
     """Like `enqueued`, with an ordinary node."""
     node = zhero.Node([send], workers=0, data_dir="none")
     node.start()
-    yield lambda: sorted(job.params["number"] for job in node.run_sync(node.all_jobs()).values())
+    yield lambda: sorted(job.params["number"] for job in channel_of(node).run_sync(node.all_jobs()).values())
     node.stop(0)
 
 
@@ -349,7 +350,7 @@ def test_commit_enqueues_the_job_on_an_ordinary_node(order):
     node.start()
     try:
         order()
-        assert len(node.run_sync(node.all_jobs())) == 1
+        assert len(channel_of(node).run_sync(node.all_jobs())) == 1
     finally:
         node.stop(0)
 """

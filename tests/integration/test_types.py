@@ -19,8 +19,9 @@ from uuid import UUID
 import pytest
 
 import zhero
-from zhero.core.schema.ids import format_job_id
-from zhero.tasks.job import NO_OPTIONS, build_enqueue, enqueue_from_shell
+from tests.support.fake_hub import enqueue_all
+from zhero.tasks.enqueue import prepare_texts, submit
+from zhero.tasks.template import JobTemplate
 
 TIMEOUT_S = 30
 
@@ -221,10 +222,9 @@ async def test_job_whose_arguments_do_not_match_their_type_annotations_becomes_a
     """A member with an older model may enqueue such a job. The error names the field."""
 
     async with zhero.Node(tasks=[order_of], cluster="types") as node:
-        sent = build_enqueue(node, "order_of", [{"order": {"id": UUID(int=1), "file": "a"}}], NO_OPTIONS)
-        await node.ask(sent)
+        (sent,) = await enqueue_all(node, "order_of", [{"order": {"id": UUID(int=1), "file": "a"}}])
         with pytest.raises(zhero.JobFailed, match=r"params\['order'\]: Order needs the field 'items'"):
-            await node.result(format_job_id(sent.jobs[0][0]), TIMEOUT_S)
+            await node.result(sent.id, TIMEOUT_S)
         (dead,) = (await node.failed_jobs()).values()
         assert dead.attempt == 1
 
@@ -238,7 +238,7 @@ async def deploy(version: str, count: int, at: date | None = None, tags: list[st
 async def test_command_line_arguments_are_converted_to_the_annotated_parameter_types() -> None:
     texts = {"version": "2", "count": "3", "at": "2026-01-02", "tags": '["a"]'}
     async with zhero.Node(tasks=[deploy], cluster="typed"), zhero.Client("typed") as client:
-        job = await enqueue_from_shell(client, "deploy", {}, texts, NO_OPTIONS)
+        (job,) = await submit(client, prepare_texts(client, JobTemplate("deploy"), {}, texts))
         assert await job.result(TIMEOUT_S) == repr(("2", 3, date(2026, 1, 2), ["a"]))
         with pytest.raises(zhero.ParamsInvalid, match="deploy: argument 'count': 'three' cannot be parsed as int"):
-            await enqueue_from_shell(client, "deploy", {}, {**texts, "count": "three"}, NO_OPTIONS)
+            await submit(client, prepare_texts(client, JobTemplate("deploy"), {}, {**texts, "count": "three"}))

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.fake_hub import FunctionChannel
 from zhero.cli import commands
 from zhero.cli.parser import build_parser
 from zhero.client import Client
@@ -39,12 +40,11 @@ class FakeClient(Client):
         super().__init__("fake")
         self.calls: list[Call] = []
         self._answer_to = node
-        self.ids = iter(IdSource(1).take, None)
+        self._own_channel = FunctionChannel(self._answer)
+        self._own_channel.ids = iter(IdSource(1).take, None)
 
-    async def ask(self, call: Call) -> Answer:
+    def _answer(self, call: Call) -> Answer:
         if isinstance(call, AskHistory):  # The fake cluster keeps no history.
-            return HistoryReplies([])
-        if isinstance(call, AskHistory):
             return HistoryReplies([])
         self.calls.append(call)
         return self._answer_to(call)

@@ -90,7 +90,7 @@ from shop import tasks
 from zhero.django.contract import task_backends
 
 def enqueue(request, seconds):
-    job, node = tasks.slow.enqueue(seconds / 10), task_backends["default"].process.hub()
+    job, node = tasks.slow.enqueue(seconds / 10), task_backends["default"]._process.hub()
     return JsonResponse({"id": job.id, "pid": os.getpid(), "members": len(node.members())})
 
 def result(request, id):

@@ -8,17 +8,22 @@ import itertools
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
+from zhero.channel import Channel
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue
-from zhero.tasks.job import Channel
+from zhero.tasks.enqueue import prepare, submit, submit_soon
+from zhero.tasks.template import HubBase, JobTemplate, definition_of
+
+PAYLOAD_MAX_BYTES = 1000
 
 
-class FakeHub(Channel):
-    """A fake `Channel`. `answers` maps a call type to its reply, where None means that no reply ever arrives."""
+class FakeHub(Channel, HubBase):
+    """A hub that is its own channel. `answers` maps a call type to its reply; with None, no reply ever arrives."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.payload_max_bytes = 1000
+        self._payload_max_bytes = PAYLOAD_MAX_BYTES
+        self.known_tasks = {}
         self.now_ms = 1_000_000.0
         self.calls: list[Call] = []
         self.answers: dict[type, Answer | None] = {}
@@ -30,6 +35,13 @@ class FakeHub(Channel):
     @property
     def enqueued(self) -> list[Enqueue]:
         return [call for call in self.calls if isinstance(call, Enqueue)]
+
+    @property
+    def _channel(self):
+        return self
+
+    def _find_task(self, name):
+        return self.known_tasks.get(name)
 
     def log(self, message: str, severity: str = "info") -> None:
         self.logged.append((message, severity))
@@ -75,3 +87,29 @@ class FakeHub(Channel):
 
     def wall_ms(self) -> float:
         return self.now_ms
+
+
+class FunctionChannel(Channel):
+    """A channel that answers each call with a function."""
+
+    def __init__(self, answer_to):
+        super().__init__()
+        self._answer_to = answer_to
+
+    def ask_soon(self, call):
+        future = concurrent.futures.Future()
+        future.set_result(self._answer_to(call))
+        return future
+
+
+async def enqueue_all(hub, name, batch, **options):
+    """Enqueue jobs as a process does that has only the name of their task."""
+    return await submit(hub, prepare(hub, JobTemplate(name).with_options(options), batch))
+
+
+def enqueue_soon(hub, name, params):
+    return submit_soon(hub, prepare(hub, JobTemplate(name), [params]))
+
+
+def handler_of(task, node=None):
+    return definition_of(task).handler(task, node)

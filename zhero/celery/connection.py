@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from importlib import import_module
@@ -39,6 +39,14 @@ def hub() -> Hub:
 
 def is_on_node_loop(target: Hub) -> bool:
     return isinstance(target, Node) and target.is_on_loop
+
+
+def wait_in_slot(target: Hub, call: Coroutine[Any, Any, T], *, needs_loop: bool = False) -> T:
+    """Block until a short call of `target` has finished, and keep the worker slot of the calling job.
+
+    A `_sync` method would give up the slot, and the job would then have to wait until another job has finished.
+    """
+    return target._channel.run_sync(call, needs_loop=needs_loop)  # pyright: ignore[reportPrivateUsage]
 
 
 def call_blocking(function: Callable[[Hub], T], target: Hub) -> T:

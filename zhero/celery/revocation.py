@@ -12,6 +12,7 @@ from typing import Any
 from ..errors import JobFailed, JobNotFound
 from ..hub import Hub
 from ..tasks.decorator import task
+from .connection import wait_in_slot
 from .contract import maybe_list
 
 REMEMBERED_S = 3 * 3_600
@@ -35,7 +36,7 @@ def record(hub: Hub, key: str) -> None:
 
 def is_revoked(hub: Hub, key: str) -> bool:
     try:
-        hub.run_sync(hub.result(f"revoked {key}"), needs_loop=True)  # Unlike `result_sync`, this keeps the job's slot.
+        wait_in_slot(hub, hub.result(f"revoked {key}"), needs_loop=True)
     except JobNotFound:
         return False
     except JobFailed:

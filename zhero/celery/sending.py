@@ -77,8 +77,7 @@ def send(queue: str, message: TaskMessage, *, may_wait: bool = True) -> None:
 
     def enqueue(hub: Hub) -> None:
         try:
-            # In a thread, `enqueue_sync` would give up the job's slot, and then wait until another job has finished.
-            job = hub.run_sync(enqueue_or_keep(hub))
+            job = connection.wait_in_slot(hub, enqueue_or_keep(hub))
         except NotAccepted as error:
             # The job exists and will start. After an error, Celery would fail a chain or send the message again.
             if take_retry is None:

@@ -17,7 +17,8 @@ from ..core.schema.ids import NodeId
 from ..runtime.journal.data_dir import unlocked_slots
 from ..settings import resolve as settings
 from ..settings.fields import AUTO
-from ..tasks.job import NO_OPTIONS, enqueue_from_shell
+from ..tasks.enqueue import prepare_texts, submit
+from ..tasks.template import JobTemplate
 from ..views.internal_tasks import fold_internal_tasks, is_internal_task
 from ..views.models import ClusterView
 from ..views.outcomes import Outcomes
@@ -50,9 +51,9 @@ Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
 
 
 async def enqueue(client: Client, args: argparse.Namespace) -> bool:
-    options = NO_OPTIONS.updated(priority=args.priority, run_in=args.run_in, run_at=args.run_at)
-    options = options.routed(queue=args.queue, expires=args.expires, extra=args.extra)
-    job = await enqueue_from_shell(client, args.name, args.json, dict(args.params), options)
+    options = {name: getattr(args, name) for name in ("priority", "run_in", "run_at", "queue", "expires", "extra")}
+    template = JobTemplate(args.name).with_options(options)
+    (job,) = await submit(client, prepare_texts(client, template, args.json, dict(args.params)))
     if job.existed:
         print_notice("the job is a duplicate of an existing unique job, so the existing job is used instead")
     if not args.wait:

@@ -8,6 +8,7 @@ import sys
 import time
 from pathlib import Path
 
+from ..channel import channel_of
 from ..client import Client
 from ..errors import ConfigError
 from ..exports.contents import Contents, Progress, no_progress
@@ -75,7 +76,7 @@ def _client(args: argparse.Namespace) -> Client:
 def _export(args: argparse.Namespace) -> None:
     async def download() -> Contents:
         async with _client(args) as client:
-            return await contents_of_cluster(client.ask, progress, salvage=args.salvage)
+            return await contents_of_cluster(channel_of(client).ask, progress, salvage=args.salvage)
 
     progress = _ProgressLines()
     if args.file == STANDARD_STREAM and sys.stdout.isatty():
@@ -98,7 +99,7 @@ def _export(args: argparse.Namespace) -> None:
 def _import(args: argparse.Namespace) -> None:
     async def upload() -> ImportSummary:
         async with _client(args) as client:
-            return await restore(client.ask, contents, progress, paused=args.paused)
+            return await restore(channel_of(client).ask, contents, progress, paused=args.paused)
 
     progress = _ProgressLines()
     if args.file == STANDARD_STREAM:

@@ -6,6 +6,7 @@ import argparse
 from datetime import timedelta
 
 from ..client import Client
+from ..hub import set_pause
 from ..tasks.shell_values import guess_value
 from ..views.pauses import PauseView
 from .output import format_time, print_notice, report_if_failed
@@ -18,7 +19,7 @@ async def pause(client: Client, args: argparse.Namespace) -> bool:
         silent = await client.pause(queue=args.queue, until=timedelta(milliseconds=for_ms) if for_ms else None)
     else:
         texts = dict(args.params)
-        silent = await client.pause_typed(args.name, _guess_values(texts), texts, for_ms=for_ms) or []
+        silent = (await set_pause(client, args.name, _guess_values(texts), texts, for_ms=for_ms)).unreachable
     if silent:
         print_notice(f"no reply from {', '.join(silent)}: these members may still start jobs that are paused")
     return True
@@ -29,7 +30,7 @@ async def resume(client: Client, args: argparse.Namespace) -> bool:
         is_resumed, problem = await client.resume(queue=args.queue), f"queue {args.queue} is not paused"
     else:
         texts = dict(args.params)
-        is_resumed = await client.pause_typed(args.name, _guess_values(texts), texts, lifted=True) is not None
+        is_resumed = (await set_pause(client, args.name, _guess_values(texts), texts, is_resume=True)).done
         problem = f"task {args.name} is not paused with these arguments"
     return report_if_failed(is_resumed, f"nothing was resumed, because {problem}. `zhero status` lists the pauses")
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from ..client import Client
 from ..runtime.cron import describe
-from ..tasks.schedule_api import Plan
+from ..tasks.schedules import Plan
 from ..tasks.shell_values import guess_value
 from ..views.models import JobView
 from .job_text import format_last_run

@@ -23,6 +23,7 @@ from pathlib import Path
 import zmq
 
 from .._version import __version__
+from ..channel import channel_of
 from ..client import Client
 from ..cluster.addresses import is_loopback, is_refused, resolve
 from ..cluster.directory import ANY_HOST, PORT_MAX, connectable_endpoint, parse_endpoint, refuse_shared
@@ -282,7 +283,7 @@ def _result_from_handshake(client: Client, started_ms: float, ended_ms: float) -
     The reply includes the node's current time. The node read its clock at some point between `started_ms` and
     `ended_ms`, which are times on the local clock.
     """
-    welcome = client.welcome
+    welcome = channel_of(client).welcome
     ahead_ms = round(welcome.now_ms - (started_ms + ended_ms) / 2) if welcome.now_ms else None
     return NodeProbe(
         node=welcome.member.incarnation.node.hex(),

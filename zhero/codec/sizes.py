@@ -57,7 +57,11 @@ def _size(value: Any, sizes: dict[int, int], depth: int) -> int:
 
 def any_larger_than(batch: Sequence[Mapping[str, Any]], max_bytes: int) -> bool:
     """Return True if the encoded arguments of any job in `batch` are certainly larger than `max_bytes`."""
-    values: list[Any] = [value for params in batch for value in params.values()]
-    if _SCALARS.issuperset(map(type, values)) and max(map(length_hint, values), default=0) <= max_bytes:
-        return False  # fast path: only flat arguments, none of which is large
-    return any(is_larger_than(params, max_bytes) for params in batch)
+    for params in batch:
+        for value in params.values():
+            # Numbers and short texts are the common case, and need no estimate of their size.
+            if type(value) not in _SCALARS or length_hint(value) > max_bytes:
+                if is_larger_than(params, max_bytes):
+                    return True
+                break
+    return False

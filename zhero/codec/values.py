@@ -121,6 +121,8 @@ def encode_all(values: Iterable[object], name: str) -> list[bytes]:
         ParamsInvalid: One of the values cannot be serialized.
     """
     items = [*values]
+    if len(items) == 1:
+        return [encode(items[0], name)]
     # Creating a packer costs as much as encoding a small value, so all values share one packer.
     pack: Callable[[object], bytes] = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack
     try:

@@ -6,10 +6,11 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from importlib import import_module
 from typing import Any, TypeVar, cast
 
+from ..channel import channel_of, require_no_event_loop
 from ..core.schema.ids import NO_JOB, format_job_id, parse_job_id
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import FindJob, JobList
@@ -27,8 +28,10 @@ from ..errors import (
 )
 from ..hub import Hub
 from ..producer.producer import Producer
+from ..runtime.blocking import running_loop
 from ..settings.process_kind import is_test
-from ..tasks.job import JobOptions, encode_params, enqueue_all, require_no_event_loop
+from ..tasks.enqueue import prepare, submit
+from ..tasks.template import definition_of
 from ..views.models import JobView
 from ..views.outcomes import Outcomes
 from .announcement import Announcement
@@ -187,14 +190,6 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         self._process.expect(self._task_options)
         request_started.connect(start_at_request, dispatch_uid="zhero")
 
-    @property
-    def process(self) -> Process:
-        """The `Process` object that holds this backend's tasks and node.
-
-        Backends that have the same node options share one such object.
-        """
-        return self._process
-
     def validate_task(self, task: Any) -> None:
         """Check and register a task. Django calls this when the task is defined.
 
@@ -319,25 +314,24 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         params = backend_task.params_for(call)
         hub = self._process.hub()
         if is_deferred and isinstance(hub, Producer):
-            hub.check_way()
-        with backend_task.redacting_errors(params):
-            encode_params(hub, backend_task.name, params)  # an error after the commit would be too late
+            channel_of(hub).check_way()
         # Without `using(priority=...)`, the job follows the priority that its task has after a deploy.
         priority = None if task.priority == backend_task.origin.priority else int(task.priority)
         # Likewise, the job follows the queue of its task unless `using(queue_name=...)` has chosen another.
         has_own_queue = task.queue_name != backend_task.origin.queue_name
         queue = task.queue_name if has_own_queue and not unusable_reason(task.queue_name, backend_task.scope) else None
-        options: JobOptions = backend_task.options(run_at=run_after, priority=priority, queue=queue).job_options
-        (job_id,) = hub.take_ids(1)
-        options = replace(options, job=job_id, around=(*options.around, CallHeader(call)))
+        template = backend_task.__zhero__.with_options({"run_at": run_after, "priority": priority, "queue": queue})
+        template = template._replace(middleware=(*template.middleware, CallHeader(call)))
         if is_wrapped(params):  # Such a job names no parameter, so it must not be routed by the function's signature.
-            options = replace(options, function="", definition="")
-        redacted_call = backend_task.arguments.redacted(call, backend_task.definition.spec.sensitive)
+            template = template._replace(function="", code="")
+        prepared = prepare(hub, template, [params])
+        job_id = prepared.job = next(channel_of(hub).ids)
+        redacted_call = backend_task.arguments.redacted(call, definition_of(backend_task).options.spec.sensitive)
         result = new_result(task, format_job_id(job_id), redacted_call, enqueued_at=None)
 
         async def enqueue_job() -> str:
             try:
-                (job,) = await enqueue_all(hub, backend_task.name, [params], options)
+                (job,) = await submit(hub, prepared)
             except TaskNotFound as error:
                 raise TaskNotFound(
                     f"no running process has loaded the task {backend_task.name}: define or import it in the "
@@ -355,17 +349,17 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
                 mark_refused(result, error)
                 raise
             update(result, id=accepted_id)  # with `unique`, this may be the id of an earlier job
-            if is_deferred and backend_task.spec.unique and accepted_id != format_job_id(job_id):
+            if is_deferred and definition_of(backend_task).options.spec.unique and accepted_id != format_job_id(job_id):
                 await add_redirect(hub, job_id, accepted_id)
 
         return result, Announcement(type(self), result, call.enqueued_at_s), send
 
     def _wait(self, request: Callable[[], Coroutine[Any, Any, T]], *, needs_loop: bool = False) -> T:
         """Run the coroutine that `request` returns, block this thread until it has finished, and return its result."""
-        hub = self._process.hub()
-        with hub.waiting_sync():
+        channel = channel_of(self._process.hub())
+        with channel.waiting_sync():
             # In a test, jobs run in this thread during the call.
-            return hub.run_sync(request(), needs_loop=needs_loop)
+            return channel.run_sync(request(), needs_loop=needs_loop)
 
     # --- results --------------------------------------------------------------------------------------------------
 
@@ -376,7 +370,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             TaskResultDoesNotExist: The id is unknown, the result has expired, or the job was cancelled.
             NotReached: The cluster did not reply.
         """
-        if not _is_on_a_loop():
+        if running_loop() is None:
             return self._wait(lambda: self.aget_result(result_id), needs_loop=True)
         # Django allows the blocking call in async code. This cannot deadlock: the node has a loop of its own.
         with ThreadPoolExecutor(1) as thread:
@@ -411,7 +405,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             job.params, headers or {}, job.enqueued_at.timestamp() if job.enqueued_at else 0
         )
         return from_job(
-            backend_task.origin, job, backend_task.arguments.redacted(call, backend_task.definition.spec.sensitive)
+            backend_task.origin,
+            job,
+            backend_task.arguments.redacted(call, definition_of(backend_task).options.spec.sensitive),
         )
 
     def _find(self, path: str) -> BackendTask:
@@ -471,16 +467,8 @@ async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
         await asyncio.gather(*lookups, return_exceptions=True)
 
 
-def _is_on_a_loop() -> bool:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
-
-
 async def _headers_of(hub: Hub, job: JobView) -> dict[str, str] | None:
-    answer = await hub.ask(FindJob(parse_job_id(job.id) or NO_JOB))
+    answer = await channel_of(hub).ask(FindJob(parse_job_id(job.id) or NO_JOB))
     if isinstance(answer, JobList) and answer.jobs:
         return dict(answer.jobs[0].carried)
     return None  # The job has just finished, or it has a caller-supplied id.
@@ -504,13 +492,18 @@ def _record_in(returned: Any, result_id: str) -> Mapping[str, Any]:
     return cast("Mapping[str, Any]", record)
 
 
+def process_for(backend: Backend) -> Process:
+    """Return the object that holds a backend's tasks and node. Backends with the same node options share it."""
+    return backend._process  # pyright: ignore[reportPrivateUsage]
+
+
 def configured_processes() -> list[Process]:
     """Return the `Process` of each zhero backend in `TASKS`, without duplicates.
 
     The first one also runs the project's Celery tasks, if these are sent to zhero. They need no backend.
     """
     backends = [task_backends[alias] for alias in task_backends.settings] if HAS_TASK_FRAMEWORK else []
-    processes = list(dict.fromkeys(backend.process for backend in backends if isinstance(backend, Backend)))
+    processes = list(dict.fromkeys(process_for(backend) for backend in backends if isinstance(backend, Backend)))
     if (celery_app := find_celery_app()) is not None:
         processes = processes or [process_of({})]
         processes[0].celery_app = celery_app
@@ -539,4 +532,4 @@ def get_hub(alias: str = "default") -> Hub:
     if not isinstance(backend, Backend):
         raise ImproperlyConfigured(f'TASKS["{alias}"] is not a zhero.django.Backend')
     configured_processes()  # The node may start now, and must then know the Celery application.
-    return backend.process.hub()
+    return process_for(backend).hub()

@@ -14,17 +14,18 @@ from typing import Annotated, Any, cast
 from ..codec.annotations import AnnotationScope, adapter_for
 from ..codec.function_adapter import scope_of
 from ..core.limits import NAME_MAX_LENGTH
-from ..core.schema.definitions import parse_definition
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..tasks import options as task_options
+from ..tasks.definition import TaskDefinition
 from ..tasks.function_task import FunctionTask
 from ..tasks.functions import is_coroutine_function
 from ..tasks.middleware import MiddlewareLike
 from ..tasks.options import ParsedOptions
 from ..tasks.signature import Signature
+from ..tasks.template import definition_of
 from ..tasks.unique import Unique
 from .calls import Arguments, Call, is_wrapped
 from .execution import run_task
@@ -46,6 +47,30 @@ class _WrappedFormSignature(Signature):
             super().check(task, params)
 
 
+class _Definition(TaskDefinition):
+    """The definition of a `BackendTask`, whose `function` calls the Django task's function `origin`."""
+
+    def __init__(self, options: ParsedOptions, function: Callable[..., Any], origin: Any, label: str) -> None:
+        super().__init__(options, function, function, label)
+        self._origin = origin
+        self.signature = _WrappedFormSignature(function)
+        self.signature.adapter.sensitive = options.spec.sensitive
+        self.code = self.code._replace(function=f"{self.code.function}{FUNCTION_SUFFIX}"[-NAME_MAX_LENGTH:])
+
+    def handler(self, task: object, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
+        # Even an async Django task runs in a thread. `run_task` polls for a request to stop, and then cancels the
+        # coroutine.
+        polls_stop = self.mode == "thread" and is_coroutine_function(self._origin)
+        return replace(super().handler(task, api, middleware), polls_stop=polls_stop)
+
+    def _source(self, task: object) -> TaskSource:
+        # The module has Django's task object, and only the backend has this one.
+        module = self._origin.__module__
+        path = getattr(sys.modules.get(module), "__file__", None)
+        finder = json.dumps([f"{__package__}.child_tasks", "find_task"])
+        return TaskSource(module, path, self._origin.__name__, self.name, finder)
+
+
 class BackendTask(FunctionTask[..., ..., Any, Any]):
     """The zhero task that runs one Django task.
 
@@ -63,34 +88,15 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         self.arguments = arguments = Arguments(origin)
 
         def run(**params: Any) -> Any:
-            return run_task(origin, arguments, self.definition, params, sender)
+            return run_task(origin, arguments, definition_of(self).options, params, sender)
 
         for attribute in ("__module__", "__qualname__", "__name__", "__doc__"):
             setattr(run, attribute, getattr(origin.func, attribute))
         cast("Any", run).__signature__ = _named_signature(arguments.parameters, scope_of(origin.func))
         super().__init__(run, _fields(origin, options, arguments.parameters), f"task {origin.module_path}")
 
-    def _set_up(self, definition: ParsedOptions, function: Callable[..., Any], declaration: Any, label: str) -> None:
-        super()._set_up(definition, function, declaration, label)
-        self._signature = _WrappedFormSignature(function)
-        self._signature.adapter.sensitive = definition.spec.sensitive
-        self.function_name = f"{self.function_name}{FUNCTION_SUFFIX}"[-NAME_MAX_LENGTH:]
-        code = parse_definition(self._job_options.definition)._replace(function=self.function_name)
-        self._job_options = replace(self._job_options, function=self.function_name, definition=code.text)
-
-    def handler(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
-        """Return the `Handler` with which the executor runs jobs of this task."""
-        # Even an async Django task runs in a thread. `run_task` polls for a request to stop, and then cancels the
-        # coroutine.
-        polls_stop = self._mode == "thread" and is_coroutine_function(self.origin.func)
-        return replace(super().handler(api, middleware), polls_stop=polls_stop)
-
-    def _source(self) -> TaskSource:
-        # The module has Django's task object, and only the backend has this one.
-        module = self.origin.func.__module__
-        path = getattr(sys.modules.get(module), "__file__", None)
-        finder = json.dumps([f"{__package__}.child_tasks", "find_task"])
-        return TaskSource(module, path, self.origin.func.__name__, self.name, finder)
+    def _define(self, parsed: ParsedOptions, function: Callable[..., Any], label: str) -> TaskDefinition:
+        return _Definition(parsed, function, self.origin.func, label)
 
     @cached_property
     def _needs_names(self) -> bool:
@@ -99,7 +105,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         This is the case if an option refers to parameters by name: `sensitive`, `unique`, or a limit that applies per
         argument value.
         """
-        spec = self.spec
+        spec = definition_of(self).spec
         return bool(spec.sensitive or spec.unique or any(limit.by for limit in spec.limits))
 
     def params_for(self, call: Call) -> Mapping[str, Any]:
@@ -113,7 +119,7 @@ class BackendTask(FunctionTask[..., ..., Any, Any]):
         try:
             params = self.arguments.to_params(call)
             if params is not None:
-                params = self.plain_params(params)
+                definition_of(self).signature.check(self.name, params)
         except ParamsInvalid as error:
             # A decorator may change the arguments in a way that the signature does not show.
             if needs_names or not hasattr(self.origin.func, "__wrapped__"):

@@ -7,10 +7,13 @@ enqueues a small *redirect job* with that id. The result of the redirect job is 
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from ..core.schema.ids import JobId
 from ..hub import Hub
 from ..tasks.decorator import task
-from ..tasks.job import JobOptions, enqueue_all
+from ..tasks.enqueue import prepare, submit
+from ..tasks.template import JobTemplate
 
 REDIRECT = "zhero.django.redirect"
 REDIRECT_TTL_S = 7 * 86_400
@@ -28,7 +31,7 @@ async def redirect(duplicate_of: str) -> dict[str, str]:
 
 
 async def add_redirect(hub: Hub, source: JobId, target: str) -> None:
-    await enqueue_all(hub, REDIRECT, [{TARGET: target}], JobOptions(job=source))
+    await submit(hub, replace(prepare(hub, JobTemplate(REDIRECT), [{TARGET: target}]), job=source))
 
 
 def target_in(returned: object) -> str | None:

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, cast
 
+from ..channel import channel_of
 from ..diagnostics.logger import LOG
 from ..hub import Hub
 from ..node import Node
@@ -19,6 +20,7 @@ from ..producer.default import producer_of
 from ..runtime.execution.forks import is_child_of_job
 from ..runtime.execution.parent import parent_node
 from ..settings.process_kind import django_command, is_reloader, is_test
+from ..tasks.template import definition_of
 from .contract import autodiscover_modules, settings
 from .definition import BackendTask
 from .duplicates import redirect
@@ -69,13 +71,13 @@ class Process:
         """Add or replace a task."""
         with self._locked():
             self._tasks[task.name] = task
-            self._producer.learn(task)
+            channel_of(self._producer).tasks[task.name] = task
             if isinstance(self._hub, Node):
                 self._hub.set_tasks(self._node_tasks())
 
     def _node_tasks(self) -> list[Any]:
         tasks = list(self._tasks.values())
-        return [*tasks, redirect] if any(task.spec.unique for task in tasks) else tasks
+        return [*tasks, redirect] if any(definition_of(task).spec.unique for task in tasks) else tasks
 
     def find(self, path: str) -> BackendTask | None:
         """Return the task with this path, if its module has been imported."""

@@ -8,9 +8,9 @@ import os
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 
+from ..channel import Channel
 from ..core.schema.requests import Answer, Call
 from ..hub import Hub
-from ..runtime.blocking import result_of
 from ..runtime.execution.children import fork_server
 from ..runtime.execution.children.link import Link
 from ..runtime.execution.children.program import Program
@@ -19,26 +19,26 @@ from ..tasks.running_nodes import running_nodes
 
 
 class ParentNode(Hub):
-    """A proxy in a child process for the node that has started the child.
-
-    The node frees the job's worker slot for as long as the child waits for a result.
-
-    Attributes:
-        name: The node's name.
-    """
+    """A proxy in a child process for the node that has started the child. `name` is the node's name."""
 
     def __init__(self, link: Link, program: Program) -> None:
-        super().__init__()
         self.name = program.node_name
-        self.payload_max_bytes = program.payload_max_bytes
+        self._payload_max_bytes = program.payload_max_bytes
+        self._own_channel = _ParentChannel(link)
+
+    @property
+    def _channel(self) -> Channel:
+        return self._own_channel
+
+
+class _ParentChannel(Channel):
+    """The channel to the parent's node, which frees the job's worker slot while the child waits for a result."""
+
+    def __init__(self, link: Link) -> None:
+        super().__init__()
         self._link = link
 
-    async def ask(self, call: Call) -> Answer:
-        """Send a call to the node and wait for its reply."""
-        return await result_of(self._link.call(call))
-
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        """Send a call to the node from any thread, and return a future of its reply."""
         return self._link.call(call)
 
     @asynccontextmanager

@@ -6,23 +6,25 @@ import functools
 import os
 import weakref
 from collections.abc import Mapping
-from typing import Any, cast
+from typing import Any, Unpack, cast
 
+from ..channel import channel_of, require_no_event_loop
 from ..errors import NotBound
 from ..hub import Hub
 from ..node import Node
 from ..settings.process_kind import is_test
 from ..settings.resolve import resolve
 from ..tasks import running_nodes
-from ..tasks.internals import internals
-from ..tasks.job import Job, require_no_event_loop
+from ..tasks.job import Job
+from ..tasks.job_options import JobKeywords
 from ..tasks.task import Task
+from ..tasks.template import template_for
 from .producer import ZHERO_RUN, Producer
 
 _producers: weakref.WeakKeyDictionary[Node, Producer] = weakref.WeakKeyDictionary()
 
 
-def enqueue_sync(task: str | Task, params: Mapping[str, Any] | None = None, **options: Any) -> Job[Any]:
+def enqueue_sync(task: str | Task, params: Mapping[str, Any] | None = None, **options: Unpack[JobKeywords]) -> Job[Any]:
     """Enqueue a job from any process, and block until it is accepted. This is `Task.enqueue_sync` for a task's name.
 
     Example:
@@ -33,7 +35,7 @@ def enqueue_sync(task: str | Task, params: Mapping[str, Any] | None = None, **op
     Args:
         task: A task or its name.
         params: The job's keyword arguments.
-        **options: The job's options, as for `Node.enqueue`.
+        **options: Job options, as for `Task.options`.
 
     Returns:
         A handle to the job.
@@ -42,11 +44,9 @@ def enqueue_sync(task: str | Task, params: Mapping[str, Any] | None = None, **op
         ZheroError: One of the errors that `Task.enqueue_sync` lists.
     """
     require_no_event_loop("enqueue_sync()", running_nodes.THREAD_HINT)
-    if isinstance(task, Task):
-        channel = internals(task)._any_channel()  # pyright: ignore[reportPrivateUsage]
-    else:
-        channel = running_nodes.any_channel(task, None)
-    return cast("Hub", channel).enqueue_sync(task, params, **options)
+    template = template_for(task, None)
+    hub = template.hub or running_nodes.any_hub(template.task, task if isinstance(task, Task) else None)
+    return cast("Hub", hub).enqueue_sync(task, params, **options)
 
 
 def get_hub() -> Hub:
@@ -58,16 +58,16 @@ def get_hub() -> Hub:
     Raises:
         NotBound: This process has several nodes.
     """
-    return cast("Hub", running_nodes.any_channel("(any)", None))
+    return cast("Hub", running_nodes.any_hub("(any)", None))
 
 
 def producer_of(node: Node, start_hint: str = ZHERO_RUN) -> Producer:
     """Return the producer that has the settings and the middleware of a node that is not running in this process."""
     producer = _producers.get(node)
     if producer is None:
-        producer = _producers.setdefault(node, Producer(node.settings, node.around, start_hint))
-        for task in node.tasks.values():
-            producer.learn(task)
+        middleware = node._enqueue_middleware  # pyright: ignore[reportPrivateUsage]
+        producer = _producers.setdefault(node, Producer(node.settings, middleware, start_hint))
+        channel_of(producer).tasks.update(node.tasks)
     return producer
 
 
@@ -77,7 +77,7 @@ def _default_producer(name: str, task: Task | None) -> Producer:
     node = _configured_node(name, variables)
     producer = _project_producer(_working_directory(), tuple(variables.items())) if node is None else producer_of(node)
     if task is not None:
-        producer.learn(task)
+        channel_of(producer).tasks[name] = task
     return producer
 
 
@@ -107,7 +107,7 @@ def _configured_node(task: str, variables: dict[str, str]) -> Node | None:
     unstopped = [node for node in nodes if node.state != "closed"]
     if not unstopped:  # In a test run, a stopped node belongs to an earlier test.
         return None if is_test() or not nodes else nodes[-1]
-    nodes = [node for node in unstopped if node.find_task(task) is not None] or unstopped
+    nodes = [node for node in unstopped if task in node.tasks] or unstopped
     clusters = sorted({node.settings.cluster for node in nodes})
     if len(clusters) > 1:
         raise NotBound(

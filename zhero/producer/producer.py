@@ -14,18 +14,18 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
-from ..client import NotSent
+from ..channel import Channel
 from ..cluster.cluster import is_gone
 from ..core.schema.ids import IdSource, JobId, display_id
 from ..core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue, Refusal, Refused
 from ..errors import NotReached
 from ..hub import Hub
-from ..runtime.blocking import result_of
+from ..runtime.client_channel import NotSent
 from ..runtime.inbox.files import InboxEntry
 from ..settings.resolve import Settings
-from ..tasks.internals import internals
 from ..tasks.middleware import Middleware
 from ..tasks.task import Task
+from ..tasks.template import definition_of
 from .inbox_writer import InboxWriter
 from .session import TIMEOUT_S, Session, SessionClient
 
@@ -53,42 +53,41 @@ class _ProcessIds(Iterator[JobId]):
 
 
 class Producer(Hub):
-    """A client that needs no opening or closing, survives a fork, and accepts jobs while no node is running.
+    """A client that needs no opening or closing, survives a fork, and accepts jobs while no node is running."""
 
-    Args:
-        around: The middleware that wraps each enqueue call.
-        start_hint: How the user starts a node, for error messages.
+    def __init__(
+        self, settings: Settings, middleware: tuple[Middleware, ...] = (), start_hint: str = ZHERO_RUN
+    ) -> None:
+        self.settings = settings
+        self._enqueue_middleware = middleware
+        self._payload_max_bytes = settings.max_payload
+        self._own_channel = ProducerChannel(settings, start_hint)
+
+    @property
+    def _channel(self) -> ProducerChannel:
+        return self._own_channel
+
+    def _find_task(self, name: str) -> Task | None:
+        return self._channel.tasks.get(name)
+
+
+class ProducerChannel(Channel):
+    """The channel of a `Producer`. `start_hint` is how the user starts a node, for error messages.
+
+    Attributes:
+        tasks: The tasks that this process has, whose options decide whether their jobs may be written to the inbox.
     """
 
-    def __init__(self, settings: Settings, around: tuple[Middleware, ...] = (), start_hint: str = ZHERO_RUN) -> None:
-        super().__init__()
+    def __init__(self, settings: Settings, start_hint: str) -> None:
         self.ids = _ProcessIds()
-        self.settings = settings
-        self.around = around
-        self.payload_max_bytes = settings.max_payload
+        self._settings = settings
         self._start_hint = start_hint
         self._writer = InboxWriter(settings)
-        self._tasks: dict[str, Task] = {}
+        self.tasks: dict[str, Task] = {}
         self._session: Session | None = None
         self._session_locks: dict[int, threading.Lock] = {}  # by process id: a lock may be held at a fork
         self._last_written: InboxEntry | None = None
         self._last_call_at_ns = 0
-
-    def learn(self, task: Task) -> None:
-        """Remember a task's definition, which decides whether its jobs may be written to the inbox."""
-        self._tasks[task.name] = task
-
-    def find_task(self, name: str) -> Task | None:
-        """Return the task with this name if `learn` has been called with it."""
-        return self._tasks.get(name)
-
-    async def ask(self, call: Call) -> Answer:
-        """Send a call and wait for its reply. Safe to call from any event loop.
-
-        Raises:
-            NotReached: No node replied. For an enqueue call, the message says whether the job may exist.
-        """
-        return await result_of(self.ask_soon(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call from any thread, and return a future of its reply. The program's exit waits for enqueues."""
@@ -115,7 +114,7 @@ class Producer(Hub):
     ) -> concurrent.futures.Future[T]:
         with self._session_locks.setdefault(os.getpid(), threading.Lock()):
             while True:
-                session = self._session = self._session or Session(self.settings)
+                session = self._session = self._session or Session(self._settings)
                 coroutine = start(session)
                 if (future := session.submit(coroutine, delays_exit=delays_exit)) is not None:
                     return future
@@ -162,7 +161,7 @@ class Producer(Hub):
         except NotReached as error:
             problem = self._explain(error)
             # A node that refuses this process, or does not reply, may have another data directory.
-            if not self.settings.join and await self._has_local_node():
+            if not self._settings.join and await self._has_local_node():
                 if not is_retry and time.monotonic() - started_at_s < TIMEOUT_S:  # The node may have just started.
                     return await self._choose_way(session, is_retry=True)
                 raise NotReached(f"{problem}; nothing was enqueued") from None
@@ -177,12 +176,12 @@ class Producer(Hub):
         return None
 
     async def _has_local_node(self) -> bool:
-        clusters = self.settings.as_cluster().with_each_name()
+        clusters = self._settings.as_cluster().with_each_name()
         return any([not await is_gone(entry) for cluster in clusters for entry in cluster.local_discovery().entries()])
 
     def _write(self, call: Enqueue, called_at_ns: int) -> Answer:
-        task = self.find_task(call.task)
-        if task is not None and internals(task).spec.is_periodic and not call.is_extra:
+        task = self.tasks.get(call.task)
+        if task is not None and definition_of(task).spec.is_periodic and not call.is_extra:
             return Refused(Refusal.ALREADY_QUEUED, call.task)
         written = self._writer.write(call, called_at_ns)
         if isinstance(written, Refused):

@@ -11,9 +11,8 @@ import time
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from ..client import Client
 from ..core.schema.requests import Call, Enqueue
-from ..hub import Hub
+from ..runtime.client_channel import ClientChannel
 from ..settings.resolve import Settings
 
 T = TypeVar("T")
@@ -27,7 +26,7 @@ _open_sessions: set[Session] = set()
 """In a forked child, this set also keeps the parent's sessions from being finalized, which would disturb the parent."""
 
 
-class SessionClient(Client):
+class SessionClient(ClientChannel):
     """A client that can tell, before it sends a call, whether its node still accepts jobs.
 
     Attributes:
@@ -35,10 +34,6 @@ class SessionClient(Client):
     """
 
     has_fallback = False
-
-    def __init__(self, settings: Settings) -> None:
-        Hub.__init__(self)
-        self._set_up(settings, TIMEOUT_S)
 
     async def find_serving_node(self, wait_s: float) -> bool:
         """Leave a node that is stopping, silent or gone. Return whether the client has a node that is not."""
@@ -110,7 +105,9 @@ class Session:
         """
         async with self._connecting:
             if self._client is None:
-                self._client = await SessionClient(self._settings).__aenter__()
+                client = SessionClient(self._settings, TIMEOUT_S)
+                await client.open()
+                self._client = client
             return self._client
 
     def close(self) -> None:
@@ -140,7 +137,7 @@ class Session:
         awaited = [asyncio.wrap_future(future) for future, delays_exit in self._calls.copy().items() if delays_exit]
         await asyncio.gather(*awaited, return_exceptions=True)
         if self._client is not None:
-            await self._client.__aexit__(None, None, None)
+            await self._client.close()
 
 
 @atexit.register

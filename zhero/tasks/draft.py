@@ -5,20 +5,21 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from collections.abc import Callable, Mapping
-from typing import Any, cast
+from collections.abc import Mapping
+from typing import Any
 
+from ..channel import Channel, blocking, channel_of
 from ..codec.values import decode
 from ..core.schema.requests import Refusal, Refused
 from ..errors import JobNotFound, ParamsInvalid
 from ..views.refusals import error_from_refusal
 from . import options
-from .internals import internals
-from .job import Channel, Job, encode_params, enqueue_encoded
-from .task import Task
+from .enqueue import prepare, submit
+from .job import Job
+from .job_options import JOB_OPTION_NAMES
+from .template import HubBase, template_for
 
-_ROUTING_FIELDS = ("queue", "expires", "headers", "extra")
-_DRAFT_FIELDS = ("name", "params", "run_at", "run_in", "announce", "priority", "id", *_ROUTING_FIELDS)
+_DRAFT_FIELDS = ("name", "params", *JOB_OPTION_NAMES)
 _MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much faster
 
 
@@ -47,18 +48,17 @@ class Draft:
 
     Args:
         hub: The node or client that enqueues the job.
-        find: A function that returns the task with a given name, or None.
-        fields: The task's `name` and, optionally, `params`, `run_at`, `run_in`, `announce`, `priority`, `id`,
-            `queue`, `expires`, `headers` and `extra`. The aliases `runAt`, `runIn` and `toAnnounce` are also accepted.
+        fields: The task's `name` and, optionally, `params` and any option of `Task.options`. The aliases `runAt`,
+            `runIn` and `toAnnounce` are also accepted.
 
     Raises:
         TaskNotFound: No task has the name that is given in `fields`.
         ParamsInvalid: A field is unknown or invalid, the name is missing, or the arguments do not match the task.
     """
 
-    __slots__ = ("_data", "_hub", "_job", "_options", "_task")
+    __slots__ = ("_definition", "_hub", "_job", "_prepared")
 
-    def __init__(self, hub: Channel, find: Callable[[str], Task | None], fields: Mapping[str, object]) -> None:
+    def __init__(self, hub: HubBase, fields: Mapping[str, object]) -> None:
         if not isinstance(fields, _MAPPING):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             hint = "; to turn a function into a task, decorate it with @zhero.task" if callable(fields) else ""
             type_name = type(fields).__name__
@@ -70,29 +70,16 @@ class Draft:
         name, params = job_fields.pop("name", None), job_fields.pop("params", None)
         if not isinstance(name, str) or not name:
             raise ParamsInvalid(f"a job needs the name of its task as a string, but got name={name!r}")
-        task = find(name)
-        if task is None:
+        template = template_for(name, hub)
+        if template.definition is None:
             raise error_from_refusal(Refused(Refusal.UNKNOWN_TASK, name))
-        if params is not None and not isinstance(params, _MAPPING):
-            raise ParamsInvalid(f"task {name}: `params` must be a dict, not {type(params).__name__}")
-        values = internals(task).plain_params(cast("Mapping[str, Any]", params or {}))
         self._hub = hub
-        self._task = task
-        self._options = internals(task).job_options.task_defaults
-        if job_fields:
-            routing = {field: job_fields.pop(field) for field in _ROUTING_FIELDS if field in job_fields}
-            self._options = self._options.updated(**job_fields).routed(**routing)
-        if self._options.run_at_ms is not None:
-            self._options.delay_ms(hub.wall_ms())
-        try:
-            self._data = encode_params(hub, name, values)
-        except ParamsInvalid:
-            with internals(task).redacting_errors(values):
-                raise
+        self._definition = template.definition
+        self._prepared = prepare(hub, template.with_options(job_fields), [{} if params is None else params])
         self._job: Job[Any] | None = None
 
     def __repr__(self) -> str:
-        return f"<Draft of {self._task.name}, {self._job if self._job is not None else 'not enqueued'}>"
+        return f"<Draft of {self._definition.name}, {self._job if self._job is not None else 'not enqueued'}>"
 
     async def enqueue(self) -> Job[Any]:
         """Enqueue the job and wait until the cluster has accepted it.
@@ -104,8 +91,7 @@ class Draft:
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
             ZheroError: The job was refused with another error that `Task.enqueue` lists.
         """
-        name = self._task.name
-        self._job = await enqueue_encoded(self._hub, name, self._data, self._options)
+        (self._job,) = await submit(self._hub, self._prepared)
         return self._job
 
     async def run(self) -> Any:
@@ -116,10 +102,10 @@ class Draft:
         Returns:
             The task's return value. An exception raised by the task propagates to the caller.
         """
-        params = decode(self._data)
-        if not internals(self._task).is_async:
-            return await asyncio.to_thread(internals(self._task).call, params, self._hub)
-        result = internals(self._task).call(params, self._hub)
+        params = decode(self._prepared.params[0])
+        if not self._definition.is_async:
+            return await asyncio.to_thread(self._definition.call, params, self._hub)
+        result = self._definition.call(params, self._hub)
         return await result if inspect.isawaitable(result) else result
 
     async def cancel(self) -> bool:
@@ -132,5 +118,14 @@ class Draft:
             JobNotFound: The draft has not been enqueued, or the job's result has expired.
         """
         if self._job is None:
-            raise JobNotFound(f"this job of task {self._task.name} has not been enqueued, so it cannot be cancelled")
+            raise JobNotFound(
+                f"this job of task {self._definition.name} has not been enqueued, so it cannot be cancelled"
+            )
         return await self._job.cancel()
+
+    enqueue_sync = blocking(enqueue, needs_loop=False)
+    cancel_sync = blocking(cancel)
+
+    @property
+    def _channel(self) -> Channel:
+        return channel_of(self._hub)

@@ -7,27 +7,26 @@ none. `core/dispatch/flows.py` contains the code that runs the steps.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from dataclasses import replace
 from datetime import timedelta
 from heapq import heapify, heappop, heappush
 from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, get_args, overload
 
+from ..channel import require_no_event_loop
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import KEY_MAX_LENGTH, STEPS_MAX_COUNT
-from ..core.schema.ids import NO_JOB, keyed_id
-from ..core.schema.requests import Enqueue, NewStep
+from ..core.limits import STEPS_MAX_COUNT
+from ..core.schema.ids import NO_JOB
 from ..core.schema.workflows import WORKFLOW_TASK, InputKind, StepInput, StepSpec
-from ..errors import ParamsInvalid, TaskInvalid
+from ..errors import ParamsInvalid
 from . import options
+from .enqueue import Prepared, PreparedFlow, prepare, submit, submit_soon, submit_sync
 from .flow_options import may_take, take_step_options
 from .flow_values import CleanupInput, Placeholder, StepFailure, find_placeholder
 from .function_task import FunctionTask
-from .internals import internals
-from .job import NO_OPTIONS, Channel, Job, encode_params, send_enqueue
-from .middleware import run_enqueue_hooks
-from .routing import Routing
-from .running_nodes import default_node
+from .job import Job
+from .running_nodes import any_hub, default_node
 from .task import Async, HasRun, Task
+from .template import HubBase, JobTemplate, definition_of, template_for
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -81,12 +80,10 @@ class _InputDraft:
 
 @dataclass(slots=True)
 class _StepDraft:
-    """A step that has been added to a workflow but not yet encoded.
+    """A step that has been added to a workflow, but has no number yet.
 
     Attributes:
-        task: The name of the task.
-        local_task: The task object, or None if the task was given by name.
-        params: The arguments that are plain values.
+        prepared: The task, with the arguments that are plain values.
         inputs: The arguments that are placeholders, by parameter name.
         after: The indexes of the steps that must finish before this step starts.
         each: For a step from `Flow.map`, the name of the parameter that receives each list element. Otherwise empty.
@@ -94,9 +91,7 @@ class _StepDraft:
         retries: Overrides the task's `retries`.
     """
 
-    task: str
-    local_task: Task | None
-    params: Mapping[str, Any]
+    prepared: Prepared
     inputs: dict[str, _InputDraft]
     after: set[int]
     each: str
@@ -107,8 +102,8 @@ class _StepDraft:
 class Flow:
     """A workflow: a set of jobs that depend on one another and are enqueued together.
 
-    Passing the return value of `add` or `map` as an argument to another step creates a dependency. Nothing is sent to
-    the cluster before `enqueue`.
+    Passing the return value of `add` or `map` as an argument to another step creates a dependency. The arguments of a
+    step are copied when it is added, but nothing is sent to the cluster before `enqueue`.
 
     Example:
         ```python
@@ -135,17 +130,17 @@ class Flow:
         if not isinstance(name, str) or not name.strip():  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
             raise ParamsInvalid(f"Flow({name!r}): the name must be a non-empty string")
         self.name = name
-        self._options = NO_OPTIONS.updated(id=id)
+        self._template = JobTemplate(WORKFLOW_TASK).with_options({"id": id})
         self._result_ttl_ms: int | None = (
             None if result_ttl is None else options.parse_option("result_ttl", result_ttl, repr(self))
         )
         self._steps: list[_StepDraft] = []
-        self._hub: Channel | None = None
+        self._hub: HubBase | None = None
 
     def __repr__(self) -> str:
         return f"<Flow {self.name!r}>"
 
-    def on(self, node: Channel) -> Self:
+    def on(self, node: HubBase) -> Self:
         """Return a copy of the workflow. The copy's `enqueue` method uses the given node or client.
 
         The copy and the original share one list of steps, so a step that is added to either appears in both.
@@ -251,14 +246,15 @@ class Flow:
             ParamsInvalid: No list or several lists were given, or the arguments do not match the task.
         """
         retries = take_step_options(task, items, kwargs, ("retries",)).get("retries")
-        name = task if isinstance(task, str) else task.name
+        name = template_for(task, None).task
         if "run_on" in kwargs and not may_take(task, "run_on"):
             raise ParamsInvalid(
                 f"task {name}: flow.map has no option run_on, only retries: add a cleanup step with flow.add"
             )
         results = {key: value for key, value in kwargs.items() if _steps_in(value)}
         if len(items) == 1 and not isinstance(task, str):
-            each = internals(task).first_param()
+            if not (each := definition_of(task).signature.first):
+                raise ParamsInvalid(f"task {name}: flow.map needs a function with a positional parameter")
         elif not items and len(results) == 1:
             (each,) = results
         else:
@@ -324,16 +320,15 @@ class Flow:
         retries: int | None,
         run_on: RunOn,
     ) -> FlowStep:
-        if not isinstance(task, Task | str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-            raise TaskInvalid(f"{task!r} is not a task: pass a task or its name")
-        name = task if isinstance(task, str) else task.name
+        template = template_for(task, None)
+        name = template.task
         if run_on not in get_args(RunOn):
             raise ParamsInvalid(f'task {name}: run_on={run_on!r}: expected "succeeded", "ended" or "failed"')
         if retries is not None:
             retries = options.parse_option("retries", retries, f"step {name} of {self!r}")
         if isinstance(task, str) and args:
             raise ParamsInvalid(f"task {name}: a task given by name takes keyword arguments only")
-        bound = kwargs if isinstance(task, str) else internals(task).bound_params(args, kwargs)
+        bound = kwargs if isinstance(task, str) else definition_of(task).bind(args, kwargs)
         inputs = {key: found for key, value in bound.items() if (found := self._input_of(name, value, run_on))}
         params: Mapping[str, Any] = {key: value for key, value in bound.items() if key not in inputs}
         for key, value in params.items():
@@ -342,12 +337,10 @@ class Flow:
                     f"task {name}: the argument {key} contains {nested!r}, but a placeholder must be a whole argument "
                     "or an element of a flat list of steps: pass it as an argument of its own"
                 )
-        local_task = None if isinstance(task, str) else task
-        if local_task is not None:
-            params = internals(local_task).sent_params(params)
-            _check_options(local_task)
+        _check_options(template)
+        prepared = prepare(self._hub, template, [params], is_partial=True)
         needs = {index for item in inputs.values() for index in item.indexes}
-        self._steps.append(_StepDraft(name, local_task, params, inputs, needs, each, run_on, retries))
+        self._steps.append(_StepDraft(prepared, inputs, needs, each, run_on, retries))
         return FlowStep(self, len(self._steps) - 1, name)
 
     def _input_of(self, task: str, value: object, run_on: RunOn) -> _InputDraft | None:
@@ -383,9 +376,14 @@ class Flow:
             TaskNotFound: A step uses a task that no node defines.
             ZheroError: Any other error that `Task.enqueue` raises.
         """
-        node = self._hub or default_node(repr(self), "flow.on(node).enqueue()")
-        call = self._build_enqueue(node)
-        return self._attach_result_loader(Job.accepted(node, call, await send_enqueue(node, call)))
+        hub = self._default_node()
+        return self._labelled(*await submit(hub, self._prepare(hub)))
+
+    def enqueue_sync(self) -> Job[Any]:
+        """Enqueue the workflow like `enqueue`, from synchronous code in any process like `Task.enqueue_sync`."""
+        require_no_event_loop("enqueue_sync()", "use `await flow.enqueue()` here")
+        hub = self._hub or any_hub(self._steps[0].prepared.template.task if self._steps else WORKFLOW_TASK, None)
+        return self._labelled(*submit_sync(hub, self._prepare(hub)))
 
     def enqueue_soon(self) -> Job[Any]:
         """Enqueue the workflow without waiting for the cluster to accept it. Safe to call from any thread.
@@ -394,20 +392,14 @@ class Flow:
             A handle to the job that represents the workflow. If the cluster refuses the workflow later, the handle's
             `wait_accepted` raises the error.
         """
-        node = self._hub or default_node(repr(self), "flow.on(node).enqueue()")
-        call = self._build_enqueue(node)
-        node.check_enqueue(call)
-        with run_enqueue_hooks(call, node.around) if node.around else nullcontext():
-            return self._attach_result_loader(Job(node, WORKFLOW_TASK, call.jobs[0][0], node.ask_soon(call), call.key))
+        hub = self._default_node()
+        return self._labelled(submit_soon(hub, self._prepare(hub)))
 
-    def _attach_result_loader(self, job: Job[Any]) -> Job[Any]:
+    def _default_node(self) -> HubBase:
+        return self._hub or default_node(repr(self), "flow.on(node).enqueue()")
+
+    def _labelled(self, job: Job[Any]) -> Job[Any]:
         job.label = f"workflow {self.name!r}"
-        last = self._steps[self._result_step_index()]
-        if last.local_task is not None:
-            internals(last.local_task).typed([job])
-        load = job.load
-        if last.each and load is not None:
-            job.load = lambda results: [load(result) for result in results]
         return job
 
     def _result_step_index(self) -> int:
@@ -416,24 +408,16 @@ class Flow:
         indexes = indexes or [index for index, step in enumerate(self._steps) if step.run_on == "ended"]
         return indexes[-1] if indexes else len(self._steps) - 1
 
-    def _build_enqueue(self, node: Channel) -> Enqueue:
+    def _prepare(self, hub: HubBase) -> Prepared:
         if not self._steps:
             raise ParamsInvalid(f"{self!r} has no steps: add one with flow.add(task, ...)")
         if len(self._steps) > STEPS_MAX_COUNT:
             raise ParamsInvalid(f"{self!r} has {len(self._steps)} steps, but the maximum is {STEPS_MAX_COUNT}")
         order = list(self._topological_order())
         number_of = {index: number for number, index in enumerate(order, 1)}
-        key = self._options.key
-        flow = node.take_ids(1)[0] if key is None else keyed_id(WORKFLOW_TASK, key)
-        return Enqueue(
-            WORKFLOW_TASK,
-            [(flow, encode_params(node, WORKFLOW_TASK, {"flow": self.name}))],
-            keyed=key is not None,
-            key=key if key is not None and len(key) <= KEY_MAX_LENGTH else "",
-            steps=[_encode_step(node, self._steps[index], number_of[index], number_of) for index in order],
-            result_step=number_of[self._result_step_index()],
-            result_ttl_ms=self._result_ttl_ms,
-        )
+        steps = [_number_step(hub, self._steps[index], number_of[index], number_of) for index in order]
+        flow = PreparedFlow(steps, number_of[self._result_step_index()], self._result_ttl_ms)
+        return replace(prepare(hub, self._template, [{"flow": self.name}]), flow=flow)
 
     def _topological_order(self) -> Iterator[int]:
         """Yield the indexes of the steps, so that each step comes after the steps that it depends on.
@@ -460,7 +444,9 @@ class Flow:
                 if not needs[dependent]:
                     heappush(ready, dependent)
         if remaining:
-            names = ", ".join([f"{self._steps[index].task} (step {index + 1})" for index in sorted(remaining)[:5]])
+            names = ", ".join(
+                [f"{self._steps[index].prepared.template.task} (step {index + 1})" for index in sorted(remaining)[:5]]
+            )
             raise ParamsInvalid(f"{self!r}: a dependency cycle blocks these steps: {names}")
 
 
@@ -485,23 +471,31 @@ def _steps_in(value: object) -> tuple[list[FlowStep], bool] | None:
     return (steps, True) if steps else None
 
 
-def _check_options(task: Task) -> None:
+def _check_options(template: JobTemplate) -> None:
     """Raise `ParamsInvalid` if the task has a job option that a workflow step does not support."""
-    job_options = internals(task).job_options
-    unsupported = {"id": job_options.key, "run_at": job_options.run_at_ms, "unique": job_options.unique}
-    if (routing := job_options.routing) is not None:
-        unsupported |= {"extra": routing.is_extra or None, "expires with a datetime": routing.expires_at_ms}
+    given = template.options
+    unsupported = {
+        "id": given.key,
+        "run_at": given.run_at_ms,
+        "unique": given.unique,
+        "extra": given.is_extra or None,
+        "expires with a datetime": given.expires_at_ms,
+    }
     wrong = next((name for name, value in unsupported.items() if value is not None), None)
     if wrong is not None:
-        raise ParamsInvalid(f"task {task.name}: a step of a flow does not support the option {wrong}: remove it")
+        raise ParamsInvalid(f"task {template.task}: a step of a flow does not support the option {wrong}: remove it")
 
 
-def _encode_step(node: Channel, draft: _StepDraft, number: int, number_of: Mapping[int, int]) -> NewStep:
+def _number_step(
+    hub: HubBase, draft: _StepDraft, number: int, number_of: Mapping[int, int]
+) -> tuple[StepSpec, Prepared]:
     inputs = [
         StepInput(name, tuple([number_of[index] for index in item.indexes]), item.is_list, item.kind)
         for name, item in draft.inputs.items()
     ]
-    job_options = NO_OPTIONS if draft.local_task is None else internals(draft.local_task).job_options
+    template = draft.prepared.template
+    if template.definition is None:  # The hub may have the task, with its middleware and its return type.
+        template = template_for(template.task, hub)._replace(function="", code="")
     step = StepSpec(
         NO_JOB,
         number,
@@ -510,12 +504,7 @@ def _encode_step(node: Channel, draft: _StepDraft, number: int, number_of: Mappi
         draft.each,
         is_cleanup=draft.run_on != "succeeded",
         retries=draft.retries,
-        delay_ms=job_options.run_in_ms or 0,
+        delay_ms=template.options.run_in_ms or 0,
         needs_failure=draft.run_on == "failed",
     )
-    data = encode_params(node, draft.task, draft.params)
-    routing = job_options.routing or Routing()
-    return NewStep(
-        *(draft.task, data, step, job_options.priority, job_options.announce),
-        *(job_options.function, job_options.definition, routing.queue, routing.expires_ms, routing.headers),
-    )
+    return step, Prepared(template, draft.prepared.params)

@@ -9,8 +9,8 @@ from typing import Any
 from ..core.schema.definitions import parse_definition
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
-from .internals import internals
 from .task import Task
+from .template import definition_of
 
 
 def take_step_options(
@@ -23,7 +23,7 @@ def take_step_options(
     options = {name: kwargs.pop(name) for name in names if name in kwargs}
     if not options or not isinstance(task, Task):
         return options  # The cluster checks a task that is given by name.
-    definition = parse_definition(internals(task).job_options.definition)
+    definition = parse_definition(task.__zhero__.code)
     declared = {name: options[name] for name in options if name in (*definition.required, *definition.optional)}
     for name in _unbound(task, args, kwargs, declared):
         kwargs[name] = options.pop(name)
@@ -36,7 +36,7 @@ def take_step_options(
 
 def may_take(task: Task | str, name: str) -> bool:
     """Return whether a task may have a parameter `name`. Only the cluster can check a task that is given by name."""
-    if isinstance(task, str) or not (text := internals(task).job_options.definition):
+    if isinstance(task, str) or not (text := task.__zhero__.code):
         return True
     definition = parse_definition(text)
     return definition.takes_any or name in (*definition.required, *definition.optional)
@@ -46,7 +46,7 @@ def _unbound(task: Task, args: Sequence[Any], kwargs: dict[str, Any], declared: 
     """Return the parameters in `declared` that have no value in `args`."""
     for names in ([*declared], *[[name] for name in declared], []):
         try:
-            internals(task).bound_params(args, {**kwargs, **{name: declared[name] for name in names}})
+            definition_of(task).bind(args, {**kwargs, **{name: declared[name] for name in names}})
         except ParamsInvalid:
             continue
         return names

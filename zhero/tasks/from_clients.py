@@ -15,8 +15,8 @@ from ..core.schema.ids import JobId
 from ..core.schema.requests import Enqueue, PauseJobs
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..errors import ParamsInvalid
-from .internals import internals
 from .task import Task
+from .template import definition_of
 
 
 def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:
@@ -33,10 +33,8 @@ def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -
         step_task = tasks.get(step.task)
         if step_task is not None:
             params = _decode_params(step.params)
-            internals(step_task).sent_params(params)
-            internals(step_task).bound_params(
-                (), {**params, **{dependency.name: None for dependency in step.step.inputs}}
-            )
+            definition_of(step_task).dump(params, is_partial=True)
+            definition_of(step_task).bind((), {**params, **{dependency.name: None for dependency in step.step.inputs}})
     if isinstance(call, Enqueue) and call.task == SCHEDULE_TASK:
         _check_schedules(call, tasks)
     return _validate_pause(call, task) if isinstance(call, PauseJobs) else _validate_jobs(call, task)
@@ -49,7 +47,7 @@ def _check_schedules(call: Enqueue, tasks: Mapping[str, Task]) -> None:
         params = _decode_params(encoded)
         match params:
             case {"order": {"task": str(name), "params": dict()}} if name in tasks:
-                internals(tasks[name]).refuse_sensitive(params["order"]["params"], "a schedule")
+                definition_of(tasks[name]).refuse_sensitive(params["order"]["params"], "a schedule")
             case _:
                 pass
 
@@ -58,19 +56,24 @@ def _validate_pause(call: PauseJobs, task: Task | None) -> PauseJobs:
     where = _decode_params(call.where)
     if task is None:
         return call
-    values = internals(task).read_typed(where, call.typed or {})
-    arguments = internals(task).some_params(values, is_resume=call.is_lifted)
+    values = definition_of(task).signature.read_typed(call.task, where, call.typed or {})
+    arguments = definition_of(task).dump_selection(values, is_resume=call.is_lifted)
     return replace(call, where=encode({**arguments}, "params"), typed=None)
 
 
 def _validate_jobs(call: Enqueue, task: Task | None) -> Enqueue:
+    if task is not None and call.unique is not None and not call.definition:
+        call = replace(call, unique=definition_of(task).complete_rule(call.unique))
     jobs: list[tuple[JobId, bytes]] = []
     for job, encoded in call.jobs:
         params = _decode_params(encoded)
         if task is not None and call.typed is not None:
-            encoded = encode(internals(task).plain_params(internals(task).read_typed(params, call.typed)), "params")
+            encoded = encode(
+                definition_of(task).dump(definition_of(task).signature.read_typed(call.task, params, call.typed)),
+                "params",
+            )
         elif task is not None:
-            internals(task).plain_params(params)
+            definition_of(task).dump(params)
         jobs.append((job, encoded))
     return call if call.typed is None else replace(call, jobs=jobs, typed=None)
 

@@ -23,20 +23,24 @@ function's return type (C) and the job's result type (R).
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Self, TypeVar, cast, overload
 
 from ..errors import TaskInvalid
 from . import options
+from .definition import TaskDefinition
 from .functions import code_of
-from .job import Job, JobOptions
+from .inline import run_inline
+from .job import Job
+from .job_options import JobOptions
 from .options import ParsedOptions
 from .signature import Signature
 from .task import Task
+from .template import JobTemplate, definition_of
 
 P = ParamSpec("P")
 Q = ParamSpec("Q")
@@ -83,16 +87,20 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         return object.__new__(cls)
 
     def __init__(self, function: Callable[..., Any], fields: Mapping[str, Any], label: str) -> None:
-        definition = options.parse_options(fields, label)
-        self.__name__ = definition.spec.name  # a `partial` has no name of its own
+        definition = self._define(options.parse_options(fields, label), function, label)
+        self.__name__ = definition.name  # a `partial` has no name of its own
         functools.update_wrapper(self, function)
-        for field, value in fields.items():
-            setattr(self, field, value)
-        self._set_up(definition, function, function, label)
+        self.__dict__.update(fields)
+        self.name, self.description = definition.name, definition.description
+        self.function_name = definition.code.function
+        self.__zhero__ = JobTemplate.of(definition)
+
+    def _define(self, parsed: ParsedOptions, function: Callable[..., Any], label: str) -> TaskDefinition:
+        return TaskDefinition(parsed, function, function, label)
 
     def __call__(self, *args: Q.args, **kwargs: Q.kwargs) -> C_co:
         """Call the function directly, without creating a job."""
-        return cast("C_co", self._function(*args, **kwargs))
+        return cast("C_co", definition_of(self).function(*args, **kwargs))
 
     def __reduce__(self) -> str | tuple[Any, ...]:
         """Pickle the task as a reference to its importable name, in the way that Python pickles functions.
@@ -100,9 +108,9 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
         A node that was chosen with `Task.on` is not included, because nodes cannot be pickled.
         """
         if self._original is not None:
-            return self._with_job_options, (self._original, replace(self._job_options, around=()))
-        if inspect.ismethod(self._function):
-            return getattr, (self._function.__self__, self.__name__)
+            return self._with_job_options, (self._original, self.__zhero__.options)
+        if inspect.ismethod(self.__wrapped__):
+            return getattr, (self.__wrapped__.__self__, self.__name__)
         return self.__qualname__
 
     def run(self, *args: P.args, **kwargs: P.kwargs) -> C_co:
@@ -115,26 +123,25 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
             ParamsInvalid: The arguments do not match the function or cannot be encoded.
             NotBound: The function takes `api`, but no node is running or several are. Choose one with `on`.
         """
-        return cast("C_co", self._run_inline(*args, **kwargs))
+        return cast("C_co", run_inline(self.__zhero__, *args, **kwargs))
 
     if TYPE_CHECKING:
         # The base class infers these types from `run`, whereas this class has them as type parameters. Type checkers
         # cannot see that the two are equivalent.
         async def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
-        async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[R_co]]: ...
+        async def enqueue_many(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[R_co]]: ...
+        def enqueue_many_sync(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[R_co]]: ...
         def enqueue_sync(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
         def enqueue_soon(self, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]: ...  # type: ignore[override]
 
-    def _clone(self) -> Self:
-        clone = super()._clone()
-        clone._original = self if self._original is None else self._original
+    def __zhero_copy__(self, template: JobTemplate) -> Self:
+        clone = object.__new__(type(self))
+        clone.__dict__ = {"_original": self, **self.__dict__, "__zhero__": template}
         return clone
 
     @staticmethod
     def _with_job_options(original: FunctionTask[Q, P, C_co, R_co], job_options: JobOptions) -> Task:
-        clone = original._clone()
-        clone._job_options = replace(job_options, around=original.job_options.around)
-        return clone
+        return original.__zhero_copy__(original.__zhero__._replace(options=job_options))
 
 
 class MethodTask(FunctionTask[Q, P, C_co, R_co]):
@@ -159,18 +166,17 @@ class MethodTask(FunctionTask[Q, P, C_co, R_co]):
             return self
         task = cast("FunctionTask[P, P, C_co, R_co]", object.__new__(FunctionTask))
         task.__dict__.update(self.__dict__)
-        task.__dict__.update(_signature=self._bound_signature)
-        task._function = task.__wrapped__ = MethodType(self._unbound, receiver)
+        definition = copy.copy(self._bound_definition)
+        definition.function = task.__wrapped__ = MethodType(self._unbound, receiver)
+        task.__zhero__ = self.__zhero__._replace(definition=definition)
         return task
 
-    def _set_up(self, definition: ParsedOptions, function: Callable[..., Any], declaration: Any, label: str) -> None:
+    def _define(self, parsed: ParsedOptions, function: Callable[..., Any], label: str) -> TaskDefinition:
         # Bind to an arbitrary object, to obtain the signature of the bound method.
-        super()._set_up(definition, MethodType(function, self), declaration, label)
-        self._function = function
-        self._bound_signature, self._signature = (
-            self._signature,
-            _UnboundMethodSignature(self.name, function.__qualname__),
-        )
+        self._bound_definition = TaskDefinition(parsed, MethodType(function, self), function, label)
+        unbound = copy.copy(self._bound_definition)
+        unbound.function, unbound.signature = function, _UnboundMethodSignature(unbound.name, function.__qualname__)
+        return unbound
 
 
 class _UnboundMethodSignature(Signature):
@@ -193,10 +199,7 @@ class _UnboundMethodSignature(Signature):
     def check(self, task: str, params: Mapping[str, Any]) -> NoReturn:
         raise TaskInvalid(self._message)
 
-    def params_of(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> NoReturn:
-        raise TaskInvalid(self._message)
-
-    def dump_batch(self, task: str, batch: Sequence[Mapping[str, Any]]) -> NoReturn:
+    def bind(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> NoReturn:
         raise TaskInvalid(self._message)
 
     def make_caller(self, function: Callable[..., Any], api: Any) -> NoReturn:

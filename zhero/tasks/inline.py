@@ -6,26 +6,39 @@ import concurrent.futures
 import inspect
 import os
 import time
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Generator
 from contextlib import contextmanager
 from typing import Any
 
+from ..codec.values import decode
 from ..core.schema.ids import IdSource, display_id
 from ..core.schema.values import Header, Run
 from ..runtime.execution.context import INLINE, Context, RunningJob
+from .enqueue import prepare
+from .running_nodes import node_for
+from .template import JobTemplate
 
 
-def run_inline(call: Callable[[], Any], task: str, params: bytes, node: object, sensitive: tuple[str, ...]) -> Any:
-    """Call a task's function directly, without a queue.
+def run_inline(template: JobTemplate, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a task's function without a queue, with the arguments that it would receive in a job.
 
     During the call, `zhero.current()` returns a context that looks like the first attempt of a job.
     """
-    job = IdSource(int.from_bytes(os.urandom(8))).take()
+    task, definition, api = template.task, template.definition, None
+    assert definition is not None
+    if definition.signature.takes_api:
+        if args and hasattr(args[0], "log"):  # The caller passed `api`, as the signature of `run` suggests.
+            api, args = args[0], args[1:]
+        else:
+            api = node_for(template)
+    (params,) = prepare(None, template, [definition.bind(args, kwargs)]).params
+    job, node = IdSource(int.from_bytes(os.urandom(8))).take(), api or template.hub
     now_ms = time.time_ns() // 1_000_000
-    running = RunningJob(Run(job, Header(task), params, 1, 1, 0, now_ms), node, sensitive=sensitive)
+    run = Run(job, Header(task), params, 1, 1, 0, now_ms)
+    running = RunningJob(run, node, sensitive=definition.options.spec.sensitive)
     context = Context(display_id(job, ""), task, 1, 1, 0, 0, now_ms, node, running, None, _save)
     with _current(context):
-        result = call()
+        result = definition.call(decode(params), api)
     return _await(result, context) if inspect.iscoroutine(result) else result
 
 

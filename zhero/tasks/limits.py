@@ -67,7 +67,7 @@ class Limit:
         TaskInvalid: An argument is invalid, or none of `running`, `rate` and `in_order` is given.
     """
 
-    __slots__ = ("burst", "in_order", "name", "per", "rate", "running", "starts")
+    __slots__ = ("_permits", "burst", "in_order", "name", "per", "rate", "running")
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class Limit:
         self.burst = burst
         self.in_order = in_order
         self.per = per
-        self.starts: PermitSource | None = None  # set by a node that has a task with this limit
+        self._permits: PermitSource | None = None  # set by a node that has a task with this limit
         try:
             if name and not (_NAME.fullmatch(name) and name.isprintable() and len(name) <= _NAME_MAX):
                 raise ValueError(
@@ -146,26 +146,27 @@ class Limit:
             raise ParamsInvalid(f"cost={cost!r}: expected an integer of at least 1")
         if self.per != "cluster":
             raise ParamsInvalid(f"{self}: a limit per {self.per} counts only running jobs, so it has no `take`")
-        if self.starts is None:
+        if self._permits is None:
             raise NotBound(
                 f"{self}: no node in this process has a task with this limit; add the limit to a task (`limits=[...]`)"
             )
-        return self.starts
+        return self._permits
 
-    def as_core(self, name: str = "", by: str = "", default: bytes = b"") -> CoreLimit:
-        """Convert this limit to the `LimitSpec` that the engine uses. For internal use.
 
-        Args:
-            name: The name to use if the limit has no name.
-            by: The name of a task parameter, if the limit applies separately to each value of that parameter.
-            default: The encoded default value of that parameter.
-        """
-        parsed = parse_limit(
-            self.name or name, running=self.running, rate=self.rate, burst=self.burst, in_order=self.in_order
-        )
-        if by and self.per != "cluster":
-            raise TaskInvalid(f"{self}: a limit per {self.per} cannot annotate a parameter: pass it in `limits=[...]`")
-        return replace(parsed, by=by, default=default, per="" if self.per == "cluster" else self.per)
+def limit_spec(limit: Limit, name: str = "", by: str = "", default: bytes = b"") -> CoreLimit:
+    """Convert a limit to the `LimitSpec` that the engine uses.
+
+    Args:
+        name: The name to use if the limit has no name.
+        by: The name of a task parameter, if the limit applies separately to each value of that parameter.
+        default: The encoded default value of that parameter.
+    """
+    parsed = parse_limit(
+        limit.name or name, running=limit.running, rate=limit.rate, burst=limit.burst, in_order=limit.in_order
+    )
+    if by and limit.per != "cluster":
+        raise TaskInvalid(f"{limit}: a limit per {limit.per} cannot annotate a parameter: pass it in `limits=[...]`")
+    return replace(parsed, by=by, default=default, per="" if limit.per == "cluster" else limit.per)
 
 
 def parse_limit(
@@ -223,7 +224,7 @@ def limits_from_options(values: Mapping[str, Any], label: str) -> tuple[CoreLimi
         limits = [parse_limit(f"{values['name']}()", **given)] if given else []
     except ValueError as error:
         raise TaskInvalid(f"{label}: {error}") from None
-    return *limits, *[limit.as_core() for limit in shared]
+    return *limits, *[limit_spec(limit) for limit in shared]
 
 
 def parse_shared_limits(value: object) -> tuple[Limit, ...]:

@@ -28,8 +28,8 @@ from ..core.lazy_dataclass import dataclass
 from ..diagnostics.logger import LOG
 from ..errors import TaskDuplicate, TaskInvalid, ZheroError
 from .decorator import DICT_FORM_FIELDS, task_from
-from .internals import internals
 from .task import Task
+from .template import definition_of
 
 FileStamp = tuple[int, int]
 """The modification time, in nanoseconds, and the size of a file. If either value changes, the file has changed."""
@@ -95,7 +95,7 @@ def _deduplicate(found: Iterable[_FoundTask]) -> list[Task]:
     first: dict[str, _FoundTask] = {}
     for entry in found:
         known = first.setdefault(entry.task.name, entry)
-        if known.source is not entry.source and not internals(known.task).is_same(entry.task):
+        if known.source is not entry.source and not definition_of(known.task).is_same(definition_of(entry.task)):
             raise TaskDuplicate(f"two tasks are named {entry.task.name!r}: in {known.location} and in {entry.location}")
     return [entry.task for entry in first.values()]
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import field as dataclass_field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, TypeGuard, cast
@@ -453,7 +453,7 @@ def canonical_name(word: str) -> str:
     return _SPECIAL_SPELLINGS.get(snake, snake)
 
 
-def normalize_names(fields: Mapping[str, object], known: Iterable[str], kind: str) -> dict[str, object]:
+def normalize_names(fields: Mapping[str, object], known: Collection[str], kind: str) -> dict[str, object]:
     """Return a copy of `fields` in which every key is converted to snake_case.
 
     Args:
@@ -464,19 +464,24 @@ def normalize_names(fields: Mapping[str, object], known: Iterable[str], kind: st
     Raises:
         ValueError: A field is unknown, or is given in both spellings.
     """
-    known = sorted(known)
     found: dict[str, object] = {}
     for key, value in cast("Mapping[object, object]", fields).items():
         canonical = canonical_name(key) if isinstance(key, str) else ""
         if canonical not in known:
-            preferred = _PREFERRED_SUGGESTIONS.get(canonical)
-            suggestion = preferred if preferred in known else closest_match(canonical, known)
-            hint = f"did you mean {suggestion}?" if suggestion else f"expected one of {', '.join(known)}"
-            raise ValueError(f"unknown {kind} {key!r}; {hint}")
+            raise ValueError(describe_unknown(key, known, kind))
         if canonical in found:
             raise ValueError(f"{canonical} is given twice, in two spellings: remove {key!r} or the other spelling")
         found[canonical] = value
     return found
+
+
+def describe_unknown(key: object, known: Collection[str], kind: str) -> str:
+    """Return the error message for a field that is not among `known`, with the name that was probably meant."""
+    canonical = canonical_name(key) if isinstance(key, str) else ""
+    preferred = _PREFERRED_SUGGESTIONS.get(canonical)
+    suggestion = preferred if preferred in known else closest_match(canonical, sorted(known))
+    hint = f"did you mean {suggestion}?" if suggestion else f"expected one of {', '.join(sorted(known))}"
+    return f"unknown {kind} {key!r}; {hint}"
 
 
 def suggest_option(word: str) -> str | None:

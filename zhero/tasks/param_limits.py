@@ -22,7 +22,7 @@ from ..core.schema.constraints import LimitSpec
 from ..core.schema.values import TaskSpec
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
-from .limits import Limit
+from .limits import Limit, limit_spec
 from .signature import Signature
 
 _ELEMENT = "[]"
@@ -60,7 +60,7 @@ def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = 
         path = ".".join(found.path)
         paths.append(path)
         name = f"{spec.name}({path})" if paths.count(path) == 1 else f"{spec.name}({path}, {paths.count(path)})"
-        limit = found.limit.as_core(name, path, _encode_default(found.path, signature))
+        limit = limit_spec(found.limit, name, path, _encode_default(found.path, signature))
         problem = _find_problem(spec, limits, limit, found.path)
         if not problem:
             limits.append(limit)

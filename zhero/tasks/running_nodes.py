@@ -10,28 +10,26 @@ from typing import Any, cast
 from ..errors import NotBound
 from ..runtime.execution.context import RUNNING
 from ..settings.resolve import PREFIX
-from .job import Channel
+from .template import HubBase, JobTemplate
 
-BIND_HINT = "task.on(node).enqueue(...)"
-"""Example code that chooses a node explicitly. Error messages show it to the user."""
 THREAD_HINT = "use `await task.enqueue(...)` here, or `asyncio.to_thread` in a process without a node"
 """Advice for a caller of `enqueue_sync` in async code."""
 _ENDED_STATES = ("forked", "closing", "closed")
 
-running_nodes: list[Channel] = []
+running_nodes: list[HubBase] = []
 """The nodes that are running in this process. A node adds itself when it starts and removes itself when it stops."""
 
-_created_nodes: weakref.WeakKeyDictionary[Channel, dict[str, str]] = weakref.WeakKeyDictionary()
+_created_nodes: weakref.WeakKeyDictionary[HubBase, dict[str, str]] = weakref.WeakKeyDictionary()
 """Each node of this process, with the environment variables from which it read its settings."""
-_fallback: Callable[[str, Any], Channel]
+_fallback: Callable[[str, Any], HubBase]
 
 
-def add_created_node(node: Channel) -> None:
+def add_created_node(node: HubBase) -> None:
     """Record a new node. Its settings apply to `enqueue_sync` even while it is not running."""
     _created_nodes[node] = setting_variables()
 
 
-def created_nodes(variables: dict[str, str]) -> list[Channel]:
+def created_nodes(variables: dict[str, str]) -> list[HubBase]:
     """Return the nodes, in any state and oldest first, that were created with these environment variables."""
     nodes = [reference() for reference in _created_nodes.keyrefs()]
     return [node for node in nodes if node is not None and _created_nodes[node] == variables]
@@ -42,13 +40,13 @@ def setting_variables() -> dict[str, str]:
     return {name: os.environ.get(name, "") for name in os.environ if name.startswith(PREFIX)}
 
 
-def set_fallback(producer_for: Callable[[str, Any], Channel]) -> None:
-    """Set the function that `any_channel` calls in a process without a node. Producers belong to a higher layer."""
+def set_fallback(producer_for: Callable[[str, Any], HubBase]) -> None:
+    """Set the function that `any_hub` calls in a process without a node. Producers belong to a higher layer."""
     global _fallback
     _fallback = producer_for
 
 
-def default_node(subject: str, hint: str) -> Channel:
+def default_node(subject: str, hint: str) -> HubBase:
     """Return the node through which a job is enqueued if the caller has not chosen a node.
 
     Inside a job, this is the node that runs the job. Otherwise it is the only node that is running in this process.
@@ -62,7 +60,7 @@ def default_node(subject: str, hint: str) -> Channel:
     """
     running = RUNNING.get(None)
     if running is not None and running.node is not None:
-        return cast("Channel", running.node)
+        return cast("HubBase", running.node)
     if len(running_nodes) == 1:
         return running_nodes[0]
     if running_nodes:
@@ -73,7 +71,12 @@ def default_node(subject: str, hint: str) -> Channel:
     )
 
 
-def any_channel(name: str, task: object) -> Channel:
+def node_for(template: JobTemplate) -> HubBase:
+    """Return the node or client that `Task.on` has chosen, or else the default node."""
+    return template.hub or default_node(f"task {template.task}", "task.on(node).enqueue(...)")
+
+
+def any_hub(name: str, task: object) -> HubBase:
     """Return the node that `default_node` chooses or, if that node cannot be used in this process, a producer.
 
     Args:
@@ -85,7 +88,7 @@ def any_channel(name: str, task: object) -> Channel:
     """
     running = RUNNING.get(None)
     if running is not None and _is_usable(running.node):
-        return cast("Channel", running.node)
+        return cast("HubBase", running.node)
     nodes = [node for node in (*running_nodes,) if _is_usable(node)]
     if len(nodes) > 1:
         raise _several_nodes_error(f"task {name}", len(nodes), "task.on(node).enqueue_sync(...)")

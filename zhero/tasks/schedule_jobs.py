@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import contextmanager
-from dataclasses import replace
 from datetime import timedelta
 
+from ..channel import Channel, channel_of
 from ..codec.schedules import decode_request, encode_record, run_key
 from ..core.jobs import schedule_rules as rules
 from ..core.schema.ids import NO_JOB, JobId
@@ -24,14 +24,16 @@ from ..diagnostics.logger import LOG
 from ..errors import Discard, NoMajority, NotAccepted, QueueFull, Snooze, TaskNotFound
 from ..runtime.cron import next_occurrence_ms, split_zone
 from ..views.refusals import error_from_refusal
-from .job import Channel, JobOptions, enqueue_encoded
+from .enqueue import Prepared, submit
+from .job_options import JobOptions
 from .middleware import EnqueueContext, Middleware
+from .template import HubBase, JobTemplate
 
 RETRY_MAX_S = 30
 """The maximum time that a trigger waits before it retries, after the cluster has refused the schedule's job."""
 
 
-async def run_schedule_job(channel: Channel, run: Run) -> None:
+async def run_schedule_job(hub: HubBase, run: Run) -> None:
     """Run a trigger or a row.
 
     Raises:
@@ -41,11 +43,12 @@ async def run_schedule_job(channel: Channel, run: Run) -> None:
     request = decode_request(run.params, run.enqueued_at_ms)
     if request is None:
         raise Discard("the arguments are not a dynamic schedule; create schedules with `plan`")
+    channel = channel_of(hub)
     record, now_ms = request.record, channel.time_of_day_ms()
     if record.cursor.next_ms > now_ms or record.pause.is_paused:
         raise Snooze("the schedule is not due yet", run_in=timedelta(milliseconds=rules.row_delay_ms(record, now_ms)))
     if not run.header.key:
-        await _enqueue_run(channel, record, record.cursor.next_ms)
+        await _enqueue_run(hub, record, record.cursor.next_ms)
         return
     due_ms, last = rules.latest_due_ms(record, now_ms, next_occurrence_ms), record.cursor.last
     key = run_key(record, due_ms)
@@ -53,7 +56,7 @@ async def run_schedule_job(channel: Channel, run: Run) -> None:
         LOG.warning("! scheduled run skipped id=%r previous=%r: the previous job has not finished", key, last)
         key = ""
     else:
-        await _enqueue_run(channel, record, due_ms)
+        await _enqueue_run(hub, record, due_ms)
     await _replace_row(channel, run.job, rules.advance(record, due_ms, next_occurrence_ms, key))
 
 
@@ -64,14 +67,15 @@ def job_options_of(record: ScheduleRecord) -> JobOptions:
     return JobOptions(priority=options.get("priority"), announce=None if announce is None else bool(announce))
 
 
-async def _enqueue_run(channel: Channel, record: ScheduleRecord, due_ms: int) -> None:
+async def _enqueue_run(hub: HubBase, record: ScheduleRecord, due_ms: int) -> None:
     definition = record.definition
     times = ScheduledRun(
         due_ms, rules.start_deadline_ms(record, due_ms), split_zone(definition.timing.cron)[1] or "UTC"
     )
-    options = replace(job_options_of(record), key=run_key(record, due_ms), around=(_AddRunTimes(times),))
+    options = job_options_of(record)._replace(key=run_key(record, due_ms))
+    template = JobTemplate(definition.task, middleware=(_AddRunTimes(times),), options=options)
     try:
-        await enqueue_encoded(channel, definition.task, definition.params, options)
+        await submit(hub, Prepared(template, [definition.params]))
     except (TaskNotFound, QueueFull, NoMajority, NotAccepted) as error:
         period_s = definition.timing.every_ms / 1000 or RETRY_MAX_S
         raise Snooze(str(error), run_in=min(period_s, RETRY_MAX_S)) from error

@@ -6,17 +6,16 @@ import asyncio
 from collections.abc import Iterable
 from functools import reduce
 
+from ..channel import Channel, error_for
 from ..codec.schedules import decode_request, request_call
 from ..core.jobs import schedule_rules as rules
 from ..core.schema.ids import NO_JOB
-from ..core.schema.requests import FindJob, JobList, ListJobs, Refusal, Refused
+from ..core.schema.requests import Answer, FindJob, JobList, ListJobs, Refusal, Refused
 from ..core.schema.schedule_records import ScheduleRecord, ScheduleRequest
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobInfo, JobState
-from ..errors import Bug, NotAccepted
+from ..errors import NotAccepted
 from ..runtime.cron import next_occurrence_ms
-from ..views.refusals import error_from_refusal
-from .job import Channel
 
 RETRY_S = 0.05
 """How long a request waits before it is repeated, while its schedule is moving to the owner."""
@@ -47,24 +46,22 @@ async def send_request(channel: Channel, request: ScheduleRequest) -> ScheduleRe
 
 
 def _require_unchanged(
-    channel: Channel, request: ScheduleRequest, rows: list[JobInfo], refusal: object
+    channel: Channel, request: ScheduleRequest, rows: list[JobInfo], refusal: Answer
 ) -> ScheduleRecord:
     """Return the stored record if a refused request would not have changed it, and raise the refusal otherwise."""
     # A process that calls `plan` at startup must not fail because the cluster cannot accept changes at that moment.
     stored = _merge_rows(channel, rows)
     is_temporary = isinstance(refusal, Refused) and refusal.reason in (Refusal.NO_MAJORITY, Refusal.LEAVING)
     if stored is None or not is_temporary:
-        raise _error_for(refusal)
+        raise error_for(refusal)
     if rules.apply_request(stored, request, channel.time_of_day_ms(), next_occurrence_ms) != stored:
-        raise _error_for(refusal)
+        raise error_for(refusal)
     return stored
 
 
 async def list_records(channel: Channel) -> list[tuple[ScheduleRecord, set[str]]]:
     """Return the active schedules, sorted by name, each with the names of its task's sensitive parameters."""
-    answer = await channel.ask(ListJobs(SCHEDULE_TASK))
-    if not isinstance(answer, JobList):
-        raise _error_for(answer)
+    answer = await channel.request(ListJobs(SCHEDULE_TASK), JobList)
     rows: dict[str, list[JobInfo]] = {}
     for info in answer.jobs:
         rows.setdefault(info.key, []).append(info)
@@ -91,7 +88,3 @@ def _merge_rows(channel: Channel, rows: Iterable[JobInfo]) -> ScheduleRecord | N
     if not records:
         return None
     return rules.align_cursor(reduce(rules.merge_records, records), channel.time_of_day_ms(), next_occurrence_ms)
-
-
-def _error_for(answer: object) -> Exception:
-    return error_from_refusal(answer) if isinstance(answer, Refused) else Bug(f"unexpected reply: {answer}")

@@ -141,16 +141,6 @@ class Signature:
                 return f"the function has no parameter {name!r}{hint}"
         return None
 
-    def params_of(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Bind the arguments of a call to parameter names, and convert their values to types that can be serialized.
-
-        Raises:
-            ParamsInvalid: The arguments do not match the function. The message names `task`.
-        """
-        fits = not args and self._required <= kwargs.keys() <= self._names
-        params = kwargs if fits else self.bind(task, args, kwargs)
-        return params if self.adapter.is_plain else self.adapter.dump_params(task, params)
-
     def bind(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
         """Bind the arguments of a call to parameter names, without checking or converting their values."""
         if not args:
@@ -246,22 +236,6 @@ class Signature:
         for name in self._required:
             if name not in params:
                 raise ParamsInvalid(f"task {task}: argument {name!r} is missing")
-
-    def dump_batch(self, task: str, batch: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-        """Check the arguments of several jobs, and convert their values to types that can be serialized.
-
-        Raises:
-            ParamsInvalid: The arguments of a job do not match the function.
-        """
-        if self.adapter.is_plain:
-            for keys in dict.fromkeys(map(tuple, batch)):  # most batches have only one set of keys
-                self.check(task, dict.fromkeys(keys))
-            return [*batch]
-        sent: list[Mapping[str, Any]] = []
-        for params in batch:
-            self.check(task, params)
-            sent.append(self.adapter.dump_params(task, dict(params)))
-        return sent
 
     def make_caller(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """Return a callable that takes a job's decoded arguments and calls the task's function with them.

@@ -11,6 +11,7 @@ import time
 import weakref
 from collections.abc import Container, Iterable
 
+from ..channel import Channel, HasChannel, channel_of
 from ..core.limits import PRIORITY_MAX
 from ..core.schema.constraints import HOLDS_PERMIT, TAKE_TASK_PREFIX
 from ..core.schema.payloads import NO_PARAMS
@@ -18,7 +19,7 @@ from ..core.schema.requests import Enqueue
 from ..errors import NotBound
 from ..runtime.execution.context import RUNNING
 from .decorator import task
-from .job import Channel, Job
+from .job import Job
 from .limits import Limit
 from .task import Task
 
@@ -30,7 +31,7 @@ class NodePermitSource:
         tasks: The names of the node's tasks that have the limit.
     """
 
-    def __init__(self, node: Channel, limit: str, tasks: Container[str]) -> None:
+    def __init__(self, node: HasChannel[Channel], limit: str, tasks: Container[str]) -> None:
         self._node = weakref.ref(node)  # a limit lasts as long as its module, and must not keep the node alive
         self._limit = limit
         self._tasks = tasks
@@ -41,7 +42,7 @@ class NodePermitSource:
             raise NotBound(
                 f"limit {self._limit!r} is unusable: the node that had a task with this limit no longer exists"
             )
-        return node
+        return channel_of(node)
 
     def _request_permits(self, count: int) -> list[Job[None]]:
         channel, running = self._channel(), RUNNING.get(None)
@@ -49,7 +50,7 @@ class NodePermitSource:
         carried = (HOLDS_PERMIT,) if running is not None and running.run.header.task in self._tasks else ()
         name = f"{TAKE_TASK_PREFIX}{self._limit}"
         return [
-            Job(channel, name, job, channel.ask_soon(Enqueue(name, [(job, NO_PARAMS)], carried=carried)))
+            Job(channel, name, job, pending=channel.ask_soon(Enqueue(name, [(job, NO_PARAMS)], carried=carried)))
             for job in channel.take_ids(count)
         ]
 
@@ -82,10 +83,10 @@ def _start_of(limit: Limit) -> Task:
     return task(name=f"{TAKE_TASK_PREFIX}{limit.name}", limits=[limit], announce=False, priority=PRIORITY_MAX)(begin)
 
 
-def bind_limits(node: Channel, tasks: Iterable[Task]) -> None:
+def bind_limits(node: HasChannel[Channel], tasks: Iterable[Task]) -> None:
     """Connect each named limit of `tasks` to `node`, so that `Limit.take` sends its requests to that node."""
     users: dict[str, set[str]] = {}
     for owner in tasks:
         for limit in owner.limits:
             users.setdefault(limit.name, set()).add(owner.name)
-            limit.starts = NodePermitSource(node, limit.name, users[limit.name])
+            limit._permits = NodePermitSource(node, limit.name, users[limit.name])  # pyright: ignore[reportPrivateUsage]

@@ -1,8 +1,8 @@
 """The public `Task` class, which is the base of every task.
 
 A task can be defined in three forms: a function decorated with `@zhero.task`, a subclass of `Task`, or a dict passed to
-`zhero.task_from`. Each form produces a `Task` that holds the parsed options (`ParsedOptions`), a description of the
-function's parameters (`Signature`), and the function itself.
+`zhero.task_from`. Each form produces a `Task` that holds a `TaskDefinition` with the function and the
+parsed options.
 
 Defining a task does not register it anywhere: you pass each node its tasks explicitly. A task enqueues its jobs through
 the node that was chosen with `Task.on`. If no node was chosen, it uses the node that `default_node` returns.
@@ -14,23 +14,31 @@ Type checkers derive the parameter types and the result type of `enqueue` from t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import replace
-from datetime import datetime, timedelta, tzinfo
-from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, cast, overload
+import functools
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from datetime import timedelta, tzinfo
+from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
+from ..channel import require_no_event_loop
 from ..core.schema.queues import DEFAULT_QUEUE
+from ..core.schema.requests import Refusal, Refused
 from ..core.schema.values import Scope
 from ..diagnostics.logger import LOG
-from ..errors import ParamsInvalid, TaskInvalid
+from ..errors import TaskInvalid
+from ..runtime.blocking import running_loop
 from ..runtime.execution.backoff import Backoff
+from ..views.refusals import error_from_refusal
 from . import child_options, options
-from .internals import TaskInternals, internals
-from .job import Channel, Job, encode_params, enqueue_all, enqueue_encoded, require_no_event_loop
+from .definition import TaskDefinition
+from .enqueue import prepare, submit, submit_soon, submit_sync
+from .inline import run_inline
+from .job import Job
+from .job_options import JobKeywords
 from .limits import Limit
 from .middleware import MiddlewareLike
 from .options import Delivery, Executor
-from .running_nodes import BIND_HINT, THREAD_HINT, default_node
+from .running_nodes import THREAD_HINT, any_hub, node_for
+from .template import HubBase, JobTemplate, TaskBase, definition_of
 from .unique import Unique
 
 P = ParamSpec("P")
@@ -53,7 +61,7 @@ class HasApiParamsRun(Protocol[C_co]):
     def run(self, api: Never, params: dict[str, Any]) -> C_co: ...
 
 
-class Task(TaskInternals):
+class Task(TaskBase):
     """A named function, with its options, that the nodes of a cluster can run as background jobs.
 
     Most tasks are created by decorating a function with `@zhero.task`, which accepts the attributes below as keyword
@@ -204,13 +212,37 @@ class Task(TaskInternals):
         }
         fields = {field: value for field, value in attributes.items() if value is not getattr(Task, field, None)}
         fields = {field: value for field, value in fields.items() if not options.is_own_attribute(field, value)}
-        state = object.__new__(Task)
-        state._set_up(options.parse_options(fields, label), task.run, cls, label)
-        state._attach(task)
-        task.name, task.description = state.name, state.description
+        definition = TaskDefinition(options.parse_options(fields, label), task.run, cls, label)
+        task.__attach(JobTemplate.of(definition))
+        task.name, task.description = definition.name, definition.description
         if not hasattr(cls, "function_name"):
-            task.function_name = state.function_name
+            task.function_name = definition.code.function
         return task
+
+    def __attach(self, template: JobTemplate) -> None:
+        """Store the template, and wrap `run` so that a direct call checks and copies its arguments like an enqueue."""
+        self.__dict__["__zhero__"] = template
+        self.__dict__["run"] = functools.wraps(definition_of(self).function)(functools.partial(run_inline, template))
+
+    def __zhero_copy__(self, template: JobTemplate) -> Self:
+        """Return a copy of the task that has another template."""
+        clone = object.__new__(type(self))
+        clone.__dict__.update(self.__dict__)
+        clone.__attach(template)
+        return clone
+
+    def __zhero_call__(self, params: dict[str, Any], api: Any) -> Any:
+        """Run a job in a child process."""
+        return definition_of(self).runner(api)(params)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the instance's attributes and job options. Unpickling rebuilds the definition from the class."""
+        attributes = {name: value for name, value in self.__dict__.items() if name != "run"}
+        return {**attributes, "__zhero__": self.__zhero__.options}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        template = self.__zhero__
+        self.__dict__.update(state, __zhero__=template._replace(options=state.get("__zhero__", template.options)))
 
     def __repr__(self) -> str:
         return f"<Task {self.name}>"
@@ -257,23 +289,16 @@ class Task(TaskInternals):
             NotRunning: The node is stopping or has stopped.
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
         """
-        task = internals(self)
-        name = task.name
-        params = task._signature.params_of(name, args, kwargs)
-        node = task._hub or default_node(f"task {name}", BIND_HINT)
-        try:
-            job = await enqueue_encoded(node, name, encode_params(node, name, params), task._job_options)
-        except ParamsInvalid:
-            # Enter the context manager only after an error, because it would slow down every enqueue call.
-            with task.redacting_errors(params):
-                raise
-        return job if task._signature.adapter.is_result_plain else task.typed([job])[0]
+        template, params = self.__zhero__, definition_of(self).bind(args, kwargs)
+        hub = node_for(template)
+        (job,) = await submit(hub, prepare(hub, template, [params]))
+        return job
 
-    async def enqueue_many(self, batch: Sequence[Mapping[str, Any]]) -> list[Job[Any]]:
+    async def enqueue_many(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[Any]]:
         """Enqueue several jobs in one request. Either all of them are enqueued or none is.
 
         Args:
-            batch: One dict of keyword arguments for each job.
+            batch: Any iterable with one dict of keyword arguments for each job.
 
         Returns:
             The job handles, in the order of `batch`.
@@ -282,15 +307,15 @@ class Task(TaskInternals):
             ParamsInvalid: Some arguments are invalid, or the batch is too large for one request.
             ZheroError: Any other error that `enqueue` raises.
         """
-        task = internals(self)
-        for params in () if {*map(type, batch)} == {dict} else batch:
-            if not isinstance(params, Mapping):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-                raise ParamsInvalid(
-                    f"task {task.name}: enqueue_many takes one dict for each job, not {type(params).__name__}"
-                )
-        sent = task.plain_batch(batch)
-        with task.redacting_errors(*sent):
-            return task.typed(await enqueue_all(task._node(), task.name, sent, task._job_options))
+        hub = node_for(self.__zhero__)
+        return await submit(hub, prepare(hub, self.__zhero__, batch))
+
+    def enqueue_many_sync(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[Any]]:
+        """Enqueue several jobs like `enqueue_many`, from synchronous code in any process like `enqueue_sync`."""
+        require_no_event_loop("enqueue_many_sync()", "use `await task.enqueue_many(...)` here")
+        template = self.__zhero__
+        hub = template.hub or any_hub(template.task, self)
+        return submit_sync(hub, prepare(hub, template, batch))
 
     @overload
     def enqueue_sync(self: HasApiParamsRun[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
@@ -328,13 +353,8 @@ class Task(TaskInternals):
             ZheroError: Any other error that `enqueue` raises.
         """
         require_no_event_loop("enqueue_sync()", THREAD_HINT)
-        task = internals(self)
-        params = task._signature.params_of(task.name, args, kwargs)
-        channel = task._any_channel()
-        with task.redacting_errors(params), channel.waiting_sync():
-            data = encode_params(channel, task.name, params)
-            job = channel.run_sync(enqueue_encoded(channel, task.name, data, task._job_options))
-        return task.typed([job])[0]
+        (job,) = Task.enqueue_many_sync(self, [definition_of(self).bind(args, kwargs)])
+        return job
 
     @overload
     def enqueue_soon(self: HasApiParamsRun[Async[R]], *args: Any, **kwargs: Any) -> Job[R]: ...
@@ -364,30 +384,20 @@ class Task(TaskInternals):
             AlreadyQueued: The task is periodic, and the option `extra` is not set.
             TaskNotFound, QueueFull, NoMajority: The node of this process would refuse the job.
         """
-        task = internals(self)
-        params = task._signature.params_of(task.name, args, kwargs)
-        try:
-            node = task._node()
-            job = task._enqueue_soon(node, encode_params(node, task.name, params))
-        except ParamsInvalid:
-            with task.redacting_errors(params):
-                raise
-        return job if task._signature.adapter.is_result_plain else task.typed([job])[0]
+        template, definition = self.__zhero__, definition_of(self)
+        params, hub = definition.bind(args, kwargs), node_for(template)
+        prepared = prepare(hub, template, [params])
+        if not definition.options.spec.is_periodic or template.options.is_extra:
+            return submit_soon(hub, prepared)
+        # This call restarts a stopped schedule. Only the owner knows whether the schedule is stopped, so wait for its
+        # reply. An event loop cannot wait, and assumes that the schedule is active.
+        if running_loop() is None:
+            return submit_sync(hub, prepared)[0]
+        error = error_from_refusal(Refused(Refusal.ALREADY_QUEUED, template.task))
+        error.add_note("To restart a stopped schedule from async code, use `await node.start_task(name)`.")
+        raise error
 
-    def options(
-        self,
-        *,
-        run_in: float | timedelta | None = None,
-        run_at: float | datetime | None = None,
-        priority: int | None = None,
-        id: str | None = None,
-        announce: bool | None = None,
-        unique: bool | str | Collection[str] | Unique | None = None,
-        queue: str | None = None,
-        expires: float | timedelta | datetime | None = None,
-        headers: Mapping[str, str] | None = None,
-        extra: bool | None = None,
-    ) -> Self:
+    def options(self, **options: Unpack[JobKeywords]) -> Self:
         """Return a copy of the task that enqueues its jobs with the given options.
 
         Example:
@@ -395,7 +405,7 @@ class Task(TaskInternals):
             await send_email.options(run_in=60, priority=10).enqueue(to="ann@example.com")
             ```
 
-        Args:
+        Keyword Args:
             run_in: The delay before the job may start, in seconds or as a `timedelta`.
             run_at: The earliest start time, as an aware `datetime` or in milliseconds since the Unix epoch. A time in
                 the past means now. Cannot be combined with `run_in`.
@@ -413,29 +423,12 @@ class Task(TaskInternals):
         Raises:
             ParamsInvalid: An option is invalid. The message names it.
         """
-        task = internals(self)
-        clone = task._clone()
-        clone._job_options = task._job_options.updated(
-            run_in=run_in, run_at=run_at, priority=priority, id=id, announce=announce
-        ).routed(queue=queue, expires=expires, headers=headers, extra=extra)
-        if queue is not None and task._definition.spec.scope == "all":
-            raise ParamsInvalid(
-                f"task {task.name} runs on every node, whichever queues the node serves: remove `queue`"
-            )
-        if unique is not None:
-            clone._job_options = replace(clone._job_options, unique=task._unique_rule(unique))
-        if clone._job_options.unique is not None and clone._job_options.key is not None:
-            raise ParamsInvalid(
-                f"task {task.name}: `id` and `unique` cannot be combined, because both deduplicate jobs: remove one"
-            )
-        return cast("Self", clone if clone._instance is None else clone._instance)
+        return self.__zhero_copy__(self.__zhero__.with_options(options))
 
-    def on(self, node: Channel) -> Self:
+    def on(self, node: HubBase) -> Self:
         """Return a copy of the task that enqueues its jobs through the given node or client.
 
         Args:
             node: A `Node` or a `Client`.
         """
-        clone = internals(self)._clone()
-        clone._hub = node
-        return cast("Self", clone if clone._instance is None else clone._instance)
+        return self.__zhero_copy__(self.__zhero__._replace(hub=node))

@@ -12,8 +12,8 @@ from typing import Any, cast
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, ParamsInvalid
 from ..hub import Hub
-from ..tasks.internals import internals
-from ..tasks.job import NO_OPTIONS, enqueue_from_shell
+from ..tasks.enqueue import prepare_texts, submit
+from ..tasks.template import template_for
 from ..views.log import sanitize_untrusted
 from ..views.redaction import HIDDEN
 
@@ -123,11 +123,8 @@ async def _enqueue(hub: Hub, payload: Payload) -> str:
     name, texts = _string_field(payload, "task"), payload.get("params", {})
     if not isinstance(texts, dict) or not all(isinstance(value, str) for value in cast("Payload", texts).values()):
         raise ParamsInvalid("`params` must be a JSON object whose values are strings")
-    texts = cast("dict[str, str]", texts)
-    task = hub.find_task(name)
-    if task is None:
-        return (await enqueue_from_shell(hub, name, {}, texts, NO_OPTIONS)).id
-    return (await hub.enqueue(name, internals(task).read_typed({}, texts))).id
+    (job,) = await submit(hub, prepare_texts(hub, template_for(name, hub), {}, cast("dict[str, str]", texts)))
+    return job.id
 
 
 # --- tasks and schedules ------------------------------------------------------------------------------------------

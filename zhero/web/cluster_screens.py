@@ -6,6 +6,7 @@ import asyncio
 from datetime import timedelta
 from typing import Any
 
+from ..channel import channel_of
 from ..client import Client
 from ..core.schema.requests import GetStats, Refused, Stats
 from ..errors import Bug
@@ -69,7 +70,7 @@ def _cluster_name(hub: Hub) -> str:
 
 async def fetch_stats(hub: Hub, call: GetStats) -> Stats:
     """Return the cluster's counters, with the details that `Hub.stats` leaves out."""
-    answer = await hub.ask(call)
+    answer = await channel_of(hub).ask(call)
     if isinstance(answer, Refused):
         raise error_from_refusal(answer)
     if not isinstance(answer, Stats):

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 
+from ..channel import channel_of
 from ..core.schema.members import Incarnation, MemberInfo, MemberState
 from ..core.schema.queues import QueueStatus
 from ..core.schema.requests import DURATION_BUCKETS_MS, ClusterStatus, GetStats, GetStatus, MemberStats, Refused, Stats
@@ -43,7 +44,9 @@ async def render_metrics(hub: Hub) -> str:
         NotRunning: The node or client is not running.
         NotReached: No node replied.
     """
-    status, stats = await asyncio.gather(hub.ask(GetStatus()), hub.ask(GetStats(per_member=True)))
+    status, stats = await asyncio.gather(
+        channel_of(hub).ask(GetStatus()), channel_of(hub).ask(GetStats(per_member=True))
+    )
     for answer in (status, stats):
         if isinstance(answer, Refused):
             raise error_from_refusal(answer)

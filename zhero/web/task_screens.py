@@ -12,8 +12,8 @@ from ..core.schema.requests import DURATION_BUCKETS_MS, GetStats, Stats
 from ..errors import ParamsInvalid, TaskNotFound
 from ..history.views import TimelinePoint
 from ..hub import Hub
-from ..tasks.internals import internals
-from ..tasks.task import Task
+from ..tasks.definition import TaskDefinition
+from ..tasks.template import template_for
 from ..views.internal_tasks import is_internal_task
 from .cluster_screens import fetch_minutes, fetch_stats
 from .messages import Query
@@ -107,7 +107,7 @@ async def task(hub: Hub, query: Query) -> dict[str, Any]:
         raise TaskNotFound(f"no member has a task {name!r}")
     return {
         "name": name,
-        **_describe_task(hub.find_task(name)),
+        **_describe_task(template_for(name, hub).definition),
         "members": [{"name": item.name, "runs": _run_count(stats, item.name, name)} for item in defining_members],
         "counts": stats.tasks.get(name, {}),
         "waiting": _waiting_count(stats, name),
@@ -123,17 +123,17 @@ def _run_count(stats: Stats, member: str, task: str) -> int:
     return sum(sum(item.durations.get(task, [0])[1:]) for item in stats.members if item.member.name == member)
 
 
-def _describe_task(task: Task | None) -> dict[str, Any]:
+def _describe_task(task: TaskDefinition | None) -> dict[str, Any]:
     """Return a task's description, parameters and options as a dict for the dashboard.
 
     `task` is None if this process does not have the task. The dict's "params" entry is then None.
     """
     if task is None:
         return {"description": "", "params": None, "options": {}}
-    definition, spec = internals(task).definition, internals(task).spec
+    parsed, spec = task.options, task.spec
     options = {
-        "retries": definition.retries,
-        "timeout": None if definition.timeout_ms is None else definition.timeout_ms / 1000,
+        "retries": parsed.retries,
+        "timeout": None if parsed.timeout_ms is None else parsed.timeout_ms / 1000,
         "priority": spec.priority,
         "scope": spec.scope,
     }
@@ -141,7 +141,7 @@ def _describe_task(task: Task | None) -> dict[str, Any]:
         "description": task.description,
         "params": [
             {"name": name, "hint": hint[:ROW_MAX_LENGTH], "default": default and default[:ROW_MAX_LENGTH]}
-            for name, (hint, default) in internals(task).described_params().items()
+            for name, (hint, default) in task.described_params().items()
         ],
         "options": options,
     }

@@ -12,7 +12,8 @@ import pytest
 import zhero
 from zhero.codec.sizes import any_larger_than, is_larger_than
 from zhero.codec.values import encode
-from zhero.tasks.job import NO_OPTIONS, build_enqueue, encode_params
+from zhero.tasks.enqueue import prepare
+from zhero.tasks.template import JobTemplate
 from zhero.testing import TestNode
 
 
@@ -51,9 +52,9 @@ def test_oversized_argument_is_refused_without_being_encoded(make: Callable[[], 
     tracemalloc.start()
     try:
         with pytest.raises(zhero.ParamsInvalid, match="max_payload"):
-            encode_params(node, "store", params)
+            prepare(node, JobTemplate("store"), [params])
         with pytest.raises(zhero.ParamsInvalid, match="max_payload"):
-            build_enqueue(node, "store", [{"value": 1}, params], NO_OPTIONS)
+            prepare(node, JobTemplate("store"), [{"value": 1}, params])
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

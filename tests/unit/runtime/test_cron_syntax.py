@@ -10,6 +10,7 @@ import pytest
 import zhero
 from zhero.errors import ParamsInvalid, TaskInvalid
 from zhero.runtime.cron import describe
+from zhero.tasks.template import definition_of
 from zhero.testing import TestNode
 
 
@@ -39,12 +40,12 @@ def define(**options: Any) -> zhero.Task:
     ],
 )
 def test_spelling_from_another_scheduler_is_translated(given: str, stored: str) -> None:
-    assert define(cron=given).spec.cron == stored
+    assert definition_of(define(cron=given)).spec.cron == stored
 
 
 @pytest.mark.parametrize("text", ["0/15 00 lw jan-mar *", "*/90 9-17/2 * * 0-7", "0 9 l * 5l,7#1", "0 9 * * sun-sun"])
 def test_expression_that_needs_no_translation_keeps_its_text(text: str) -> None:
-    assert define(cron=text).spec.cron == f"{text} UTC"
+    assert definition_of(define(cron=text)).spec.cron == f"{text} UTC"
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.fake_hub import handler_of
 from zhero.runtime.execution.handlers import ChildOptions
 
 
@@ -26,7 +27,7 @@ def convert() -> None:
     ],
 )
 def test_options_reach_the_handler(options: dict[str, Any], expected: ChildOptions) -> None:
-    assert zhero.task(executor="process", **options)(convert).handler(None).child == expected
+    assert handler_of(zhero.task(executor="process", **options)(convert)).child == expected
 
 
 @pytest.mark.parametrize("options", [{"grace": 5}, {"jobs_per_child": 1}, {"child_memory": "1GiB"}])

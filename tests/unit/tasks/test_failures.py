@@ -8,6 +8,7 @@ from typing import Any, Literal
 import pytest
 
 from tests.support.executor import Harness
+from tests.support.fake_hub import handler_of
 from zhero.core.schema.values import Disposition, RunReport, Status
 from zhero.errors import Discard, Retry, TaskInvalid
 from zhero.runtime.execution.children.imports import find_function
@@ -57,7 +58,7 @@ class InClassForm(Task):
 
 def run_failing(failing_task: Task, which: str) -> RunReport:
     async def scenario() -> RunReport:
-        async with Harness(failing_task.handler(None)) as stage:
+        async with Harness(handler_of(failing_task)) as stage:
             return await stage.run(failing_task.name, which=which)
 
     return asyncio.run(scenario())
@@ -91,7 +92,7 @@ def in_a_process(which: str) -> None:
 
 
 def test_child_process_applies_the_retry_on_option() -> None:
-    source = in_a_process.handler(None).source
+    source = handler_of(in_a_process).source
     assert source is not None
     ending = call_task(find_function(source), b"\x81\xa5which\xa5other", 1000)
     assert getattr(ending, "action", None) == "dead"
@@ -106,7 +107,7 @@ def test_discarded_job_records_the_traceback_of_the_original_exception() -> None
             raise Discard("it is gone") from error
 
     async def scenario() -> RunReport:
-        async with Harness(discards.handler(None)) as stage:
+        async with Harness(handler_of(discards)) as stage:
             return await stage.run("discards")
 
     failure = asyncio.run(scenario()).outcome.failure
@@ -120,7 +121,7 @@ def test_retry_options_that_would_have_no_effect_are_rejected() -> None:
     origin: dict[str, Any] = {"name": "x", "description": "", "scope": "any", "frequency": 0, "discard_on": ValueError}
     dict_task = task_from({**origin, "run": in_a_thread.__wrapped__, "executor": "process"})
     with pytest.raises(TaskInvalid, match=r"decorate the function with @zhero\.task"):
-        dict_task.handler(None)
+        handler_of(dict_task)
 
 
 def test_task_class_may_define_attributes_named_retry_and_discard() -> None:

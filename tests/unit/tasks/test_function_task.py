@@ -14,13 +14,14 @@ from unittest import mock
 
 import pytest
 
-from tests.support.fake_hub import FakeHub
+from tests.support.fake_hub import FakeHub, handler_of
 from zhero.codec.values import decode
 from zhero.errors import ParamsInvalid, TaskDuplicate, TaskInvalid
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.loader import load
 from zhero.tasks.running_nodes import running_nodes
 from zhero.tasks.task import Task
+from zhero.tasks.template import definition_of
 
 
 @pytest.fixture
@@ -119,7 +120,11 @@ def test_task_is_pickled_and_copied_by_name(defined_task: Task) -> None:
 
 def test_pickled_copy_keeps_its_job_options(hub: FakeHub) -> None:
     clone = pickle.loads(pickle.dumps(add.options(priority=3).on(hub).options(run_in=2)))
-    assert (clone.job_options.priority, clone.job_options.run_in_ms, clone.definition) == (3, 2000, add.definition)
+    assert (clone.__zhero__.options.priority, clone.__zhero__.options.run_in_ms, definition_of(clone).options) == (
+        3,
+        2000,
+        definition_of(add).options,
+    )
     assert clone(1, 2) == 3
 
 
@@ -140,7 +145,11 @@ class Sized(Task):
 
 def test_class_task_is_pickled_with_its_attributes() -> None:
     restored = pickle.loads(pickle.dumps(Sized(7).options(priority=2)))
-    assert (restored.run(3), restored.job_options.priority, restored.spec) == (21, 2, Sized(1).spec)
+    assert (restored.run(3), restored.__zhero__.options.priority, definition_of(restored).spec) == (
+        21,
+        2,
+        definition_of(Sized(1)).spec,
+    )
 
 
 def test_task_can_be_mocked_like_a_function() -> None:
@@ -188,7 +197,7 @@ def test_enqueue_many_method_sends_all_jobs_in_one_request(hub: FakeHub) -> None
 def test_method_task_is_enqueued_without_the_self_argument(method: Any, params: Any, result: str, hub: FakeHub) -> None:
     asyncio.run(method.enqueue(*params.values()))
     assert [decode(data) for _, data in hub.enqueued[0].jobs] == [params]
-    made = method.handler(hub).call(params)
+    made = handler_of(method, hub).call(params)
     assert (asyncio.run(made) if inspect.isawaitable(made) else made) == result
     ran = method.run(**params)
     assert (asyncio.run(ran) if inspect.isawaitable(ran) else ran) == result
@@ -196,7 +205,7 @@ def test_method_task_is_enqueued_without_the_self_argument(method: Any, params: 
 
 def test_bound_method_keeps_its_options() -> None:
     assert (mailer.send.name, mailer.send.description) == ("send", "of an object")
-    assert mailer.send.options(priority=2).job_options.priority == 2
+    assert mailer.send.options(priority=2).__zhero__.options.priority == 2
 
 
 @pytest.mark.parametrize(
@@ -205,7 +214,7 @@ def test_bound_method_keeps_its_options() -> None:
         lambda: asyncio.run(Mailer.send.enqueue(mailer, "ann")),
         lambda: Mailer.send.enqueue_soon("ann"),
         lambda: Mailer.send.run("ann"),
-        lambda: Mailer.send.handler(None),
+        lambda: handler_of(Mailer.send),
     ],
 )
 def test_unbound_method_task_is_rejected_with_advice(use: Callable[[], object], hub: FakeHub) -> None:
@@ -227,14 +236,14 @@ def test_task_wrapped_in_classmethod_is_bound_to_the_class() -> None:
         def title(cls, end: str) -> str:
             return cls.__name__ + end
 
-    assert task_from(Report.title).handler(None).call({"end": "!"}) == "Report!"
+    assert handler_of(task_from(Report.title)).call({"end": "!"}) == "Report!"
 
 
 def test_method_must_be_assigned_to_a_global_variable_to_run_in_a_subprocess() -> None:
-    source = elsewhere.handler(None).source
+    source = handler_of(elsewhere).source
     assert source is not None
     assert source.attribute == "elsewhere"
     with pytest.raises(
         TaskInvalid, match=r"cannot import a bound method: .*top level of .*`elsewhere = obj\.elsewhere`"
     ):
-        Mailer("bob").elsewhere.handler(None)
+        handler_of(Mailer("bob").elsewhere)

@@ -7,14 +7,13 @@ import concurrent.futures
 import logging
 import threading
 from collections.abc import Awaitable, Callable
-from dataclasses import fields, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
-from tests.support.fake_hub import FakeHub
+from tests.support.fake_hub import PAYLOAD_MAX_BYTES, FakeHub, enqueue_all, enqueue_soon
 from zhero.codec.values import decode, encode
 from zhero.core.limits import DURATION_MAX_MS, Limits
 from zhero.core.schema.history import AskHistory, HistoryReplies
@@ -55,7 +54,8 @@ from zhero.errors import (
 from zhero.runtime.execution.context import RUNNING
 from zhero.tasks.decorator import task
 from zhero.tasks.draft import Draft
-from zhero.tasks.job import NO_OPTIONS, Job, build_enqueue, enqueue_all, enqueue_soon
+from zhero.tasks.job import Job
+from zhero.tasks.job_options import NO_OPTIONS
 from zhero.views.outcomes import Outcomes
 
 TIMEOUT_S = 5.0
@@ -64,6 +64,11 @@ TIMEOUT_S = 5.0
 @pytest.fixture
 def hub() -> FakeHub:
     return FakeHub()
+
+
+def sent_call(hub, name, batch, **options):
+    asyncio.run(enqueue_all(hub, name, batch, **options))
+    return hub.enqueued[-1]
 
 
 def make_job(hub: FakeHub) -> Job[Any]:
@@ -84,7 +89,7 @@ def child_result(name: str, number: int, outcome: Outcome) -> ChildResult:
 
 def test_requested_delay_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
     for given, expected_ms in [(0, 0), (0.0001, 1), (1.5, 1500), (timedelta(microseconds=1), 1)]:
-        assert NO_OPTIONS.updated(run_in=given).delay_ms(hub.wall_ms()) == expected_ms
+        assert NO_OPTIONS.updated({"run_in": given}).delay_ms(hub.wall_ms()) == expected_ms
 
 
 @pytest.mark.parametrize(
@@ -100,7 +105,7 @@ def test_requested_delay_is_rounded_up_to_milliseconds(hub: FakeHub) -> None:
     ],
 )
 def test_delay_computed_from_a_due_time_is_rounded_up(run_at: Any, wall_ms: float, expected_ms: int) -> None:
-    assert NO_OPTIONS.updated(run_at=run_at).delay_ms(wall_ms) == expected_ms
+    assert NO_OPTIONS.updated({"run_at": run_at}).delay_ms(wall_ms) == expected_ms
 
 
 NOW_S = 1_800_000_000
@@ -110,7 +115,7 @@ NOW_MS = NOW_S * 1000
 def test_due_time_more_than_ten_years_ahead_is_rejected(hub: FakeHub) -> None:
     hub.now_ms = NOW_MS
     with pytest.raises(ParamsInvalid, match="ten years"):
-        build_enqueue(hub, "tick", [{}], NO_OPTIONS.updated(run_at=NOW_MS + DURATION_MAX_MS + 1))
+        sent_call(hub, "tick", [{}], run_at=NOW_MS + DURATION_MAX_MS + 1)
 
 
 @pytest.mark.parametrize(
@@ -130,27 +135,27 @@ def test_error_for_a_due_time_in_the_wrong_unit_suggests_the_correction(
     with pytest.raises(
         ParamsInvalid, match=rf"^run_at={run_at if run_at != NOW_S + 0.5 else NOW_S + 1}: .*{unit}.* {intended} or"
     ):
-        build_enqueue(hub, "tick", [{}], NO_OPTIONS.updated(run_at=run_at))
+        sent_call(hub, "tick", [{}], run_at=run_at)
     assert hub.calls == []
 
 
 @pytest.mark.parametrize("run_at", [0, 1, -1, 3600, 86_400_000, 30 * 86_400_000, NOW_S, NOW_S - 5, NOW_MS - 1])
 def test_due_time_in_the_past_gives_no_delay(run_at: float) -> None:
     """Programs often compute it as the last run time, which may be 0, plus a period."""
-    assert NO_OPTIONS.updated(run_at=run_at).delay_ms(NOW_MS) == 0
+    assert NO_OPTIONS.updated({"run_at": run_at}).delay_ms(NOW_MS) == 0
 
 
 @pytest.mark.parametrize("run_in", [NOW_S, NOW_MS, datetime(2030, 1, 1, tzinfo=UTC)])
 def test_timestamp_given_as_a_delay_is_rejected_with_advice(run_in: Any) -> None:
     with pytest.raises(ParamsInvalid, match=r"^run_in=.*: .*; for a point in time, use `run_at`$"):
-        NO_OPTIONS.updated(run_in=run_in)
+        NO_OPTIONS.updated({"run_in": run_in})
 
 
 def test_delay_and_due_time_cannot_be_combined() -> None:
     with pytest.raises(ParamsInvalid, match="cannot be combined"):
-        NO_OPTIONS.updated(run_in=1, run_at=5)
+        NO_OPTIONS.updated({"run_in": 1, "run_at": 5})
     with pytest.raises(ParamsInvalid, match="cannot be combined"):
-        NO_OPTIONS.updated(run_in=1).updated(run_at=5)
+        NO_OPTIONS.updated({"run_in": 1}).updated({"run_at": 5})
 
 
 @pytest.mark.parametrize(
@@ -175,7 +180,7 @@ def test_delay_and_due_time_cannot_be_combined() -> None:
 )
 def test_invalid_job_option_error_names_the_option(option: str, wrong: Any) -> None:
     with pytest.raises(ParamsInvalid, match=f"^{option}="):
-        NO_OPTIONS.updated(**{option: wrong})
+        NO_OPTIONS.updated({option: wrong})
 
 
 # --- enqueue ---
@@ -183,7 +188,7 @@ def test_invalid_job_option_error_names_the_option(option: str, wrong: Any) -> N
 
 def test_enqueue_assigns_distinct_ids_and_copies_arguments(hub: FakeHub) -> None:
     batch: list[dict[str, Any]] = [{"to": ["ann"]}, {"to": ["bob"]}]
-    call = build_enqueue(hub, "mail", batch, NO_OPTIONS.updated(priority=5, announce=False))
+    call = sent_call(hub, "mail", batch, priority=5, announce=False)
     batch[0]["to"].append("changed")
     assert [job for job, _ in call.jobs] == [JobId(1), JobId(2)]
     assert [decode(data) for _, data in call.jobs] == [{"to": ["ann"]}, {"to": ["bob"]}]
@@ -191,30 +196,29 @@ def test_enqueue_assigns_distinct_ids_and_copies_arguments(hub: FakeHub) -> None
 
 
 def test_same_custom_id_always_maps_to_the_same_job(hub: FakeHub) -> None:
-    keyed = NO_OPTIONS.updated(id="invoice-17")
-    first, second = (build_enqueue(hub, "mail", [{}], keyed) for _ in range(2))
+    first, second = (sent_call(hub, "mail", [{}], id="invoice-17") for _ in range(2))
     assert first.jobs == second.jobs == [(keyed_id("mail", "invoice-17"), b"\x80")]
     assert first.keyed
     with pytest.raises(ParamsInvalid, match="identifies one job"):
-        build_enqueue(hub, "mail", [{}, {}], keyed)
+        sent_call(hub, "mail", [{}, {}], id="invoice-17")
 
 
 def test_unencodable_argument_error_names_task_and_key(hub: FakeHub) -> None:
     with pytest.raises(ParamsInvalid, match=r"task mail: params\['to'\]"):
-        build_enqueue(hub, "mail", [{"to": "ann"}, {"to": object()}], NO_OPTIONS)
+        sent_call(hub, "mail", [{"to": "ann"}, {"to": object()}])
 
 
 def test_oversized_arguments_error_shows_size_and_limit(hub: FakeHub) -> None:
-    size = hub.payload_max_bytes - len(encode({"x": b""}, "params")) - 1  # the length needs another byte
-    build_enqueue(hub, "mail", [{"x": b"." * size}], NO_OPTIONS)
+    size = PAYLOAD_MAX_BYTES - len(encode({"x": b""}, "params")) - 1  # the length needs another byte
+    sent_call(hub, "mail", [{"x": b"." * size}])
     with pytest.raises(ParamsInvalid, match="task mail: the arguments are 1001 bytes when encoded, more than the 1000"):
-        build_enqueue(hub, "mail", [{"x": b"." * (size + 1)}], NO_OPTIONS)
+        sent_call(hub, "mail", [{"x": b"." * (size + 1)}])
 
 
 def test_oversized_batch_is_rejected(hub: FakeHub) -> None:
     too_many = [{}] * (Limits().batch_max_count + 1)
-    with pytest.raises(ParamsInvalid, match="the batch has 100001 jobs"):
-        build_enqueue(hub, "mail", too_many, NO_OPTIONS)
+    with pytest.raises(ParamsInvalid, match="the batch has more than 100000 jobs"):
+        sent_call(hub, "mail", too_many)
 
 
 def test_batch_returns_jobs_in_argument_order(hub: FakeHub) -> None:
@@ -516,7 +520,8 @@ TASKS = {item.name: item for item in (send_email, where, with_node)}
 
 
 def make_draft(hub: FakeHub, **fields: Any) -> Draft:
-    return Draft(hub, TASKS.get, fields)
+    hub.known_tasks = TASKS
+    return Draft(hub, fields)
 
 
 @pytest.mark.parametrize(
@@ -568,9 +573,9 @@ def test_invalid_job_draft_is_rejected_when_it_is_created(
 
 def test_creating_a_job_draft_from_anything_but_a_dict_raises_an_error(hub: FakeHub) -> None:
     with pytest.raises(ParamsInvalid):
-        Draft(hub, TASKS.get, "sendEmail")  # type: ignore[arg-type]
+        Draft(hub, "sendEmail")  # type: ignore[arg-type]
     with pytest.raises(ParamsInvalid, match=r"decorate it with @zhero\.task"):  # `@node.task`
-        Draft(hub, TASKS.get, test_creating_a_job_draft_from_anything_but_a_dict_raises_an_error)  # type: ignore[arg-type]
+        Draft(hub, test_creating_a_job_draft_from_anything_but_a_dict_raises_an_error)  # type: ignore[arg-type]
 
 
 def test_job_draft_copies_its_arguments_when_it_is_created(hub: FakeHub) -> None:
@@ -627,13 +632,12 @@ def test_cancelling_a_job_draft_enqueued_twice_cancels_the_second_job(hub: FakeH
     assert hub.calls[-1] == CancelJob(JobId(2))
 
 
-@pytest.mark.parametrize("field", [job_field.name for job_field in fields(NO_OPTIONS)])
+@pytest.mark.parametrize("field", NO_OPTIONS._fields)
 def test_changing_one_job_option_preserves_all_other_options(field: str) -> None:
     overrides: dict[str, Any] = {field: "something"}
-    before = replace(NO_OPTIONS, **overrides)
-    assert before.updated(priority=1) == replace(before, priority=1)
-    assert before.updated(announce=True) == replace(before, announce=True)
-    assert before.task_defaults == (before if field in ("function", "around", "definition") else NO_OPTIONS)
+    before = NO_OPTIONS._replace(**overrides)
+    assert before.updated({"priority": 1}) == before._replace(priority=1)
+    assert before.updated({"announce": True}) == before._replace(announce=True)
 
 
 @pytest.mark.parametrize("wrong", [{"x": bytearray(1)}, {"x": [bytearray(1)]}, {memoryview(b"x"): 1}, {"x": object()}])

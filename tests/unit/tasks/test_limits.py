@@ -12,6 +12,7 @@ from zhero.codec.values import encode
 from zhero.core.schema.constraints import LimitSpec as CoreLimit
 from zhero.errors import TaskInvalid
 from zhero.tasks.limits import Limit, with_cluster_limit
+from zhero.tasks.template import definition_of
 
 STRIPE = Limit("stripe", running=10, rate="60/min", burst=5)
 
@@ -25,7 +26,7 @@ def test_task_lists_its_own_limit_before_the_limits_shared_with_other_tasks() ->
     @zhero.task(max_running=3, rate="100/min", limits=[STRIPE])
     def charge() -> None: ...
 
-    assert charge.spec.limits == (
+    assert definition_of(charge).spec.limits == (
         CoreLimit("charge()", 3, starts=100, per_ms=60_000),
         CoreLimit("stripe", 10, starts=60, per_ms=60_000, burst=5),
     )
@@ -38,16 +39,19 @@ def test_max_running_setting_limits_all_tasks_together() -> None:
     @zhero.task(scope="all")
     def sweep() -> None: ...
 
-    assert with_cluster_limit(charge.spec, 0) == charge.spec
-    assert with_cluster_limit(charge.spec, 5).limits == (CoreLimit("charge()", 3), CoreLimit("all tasks ()", 5))
-    assert with_cluster_limit(sweep.spec, 5).limits == ()
+    assert with_cluster_limit(definition_of(charge).spec, 0) == definition_of(charge).spec
+    assert with_cluster_limit(definition_of(charge).spec, 5).limits == (
+        CoreLimit("charge()", 3),
+        CoreLimit("all tasks ()", 5),
+    )
+    assert with_cluster_limit(definition_of(sweep).spec, 5).limits == ()
 
 
 def test_in_order_option_implies_a_concurrency_limit_of_one() -> None:
     @zhero.task(in_order=True)
     def deploy() -> None: ...
 
-    assert deploy.spec.limits == (CoreLimit("deploy()", 1, in_order=True),)
+    assert definition_of(deploy).spec.limits == (CoreLimit("deploy()", 1, in_order=True),)
     with pytest.raises(TaskInvalid, match=r"^task deploy: `in_order` runs one job at a time"):
         zhero.task(in_order=True, max_running=2, name="deploy")(print)
 
@@ -59,7 +63,7 @@ def test_parameter_annotation_can_define_a_concurrency_limit_per_argument_value(
     ) -> None:
         """The enum default is encoded as its value."""
 
-    assert sync.spec.limits == (
+    assert definition_of(sync).spec.limits == (
         CoreLimit("sync(customer)", 1, "customer"),
         CoreLimit("plan", 5, "plan", encode("free", "plan")),
     )
@@ -76,8 +80,8 @@ def test_class_and_method_tasks_support_limits() -> None:
         @zhero.task(rate="5/s")
         def send(self, to: Annotated[str, Limit(in_order=True)]) -> None: ...
 
-    assert [limit.name for limit in Sync().spec.limits] == ["sync()", "sync(customer)"]
-    assert [limit.name for limit in Mailer().send.spec.limits] == ["send()", "send(to)"]
+    assert [limit.name for limit in definition_of(Sync()).spec.limits] == ["sync()", "sync(customer)"]
+    assert [limit.name for limit in definition_of(Mailer().send).spec.limits] == ["send()", "send(to)"]
 
 
 @pytest.mark.parametrize(

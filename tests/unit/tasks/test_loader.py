@@ -15,10 +15,12 @@ from typing import Any
 
 import pytest
 
+from tests.support.fake_hub import handler_of
 from zhero.errors import TaskDuplicate, TaskInvalid
 from zhero.tasks.decorator import task
 from zhero.tasks.loader import Reloader, load
 from zhero.tasks.task import Task
+from zhero.tasks.template import definition_of
 
 HEAD = "from zhero.tasks.decorator import task\nfrom zhero.tasks.task import Task\n"
 
@@ -137,7 +139,7 @@ def test_loader_finds_tasks_defined_as_functions_classes_objects_and_dicts(tmp_p
     write(tmp_path / "forms.py", "\n".join(line[4:] for line in code.splitlines()))
     tasks = {item.name: item for item in load(tmp_path)}
     assert list(tasks) == ["decorated", "class", "instance", "dict", "object", "own"]
-    assert tasks["instance"].handler(None).call({}) == 5
+    assert handler_of(tasks["instance"]).call({}) == 5
 
 
 def test_base_classes_and_other_objects_are_ignored(tmp_path: Path) -> None:
@@ -165,7 +167,7 @@ commands = [{"run": len}]
         "from zhero.tasks.decorator import task, FunctionTask\nfrom zhero.tasks.task import Task\n",
     )
     (loaded,) = load(tmp_path)
-    assert (loaded.name, loaded.definition.retries) == ("good", 3)
+    assert (loaded.name, definition_of(loaded).options.retries) == ("good", 3)
 
 
 def test_loader_does_not_read_attributes_of_unrelated_imported_objects(app: Path) -> None:
@@ -305,7 +307,7 @@ def test_task_listed_repeatedly_in_any_form_is_loaded_once(tmp_path: Path) -> No
     given = [listed, Listed, DICT_FORM, tmp_path, listed, listed.options(priority=3), Listed, DICT_FORM, str(tmp_path)]
     tasks = load(given)
     assert names(tasks) == ["listed", "class", "dict", "one"]
-    assert [item.handler(None).call({}) for item in tasks] == [1, 2, 3, None]
+    assert [handler_of(item).call({}) for item in tasks] == [1, 2, 3, None]
 
 
 def test_single_task_can_be_loaded_without_wrapping_it_in_a_list() -> None:
@@ -349,7 +351,7 @@ def test_invalid_definition_error_names_its_module() -> None:
 
 
 def result_of(tasks: list[Task], name: str) -> Any:
-    return next(loaded for loaded in tasks if loaded.name == name).handler(None).call({})
+    return handler_of(next(loaded for loaded in tasks if loaded.name == name)).call({})
 
 
 @pytest.fixture(params=["importable", "not-importable"])
@@ -463,11 +465,11 @@ def test_running_coroutine_keeps_its_old_code(folder: Path) -> None:
 
     async def main() -> tuple[int, int]:
         go = asyncio.Event()
-        running = asyncio.ensure_future(old.call({"go": go}, None))
+        running = asyncio.ensure_future(definition_of(old).call({"go": go}, None))
         await asyncio.sleep(0)
         write(file, code.format(9))
         (new,) = reloader.reload()
         go.set()
-        return await running, await new.call({"go": go}, None)
+        return await running, await definition_of(new).call({"go": go}, None)
 
     assert asyncio.run(main()) == (1, 9)

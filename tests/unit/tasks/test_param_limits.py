@@ -15,6 +15,7 @@ from typing_extensions import TypeAliasType
 import zhero
 from zhero.codec.matching import read_param
 from zhero.codec.values import encode
+from zhero.tasks.template import definition_of
 from zhero.testing import TestNode
 
 ONE = zhero.Limit(running=1)
@@ -90,7 +91,9 @@ def task_with(annotation: Any, **options: Any) -> Any:
 )
 def test_nested_limit_applies_to_the_annotated_value(annotation: Any, value: object, paths: list[str]) -> None:
     task = task_with(annotation)
-    assert [(limit.name, limit.by) for limit in task.spec.limits] == [(f"sync({path})", path) for path in paths]
+    assert [(limit.name, limit.by) for limit in definition_of(task).spec.limits] == [
+        (f"sync({path})", path) for path in paths
+    ]
 
     async def scenario() -> None:
         async with TestNode([task], workers=0) as node:
@@ -109,7 +112,9 @@ def test_limit_is_found_in_a_default_value_and_in_a_dict_of_all_arguments() -> N
 
     def by_dict(params: DictOrder) -> None: ...
 
-    assert [limit.by for function in (by_default, by_dict) for limit in zhero.task(function).spec.limits] == [
+    assert [
+        limit.by for function in (by_default, by_dict) for limit in definition_of(zhero.task(function)).spec.limits
+    ] == [
         "customer",
         "customer",
     ]
@@ -118,7 +123,7 @@ def test_limit_is_found_in_a_default_value_and_in_a_dict_of_all_arguments() -> N
 def test_omitted_model_counts_with_the_field_of_its_default() -> None:
     def sync(order: Order = Order(7)) -> None: ...
 
-    assert [limit.default for limit in zhero.task(sync).spec.limits] == [encode(7, "key")]
+    assert [limit.default for limit in definition_of(zhero.task(sync)).spec.limits] == [encode(7, "key")]
 
 
 @pytest.mark.parametrize(
@@ -129,7 +134,7 @@ def test_nested_limit_that_cannot_apply_draws_one_warning(
     annotation: Any, options: dict[str, Any], reason: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     task = task_with(annotation, **options)
-    assert (task.spec.limits, task.spec.limits) == ((), ())
+    assert (definition_of(task).spec.limits, definition_of(task).spec.limits) == ((), ())
     assert caplog.text.count(reason) == 1
 
 

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 import zhero
+from zhero.tasks.limits import limit_spec
 from zhero.tasks.rates import parse_rate
 from zhero.testing import TestNode
 
@@ -29,7 +30,7 @@ from zhero.testing import TestNode
     ],
 )
 def test_rate_text_is_parsed_into_a_job_count_and_an_interval(rate: str, starts: int, per_ms: int) -> None:
-    limit = zhero.Limit("api", rate=rate).as_core()
+    limit = limit_spec(zhero.Limit("api", rate=rate))
     assert (limit.starts, limit.per_ms, limit.burst) == (starts, per_ms, 1)
 
 

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.fake_hub import FakeHub
+from tests.support.fake_hub import FakeHub, handler_of
 from zhero.tasks.decorator import task
 from zhero.tasks.running_nodes import running_nodes
 from zhero.tasks.task import Task
+from zhero.tasks.template import definition_of
 
 
 class FakeNode(FakeHub):
@@ -21,7 +22,7 @@ class FakeNode(FakeHub):
     def set_tasks(self, tasks: Iterable[Any]) -> None:
         self.tasks = {loaded.name: loaded for loaded in tasks}
         for loaded in self.tasks.values():
-            loaded.handler(self)
+            handler_of(loaded, self)
 
 
 @pytest.fixture
@@ -53,8 +54,8 @@ def test_rerun_notebook_cell_replaces_the_task(node: FakeNode) -> None:
     namespace = notebook()
     node.set_tasks([run_cell(namespace, 119), task(name="other")(notebook)])
     run_cell(namespace, 107, ", retries=2")
-    assert node.tasks["price"].call({"net": 1}, None) == 107
-    assert node.tasks["price"].definition.retries == 2
+    assert definition_of(node.tasks["price"]).call({"net": 1}, None) == 107
+    assert definition_of(node.tasks["price"]).options.retries == 2
     assert list(node.tasks) == ["price", "other"]
 
 

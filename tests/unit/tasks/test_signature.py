@@ -154,12 +154,12 @@ def test_misspelled_argument_error_suggests_the_closest_name() -> None:
 def test_call_arguments_are_bound_to_parameter_names(
     function: Callable[..., Received], args: Received, kwargs: dict[str, Any], params: dict[str, Any]
 ) -> None:
-    assert Signature(function).params_of("it", args, kwargs) == params
+    assert Signature(function).bind("it", args, kwargs) == params
 
 
 def test_dict_passed_by_the_caller_is_copied() -> None:
     given = {"a": 1}
-    assert Signature(as_dict).params_of("it", (given,), {}) is not given
+    assert Signature(as_dict).bind("it", (given,), {}) is not given
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ def test_arguments_that_do_not_match_the_function_signature_are_rejected(
     function: Callable[..., Received], args: Received, kwargs: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ParamsInvalid, match=f"task it: .*{message}"):
-        Signature(function).params_of("it", args, kwargs)
+        Signature(function).adapter.dump_params("it", Signature(function).bind("it", args, kwargs))
 
 
 class Kind(Enum):

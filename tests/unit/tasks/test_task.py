@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.fake_hub import FakeHub
+from tests.support.fake_hub import FakeHub, handler_of
 from zhero.codec.values import decode
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.values import Header, Run, TaskSpec
@@ -22,6 +22,7 @@ from zhero.runtime.execution.context import RUNNING, RunningJob
 from zhero.tasks.decorator import task, task_from
 from zhero.tasks.running_nodes import running_nodes
 from zhero.tasks.task import Task
+from zhero.tasks.template import definition_of
 
 
 @pytest.fixture
@@ -78,9 +79,9 @@ DICT_FORM: dict[str, Any] = {
 
 def test_decorated_function_is_a_task_with_its_options() -> None:
     assert isinstance(send_email, Task)
-    assert send_email.spec == TaskSpec("send_email", priority=3)
+    assert definition_of(send_email).spec == TaskSpec("send_email", priority=3)
     assert send_email.description == "send one email"
-    definition = send_email.definition
+    definition = definition_of(send_email).options
     assert (definition.timeout_ms, definition.retries, definition.backoff) == (30_000, 5, Backoff())
 
 
@@ -100,7 +101,7 @@ def test_description_defaults_to_first_docstring_line() -> None:
 
 def test_attributes_of_a_task_subclass_become_task_options() -> None:
     clean = Clean()
-    assert clean.spec == TaskSpec("clean", "all", 60_000, result_ttl_ms=300_000)
+    assert definition_of(clean).spec == TaskSpec("clean", "all", 60_000, result_ttl_ms=300_000)
     assert clean.name == "clean"
 
 
@@ -109,8 +110,8 @@ def test_subclass_inherits_options() -> None:
         name = "cleaner"
         retries = 2
 
-    assert Cleaner().spec == TaskSpec("cleaner", "all", 60_000, result_ttl_ms=300_000)
-    assert Cleaner().definition.retries == 2
+    assert definition_of(Cleaner()).spec == TaskSpec("cleaner", "all", 60_000, result_ttl_ms=300_000)
+    assert definition_of(Cleaner()).options.retries == 2
 
 
 def test_class_and_decorator_have_the_same_defaults() -> None:
@@ -122,13 +123,13 @@ def test_class_and_decorator_have_the_same_defaults() -> None:
     @task(name="plain")
     def plain() -> None: ...
 
-    assert Plain().definition == plain.definition
+    assert definition_of(Plain()).options == definition_of(plain).options
 
 
 @pytest.mark.parametrize("shape", [dict, lambda fields: SimpleNamespace(**fields)])
 def test_dict_or_object_defines_a_task(shape: Callable[[dict[str, Any]], object]) -> None:
     defined_task = task_from(shape({**DICT_FORM, "toAnnounce": False}))
-    assert defined_task.spec == TaskSpec("sayHi", "any", 1000, announce=False)
+    assert definition_of(defined_task).spec == TaskSpec("sayHi", "any", 1000, announce=False)
     assert defined_task.description == "I say hi"
 
 
@@ -146,8 +147,8 @@ def test_object_that_defines_a_task_may_have_extra_attributes() -> None:
             return self.greeting
 
     defined_task = task_from(SayHi())
-    assert defined_task.handler(None).mode == "async"
-    assert asyncio.run(defined_task.call({}, None)) == "hello"
+    assert handler_of(defined_task).mode == "async"
+    assert asyncio.run(definition_of(defined_task).call({}, None)) == "hello"
 
 
 def test_task_can_be_given_as_an_instance_or_as_a_class() -> None:
@@ -276,7 +277,7 @@ def with_api(api: object) -> None: ...
 def test_executor_is_chosen_by_the_option_and_by_whether_the_function_is_async(
     function: Callable[..., Any], executor: Any, mode: str
 ) -> None:
-    assert task(name="it", executor=executor)(function).handler(None).mode == mode
+    assert handler_of(task(name="it", executor=executor)(function)).mode == mode
 
 
 @pytest.mark.parametrize(
@@ -329,7 +330,7 @@ larger = Sized(7)
     ("defined_task", "attribute"), [(in_a_child, "in_a_child"), (Sized(), "Sized"), (larger, "larger")], ids=str
 )
 def test_handler_records_the_import_path_for_child_processes(defined_task: Task, attribute: str) -> None:
-    source = defined_task.handler(None).source
+    source = handler_of(defined_task).source
     assert source is not None
     assert (source.module, source.path) == (__name__, __file__)
     assert (source.attribute, source.name) == (attribute, defined_task.name)
@@ -350,7 +351,7 @@ def takes_n(n: int) -> int:
     ids=str,
 )
 def test_child_process_finds_the_task_by_import_path(defined_task: Task, params: dict[str, Any], result: int) -> None:
-    source = defined_task.handler(None).source
+    source = handler_of(defined_task).source
     assert source is not None
     assert find_function(source)(params) == result
 
@@ -358,7 +359,7 @@ def test_child_process_finds_the_task_by_import_path(defined_task: Task, params:
 def test_task_defined_by_a_dict_cannot_run_in_a_child_process() -> None:
     defined_task = task_from({**DICT_FORM, "run": takes_params, "executor": "process"})
     with pytest.raises(TaskInvalid, match="decorate the function with"):
-        defined_task.handler(None)
+        handler_of(defined_task)
 
 
 def takes_params(params: dict[str, Any]) -> int:
@@ -366,14 +367,14 @@ def takes_params(params: dict[str, Any]) -> int:
 
 
 def test_handler_has_the_execution_mode_timeout_and_retries_of_its_task() -> None:
-    handler = send_email.handler(None)
+    handler = handler_of(send_email)
     assert (handler.name, handler.mode, handler.timeout_ms, handler.retries) == ("send_email", "async", 30_000, 5)
     assert handler.source is None
     assert asyncio.run(handler.call({"to": "ann"})) == "ann: hi"
 
 
 def test_task_function_receives_the_node_in_the_parameter_named_api(hub: FakeHub) -> None:
-    assert task_from(DICT_FORM).handler(hub).call({"a": 1}) == "hi {'a': 1}"
+    assert handler_of(task_from(DICT_FORM), hub).call({"a": 1}) == "hi {'a': 1}"
     assert hub.logged == [("hi", "green")]
 
 
@@ -553,6 +554,11 @@ def test_copy_with_options_behaves_like_the_task() -> None:
     defined_task = Sum(40)
     clone = defined_task.options(priority=1)
     assert isinstance(clone, Sum)
-    assert (clone.start, clone.run(2), clone.name, clone.definition) == (40, 42, "sum", defined_task.definition)
-    assert send_email.options(priority=1).definition is send_email.definition
+    assert (clone.start, clone.run(2), clone.name, definition_of(clone).options) == (
+        40,
+        42,
+        "sum",
+        definition_of(defined_task).options,
+    )
+    assert definition_of(send_email.options(priority=1)).options is definition_of(send_email).options
     assert add.options(priority=1)(1, 2) == 3

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from tests.support.executor import Harness
+from tests.support.fake_hub import handler_of
 from zhero.codec.values import decode
 from zhero.errors import TaskInvalid
 from zhero.runtime.execution.children.imports import find_function
@@ -150,7 +151,7 @@ def test_task_returns_the_same_result_as_a_direct_call_on_every_supported_execut
         return
     subject = define(function)
     monkeypatch.setitem(globals(), "it", subject)  # bind it in the module, as a decorator would
-    handler = subject.handler(None)
+    handler = handler_of(subject)
 
     async def scenario() -> tuple[Any, Any, Any]:
         called, inline = await resolve(subject(6)), await resolve(subject.run(6))

@@ -5,14 +5,16 @@ import asyncio
 import pytest
 
 import zhero
-from zhero.tasks.internals import TaskInternals
 from zhero.testing import TestNode
 
 
 def test_subclass_may_reuse_the_method_names_of_the_task_base_class():
-    attributes = {**vars(TaskInternals), **vars(zhero.Task)}
-    methods = [name for name, value in attributes.items() if hasattr(value, "__get__") and name[:2] != "__"]
-    names = {*methods, "_function", "_signature", "_definition", "_hub", "function_name"} - {"run", "enqueue"}
+    attributes = vars(zhero.Task)
+    methods = [name for name, value in attributes.items() if hasattr(value, "__get__") and "__" not in name]
+    names = {*methods, "spec", "call", "handler", "_function", "_signature", "_definition", "_hub", "function_name"} - {
+        "run",
+        "enqueue",
+    }
 
     def run(self, number):
         return [getattr(self, name)() for name in names].count("mine") + number

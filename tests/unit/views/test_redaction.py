@@ -7,12 +7,14 @@ from typing import Any
 import pytest
 
 import zhero
+from tests.support.fake_hub import handler_of
 from zhero.codec.values import encode
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.values import Disposition, Failure, Header, Run
 from zhero.errors import ParamsInvalid, TaskInvalid
 from zhero.runtime.execution.failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES
 from zhero.runtime.execution.results import Raised, call_task
+from zhero.tasks.template import definition_of
 from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Redactor, redact_params
 
 
@@ -94,9 +96,9 @@ def test_function_class_and_dict_tasks_can_mark_arguments_as_sensitive() -> None
     def run(api: Any, params: dict[str, Any]) -> None: ...
 
     fields = {"name": "origin", "description": "", "scope": "any", "frequency": 0, "run": run, "sensitive": ("any",)}
-    assert Send().spec.sensitive == Send().handler(None).sensitive == ("token",)
-    assert open_to_all.spec.sensitive == ("key", "token")
-    assert zhero.task_from(fields).spec.sensitive == ("any",)
+    assert definition_of(Send()).spec.sensitive == handler_of(Send()).sensitive == ("token",)
+    assert definition_of(open_to_all).spec.sensitive == ("key", "token")
+    assert definition_of(zhero.task_from(fields)).spec.sensitive == ("any",)
 
 
 # --- in errors ----------------------------------------------------------------------------------------------------
@@ -107,7 +109,7 @@ def failed(error: str, token: str) -> Failure:
     def fail(token: str) -> None:
         raise ValueError(error)
 
-    handler = fail.handler(None)
+    handler = handler_of(fail)
     run = Run(JobId(1), Header("fail"), encode({"token": token}, "params"), 1, 1, 0, 0, 0)
     ending = call_task(handler.call, run.params, 1_000)
     assert isinstance(ending, Raised)
@@ -157,7 +159,7 @@ def test_encoding_error_names_the_argument_but_hides_its_value() -> None:
 class StubHub:
     """A stub hub that provides only the payload limit."""
 
-    payload_max_bytes = 1_000
+    _payload_max_bytes = 1_000
 
     def __getattr__(self, name: str) -> Any:
         raise AssertionError(f"unexpected access to {name}")

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.support.fake_hub import FakeHub
+from tests.support.fake_hub import FakeHub, enqueue_all
 from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.requests import Enqueue, Refusal, Refused
 from zhero.errors import (
@@ -21,7 +21,6 @@ from zhero.errors import (
     TaskNotFound,
     ZheroError,
 )
-from zhero.tasks.job import enqueue_all
 from zhero.views.refusals import error_from_refusal
 
 

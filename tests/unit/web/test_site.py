@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
 import json
 import logging
@@ -15,6 +14,7 @@ from wsgiref.util import setup_testing_defaults
 import pytest
 
 from tests.support.conversations import Node
+from tests.support.fake_hub import FunctionChannel
 from zhero.codec.values import encode
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.requests import Answer, Call
@@ -42,14 +42,15 @@ class EngineHub(Hub):
         self.node = Node(MAIL, TaskSpec("tick", frequency_ms=60_000), capacity=2)
         self.calls: list[Call] = []
 
-    async def ask(self, call: Call) -> Answer:
+    def _answer(self, call: Call) -> Answer:
         self.calls.append(call)
         answer = self.node.ask(call)
         assert answer is not None
         return answer
 
-    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
-        raise NotImplementedError
+    @property
+    def _channel(self):
+        return FunctionChannel(self._answer)
 
     def put(self, params: dict[str, Any]) -> JobId:
         return self.node.enqueue("mail", 1, params=encode(params, "params"))[0]

@@ -118,7 +118,8 @@ class Admission:
             return Refused(
                 Refusal.PARAMS_INVALID, "the `unique` option is too large, or its durations are out of range"
             )
-        if (call.queue or call.expires_ms) and (problem := check_job_options(call, self._specs.get(call.task))):
+        has_options = call.queue or call.expires_ms or call.unique
+        if has_options and (problem := check_job_options(call, self._specs.get(call.task))):
             return Refused(Refusal.PARAMS_INVALID, problem)
         for job, params in call.jobs:
             if job == NO_JOB:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..limits import DURATION_MAX_MS
+from ..schema.definitions import parse_definition
 from ..schema.queues import is_queue_name
 from ..schema.requests import Enqueue, NewStep
 from ..schema.scheduled_runs import scheduled_run_of
@@ -12,13 +13,19 @@ from ..schema.values import Header, TaskSpec
 
 
 def check_job_options(call: Enqueue | NewStep, spec: TaskSpec | None) -> str | None:
-    """Return what is wrong with the queue or the expiry of new jobs, or None."""
+    """Return what is wrong with the queue, the expiry or the deduplication rule of new jobs, or None."""
     if call.queue and not is_queue_name(call.queue):
         return f"{call.queue[:100]!r} is not a valid name for a queue"
     if call.queue and spec is not None and spec.scope == "all":
         return f"task {spec.name} runs on every node, whichever queues the node serves: remove `queue`"
     if not -1 <= (call.expires_ms or 0) <= DURATION_MAX_MS:
         return "`expires` is out of range"
+    # A caller that has only the task's name cannot check its rule. With a misspelled name, all jobs are duplicates.
+    if type(call) is Enqueue and call.unique is not None and not call.definition and spec is not None:
+        code = parse_definition(spec.definition)
+        unknown = [name for name in call.unique.by if name not in (*code.required, *code.optional)]
+        if unknown and code.has_signature and not code.takes_any:
+            return f"task {spec.name}: unique: the function has no parameter {unknown[0][:100]!r}"
     return None
 
 

@@ -14,6 +14,7 @@ from dataclasses import field
 from datetime import datetime, timedelta
 from typing import Any
 
+from ...channel import channel_of
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import CHECKPOINT_MAX_BYTES
@@ -284,7 +285,7 @@ class Context:
             NotRunning: This run is stale: the job has finished or was reassigned to another node.
         """
         future, node = self._request_save(state), self._running.node
-        _raise_if_not_saved(future.result() if node is None else node.wait(future, None))
+        _raise_if_not_saved(future.result() if node is None else channel_of(node).wait(future, None))
 
     def _request_save(self, state: object) -> concurrent.futures.Future[str]:
         data = encode(state, "state")

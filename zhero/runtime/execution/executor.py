@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from ...channel import channel_of
 from ...core.limits import MIB
 from ...core.schema.ids import JobId
 from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
@@ -192,7 +193,7 @@ class Executor:
             else:
                 future.set_result(f"{RUN_IS_STALE} ({answer.detail})" if isinstance(answer, Refused) else RUN_IS_STALE)
 
-        running.node.ask_soon(SaveCheckpoint(running.run.job, state)).add_done_callback(on_answer)
+        channel_of(running.node).ask_soon(SaveCheckpoint(running.run.job, state)).add_done_callback(on_answer)
         return future
 
     @property

@@ -19,6 +19,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from ...channel import channel_of
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.requests import DURATION_BUCKETS_MS
 from ...core.schema.scheduled_runs import scheduled_run_of
@@ -123,7 +124,7 @@ class Runner:
             times is None
             or run.attempt > 1
             or not times.start_by_ms
-            or self._node.time_of_day_ms() <= times.start_by_ms
+            or channel_of(self._node).time_of_day_ms() <= times.start_by_ms
         ):
             return False
         reason = "the run waited for a worker, a limit or a pause for longer than `max_late` or `until` allows"

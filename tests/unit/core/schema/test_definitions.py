@@ -13,7 +13,6 @@ from zhero.core.schema.definitions import Definition, parse_definition
 from zhero.core.schema.events import TaskMixed
 from zhero.core.schema.requests import Enqueue
 from zhero.core.schema.values import TaskSpec
-from zhero.tasks.internals import internals
 
 OLD = Definition("shop.tasks:send", "tasks.py", "1", required=("to",), has_signature=True)
 NEW = OLD._replace(digest="2", optional=("colour",))
@@ -92,7 +91,7 @@ def test_definition_does_not_depend_on_path_or_line_numbers(tmp_path):
     def load(name, text):
         (tmp_path / name).write_text(text)
         task = zhero.task(runpy.run_path(str(tmp_path / name))["send"])
-        return parse_definition(internals(task).job_options.definition)
+        return parse_definition(task.__zhero__.code)
 
     code = "def send(to, colour='red', **more):\n    return to in {'ann', 'bob'}\n"
     one, moved, other = load("a.py", code), load("b.py", f"\n\n{code}"), load("c.py", code.replace("ann", "eve"))

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from tests.support.executor import Harness
+from tests.support.fake_hub import handler_of
 from zhero.core.schema.values import Disposition, RunReport, Status
 from zhero.errors import Discard, JobTimedOut, Retry, Snooze, TooMany
 from zhero.tasks.decorator import task
@@ -26,7 +27,7 @@ def run_raising(*errors: Exception, **options: Any) -> RunReport:
         raise ExceptionGroup("outer", [ExceptionGroup("inner", errors)])
 
     async def scenario() -> RunReport:
-        async with Harness(grouped.handler(None)) as harness:
+        async with Harness(handler_of(grouped)) as harness:
             return await harness.run("grouped")
 
     return asyncio.run(scenario())

@@ -11,6 +11,8 @@ from zhero.django.contract import HAS_TASK_FRAMEWORK, BaseCommand, CommandError,
 from zhero.django.process import import_urlconf
 from zhero.hosting.serving import run
 
+from ...backend import process_for
+
 
 class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
     """A management command that runs a node until SIGTERM or Ctrl-C."""
@@ -34,7 +36,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # pyright: ignore[reportUntyp
         backend = task_backends[options["backend"]] if HAS_TASK_FRAMEWORK else None
         with_celery = [process for process in configured_processes() if process.celery_app is not None]
         if isinstance(backend, Backend):
-            process = backend.process
+            process = process_for(backend)
         elif with_celery and options["backend"] == "default":
             process = with_celery[0]
         else:

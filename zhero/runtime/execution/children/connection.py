@@ -12,6 +12,7 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, cast
 
+from ....channel import channel_of
 from ....codec.encodings import WireError
 from ....core.schema.requests import AwaitResult, Call
 from ....core.schema.values import Failure, Progress, Status
@@ -217,7 +218,7 @@ class Child(asyncio.Protocol):
             wait.add_done_callback(partial(self._on_answer, number))
             return
         try:
-            answered = self._node.ask_soon(call)
+            answered = channel_of(self._node).ask_soon(call)
         except NotRunning as error:
             self.send(Message(["reply", number, str(error)]))
         else:
@@ -225,8 +226,8 @@ class Child(asyncio.Protocol):
 
     async def _await_result(self, call: AwaitResult) -> Any:
         # The job gives up its worker slot, and the child gets the answer only when the job has a slot again.
-        async with self._node.waiting():
-            return await self._node.ask(call)
+        async with channel_of(self._node).waiting():
+            return await channel_of(self._node).ask(call)
 
     def _on_answer(self, number: int, answered: concurrent.futures.Future[Any] | asyncio.Future[Any]) -> None:
         error = _error_of(answered)

@@ -1,0 +1,208 @@
+"""Every way to enqueue a job, against every job option and every step of the enqueue path."""
+
+import asyncio
+import itertools
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from types import MappingProxyType
+
+import pytest
+
+import zhero
+from tests.support.waiting import PATIENCE_S, until
+from zhero.channel import channel_of
+from zhero.core.api.admission import Admission
+from zhero.tasks.job_options import JOB_OPTION_NAMES
+
+pytestmark = pytest.mark.anyio
+
+HOUR = timedelta(hours=1)
+WAIT = timedelta(seconds=PATIENCE_S)
+numbers = itertools.count()
+
+
+@dataclass
+class Invoice:
+    lines: list[int]
+    headers: dict[str, str]
+
+
+class Stamp(zhero.Middleware):
+    def __init__(self, name):
+        self.name = name
+
+    @contextmanager
+    def enqueue(self, context):
+        context.headers[self.name] = context.headers.get(self.name, "") + "once"
+        yield
+
+
+@zhero.task(middleware=[Stamp("task")], sensitive=("card",))
+async def bill(lines, card=None) -> Invoice:
+    return Invoice(lines, dict(zhero.current().headers))
+
+
+@zhero.task
+async def hang() -> None:
+    await asyncio.Event().wait()
+
+
+@pytest.fixture
+async def node():
+    async with zhero.Node([bill, hang], durability="memory", drain_timeout=0, middleware=[Stamp("hub")]) as node:
+        yield node
+
+
+async def call(holder, method, *args, **kwargs):
+    """Call an async or a blocking method, and return the only job that it enqueues."""
+    function = getattr(holder, method)
+    is_blocking = method.endswith(("_sync", "_soon"))
+    result = await (asyncio.to_thread(function, *args, **kwargs) if is_blocking else function(*args, **kwargs))
+    (job,) = result if isinstance(result, list) else [result]
+    await asyncio.to_thread(job.wait_accepted, WAIT)
+    return job
+
+
+async def enqueue(form, node, params, **options):
+    kind, method = form.split(".")
+    arguments = iter([params]) if "many" in method else params
+    match kind:
+        case "task" if "many" in method:
+            return await call(bill.options(**options), method, arguments)
+        case "task":
+            return await call(bill.options(**options), method, **params)
+        case "node" | "zhero":
+            return await call(node if kind == "node" else zhero, method, "bill", arguments, **options)
+        case "client":
+            async with zhero.Client(middleware=[Stamp("hub")]) as client:
+                job = await call(client, method, bill, arguments, **options)
+            return zhero.Job(channel_of(node), job.task, job._id, load=job.load)
+        case "draft":
+            return await call(node.task({"name": "bill", "params": params, **options}), method)
+        case "history":
+            first = await bill.enqueue(**params)
+            await first.result(WAIT)
+            return await call(node, method, first.id, **options)
+        case "schedule":
+            await node.plan("billing", bill, params, frequency=HOUR)
+            return await call(node, method, "billing", **options)
+        case "plan":
+            return await call(await node.plan("billing", bill, params, frequency=HOUR), method, **options)
+        case _:
+            flow = zhero.Flow("billing")
+            flow.add_step(bill.options(**options), params)
+            return await call(flow, method)
+
+
+ASYNC_FORMS = [
+    *(f"{kind}.{method}" for kind in ("task", "node", "client") for method in ("enqueue", "enqueue_many")),
+    *("draft.enqueue", "history.run_again", "schedule.run_plan", "plan.run_now", "flow.enqueue"),
+]
+FORMS = [
+    *ASYNC_FORMS,
+    *(f"{form}_sync" for form in ASYNC_FORMS),
+    "task.enqueue_soon",
+    "flow.enqueue_soon",
+    "zhero.enqueue_sync",
+]
+
+OPTIONS = {
+    "run_in": (HOUR, lambda sent: getattr(sent, "step", sent).delay_ms == 3_600_000),
+    "run_at": (datetime.now(UTC) + 48 * HOUR, lambda sent: 24 < sent.delay_ms / 3_600_000 <= 48),
+    "priority": (7, lambda sent: sent.priority == 7),
+    "id": ("own", lambda sent: sent.keyed and sent.key == "own"),
+    "announce": (False, lambda sent: sent.announce is False),
+    "unique": ("lines", lambda sent: sent.unique.by == ("lines",)),
+    "queue": ("mail", lambda sent: sent.queue == "mail"),
+    "expires": (HOUR, lambda sent: sent.expires_ms == 3_600_000),
+    "headers": ({"tenant": "acme"}, lambda sent: ("tenant", "acme") in sent.carried),
+    "extra": (True, lambda sent: sent.is_extra),
+}
+REFUSED_FOR_STEPS = ("run_at", "id", "unique", "extra")
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """The enqueue calls that reach the engine."""
+    calls, validate = [], Admission.validate
+    monkeypatch.setattr(Admission, "validate", lambda self, call: calls.append(call) or validate(self, call))
+    return calls
+
+
+@pytest.mark.parametrize("form", FORMS)
+async def test_every_form_applies_every_option(form, sent, node):
+    assert tuple(OPTIONS) == JOB_OPTION_NAMES
+    for name, (value, is_applied) in OPTIONS.items():
+        enqueueing = enqueue(form, node, {"lines": [next(numbers)]}, **{name: value})
+        if form.startswith("flow.") and name in REFUSED_FOR_STEPS:
+            with pytest.raises(zhero.ParamsInvalid, match=f"does not support the option {name}"):
+                await enqueueing
+        else:
+            await enqueueing
+            assert is_applied((sent[-1].steps or sent)[-1]), name
+    with pytest.raises(zhero.ParamsInvalid, match="did you mean run_in"):
+        await enqueue(form, node, {"lines": []}, countdown=1)
+
+
+@pytest.mark.parametrize("form", FORMS)
+async def test_every_form_checks_arguments_runs_middleware_and_converts_the_result(form, sent, node):
+    with pytest.raises(zhero.ParamsInvalid, match="did you mean 'lines'"):
+        await enqueue(form, node, {"line": []})
+    with pytest.raises(zhero.ParamsInvalid, match="card") as caught:
+        await enqueue(form, node, {"lines": [], "card": {"s3cr3t": object()}})
+    assert "s3cr3t" not in str(caught.value)
+    assert sent == []
+    job = await enqueue(form, node, MappingProxyType({"lines": [1]}))
+    assert await job.result(WAIT) == Invoice([1], {"hub": "once", "task": "once"})
+
+
+async def test_generator_may_change_and_yield_the_same_dict(node):
+    def batch():
+        params = {"lines": []}
+        for number in range(3):
+            params["lines"].append(number)
+            yield params
+
+    jobs = await bill.enqueue_many(batch())
+    assert [(await job.result(WAIT)).lines for job in jobs] == [[0], [0, 1], [0, 1, 2]]
+
+
+@pytest.mark.parametrize(
+    ("batch", "message"),
+    [
+        (itertools.repeat({"lines": []}), "more than 100000 jobs"),
+        (iter([{"lines": []}, 5]), "must be a dict, not int"),
+        ({"lines": []}, "must be a dict, not str"),
+        (None, "expected an iterable of dicts"),
+    ],
+)
+async def test_invalid_batch_enqueues_nothing(batch, message, sent, node):
+    with pytest.raises(zhero.ParamsInvalid, match=message):
+        await bill.enqueue_many(batch)
+    assert sent == []
+
+
+@pytest.mark.parametrize("task", [bill, "bill"], ids=["task", "name"])
+async def test_workflow_step_copies_its_arguments_when_it_is_added(task, node):
+    flow, lines = zhero.Flow("billing"), [1]
+    flow.add(task, lines=lines)
+    lines.append(2)
+    assert (await (await flow.enqueue()).result(WAIT)).lines == [1]
+
+
+async def test_unique_by_name_compares_like_unique_of_the_task(node):
+    first = await bill.options(unique=True, run_in=HOUR).enqueue([1])
+    async with zhero.Client() as client:
+        assert (await client.enqueue("bill", {"lines": [1]}, unique=True)).id == first.id
+    async with zhero.Node([], durability="memory") as other:
+        await until(lambda: len(other.members()) == 2)
+        with pytest.raises(zhero.ParamsInvalid, match="no parameter 'line'"):
+            await other.enqueue("bill", {"lines": [2]}, unique="line")
+
+
+async def test_handle_shows_the_name_of_the_worker_and_has_blocking_methods(node):
+    job = await hang.enqueue()
+    await until(lambda: node.queue_length("processing"))
+    assert (await asyncio.to_thread(job.view_sync)).node == node.name
+    assert await asyncio.to_thread(job.cancel_sync)

@@ -1,0 +1,157 @@
+"""The *channel* through which a node or a client sends calls to the cluster, and blocking versions of async methods.
+
+A `Hub` has the public operations, and holds a channel that carries their calls. There is one channel for each way to
+reach an engine: in this process, in the parent process, over a socket, or over a socket with the inbox as a fallback.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import itertools
+import os
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
+
+from .core.schema.ids import IdSource, JobId
+from .core.schema.requests import Answer, Call, Enqueue, Refused
+from .errors import Bug, NotRunning, ZheroError
+from .runtime.blocking import result_of, run_without_loop, running_loop
+from .views.refusals import error_from_refusal
+
+C = TypeVar("C", bound="Channel")
+C_co = TypeVar("C_co", bound="Channel", covariant=True)
+H = TypeVar("H", bound="HasChannel[Channel]")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Channel(ABC):
+    """A way to send calls to the cluster. All its methods are safe to call from any thread."""
+
+    ids: Iterator[JobId]
+    """A thread-safe source of unique ids for new jobs."""
+
+    def __init__(self) -> None:
+        self.renew_ids()
+
+    @abstractmethod
+    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
+        """Send a call, and return a future of its reply."""
+
+    async def ask(self, call: Call) -> Answer:
+        """Send a call and wait for its reply, which can be a refusal.
+
+        Raises:
+            NotRunning: The node is not running, or the client is not open.
+            NotReached: No node replied. The call may still have taken effect.
+        """
+        return await result_of(self.ask_soon(call))
+
+    async def request(self, call: Call, reply_type: type[R]) -> R:
+        """Send a call and return its reply. If the cluster refuses the call, raise the matching exception."""
+        answer = await self.ask(call)
+        if not isinstance(answer, reply_type):
+            raise error_for(answer)
+        return answer
+
+    def check_enqueue(self, call: Enqueue) -> None:  # noqa: B027  # only a node knows the state of the cluster
+        """Raise the error with which the cluster would refuse `call`, if this process can know it without waiting."""
+
+    def renew_ids(self) -> None:
+        """Reseed the generator of job ids, so that a forked child process and its parent generate different ids."""
+        first = IdSource(int.from_bytes(os.urandom(8))).take()
+        self.ids = cast("Iterator[JobId]", itertools.count(first))  # `next` on a count is atomic, so no lock is needed.
+
+    def take_ids(self, count: int) -> list[JobId]:
+        """Return `count` new job ids."""
+        return [*itertools.islice(self.ids, count)]
+
+    def waiting(self) -> AbstractAsyncContextManager[None]:
+        """Return a context manager that frees the current job's worker slot while that job waits for another job."""
+        # If a waiting job kept its slot, the awaited job could never start with `workers=1`.
+        return nullcontext()
+
+    def waiting_sync(self) -> AbstractContextManager[None]:
+        """Return a synchronous context manager that frees the current job's worker slot while it waits for a job."""
+        return nullcontext()
+
+    def wait(self, future: concurrent.futures.Future[R], timeout: float | None) -> R:
+        """Block the calling thread until the future completes, and return its result."""
+        return future.result(timeout)
+
+    def run_sync(self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
+        """Run a coroutine that uses this channel, block until it has finished, and return its result.
+
+        Call this method only in a thread that has no running event loop.
+
+        Args:
+            needs_loop: Whether the coroutine waits for anything but `ask`, such as a timer or concurrent requests.
+        """
+        if not needs_loop:
+            return run_without_loop(coroutine)
+        loop = asyncio.new_event_loop()  # `asyncio.run` would unset a loop that the thread may have set
+        try:
+            return loop.run_until_complete(coroutine)
+        finally:
+            loop.close()
+
+    def wall_ms(self) -> float:
+        """Return the current time, in milliseconds since the Unix epoch, for converting a job's `run_at` to a delay."""
+        return time.time_ns() / 1_000_000
+
+    def time_of_day_ms(self) -> int:
+        """Return the time that is used to compute when schedules are due, in milliseconds since the Unix epoch.
+
+        This is the real time, except in tests, where `TestNode.advance` can move it forward.
+        """
+        return int(self.wall_ms())
+
+
+class HasChannel(Protocol[C_co]):
+    """A public object that sends calls, such as a node or a job handle. Its channel is not part of the public API."""
+
+    @property
+    def _channel(self) -> C_co: ...
+
+
+def channel_of(holder: HasChannel[C]) -> C:
+    return holder._channel  # pyright: ignore[reportPrivateUsage]
+
+
+def error_for(answer: Answer, jobs: Sequence[JobId] = ()) -> ZheroError:
+    """Return the exception for a reply that is not the expected one. `jobs` are the jobs of an enqueue call."""
+    if isinstance(answer, Refused):
+        return error_from_refusal(answer, jobs)
+    return Bug(f"unexpected reply: {type(answer).__name__}")
+
+
+def blocking(
+    method: Callable[Concatenate[H, P], Coroutine[Any, Any, R]], *, needs_loop: bool = True
+) -> Callable[Concatenate[H, P], R]:
+    """Return a blocking version of an async method, for threads with no event loop. See `Channel.run_sync`."""
+    name = method.__name__
+
+    def wait(holder: H, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        require_no_event_loop(f"{name}_sync()", f"`await {name}(...)` here")
+        bound, channel = getattr(holder, name), channel_of(holder)
+        is_overridden = getattr(bound, "__func__", None) is not method  # an application's method may await anything
+        with channel.waiting_sync():
+            return cast("R", channel.run_sync(bound(*args, **kwargs), needs_loop=needs_loop or is_overridden))
+
+    wait.__name__ = f"{name}_sync"
+    wait.__qualname__ = f"{method.__qualname__}_sync"
+    wait.__doc__ = f"Call `{name}` and block until it returns. Use this in a thread with no event loop."
+    return wait
+
+
+def require_no_event_loop(operation: str, hint: str) -> None:
+    """Raise `NotRunning` if an event loop is running in this thread, because `operation` would block it."""
+    if running_loop() is None:
+        return
+    raise NotRunning(
+        f"{operation} would block the event loop of this thread, and the job may need that loop in order to run: {hint}"
+    )

@@ -1,0 +1,184 @@
+"""Find jobs by their ids and list them, and convert the cluster's replies to `JobView` objects."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TypeVar, cast
+
+from ..channel import Channel
+from ..core.limits import NUMBER_MAX
+from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
+from ..core.schema.members import Incarnation
+from ..core.schema.requests import (
+    ActionResult,
+    Call,
+    ClusterStatus,
+    FindJob,
+    GetStatus,
+    JobList,
+    ListJobs,
+)
+from ..core.schema.values import JobInfo, SortKey
+from ..errors import JobNotFound, NotReached, ParamsInvalid
+from ..history import queries as history_queries
+from ..views.models import JobView, JobViews
+from .failures import apply_to_all, has_error
+from .filters import check_text
+
+R = TypeVar("R")
+
+PAGE_COUNT = 1_000
+"""The default page size of a job list, which applies if the caller passes `after` but no `limit`."""
+VIEWS_PER_ITERATION = 100
+"""The number of `JobView` objects that a job listing builds before it lets other coroutines run."""
+
+
+async def queued_view(channel: Channel, job: JobId) -> JobView:
+    """Return a snapshot of an unfinished or failed job, or raise `JobNotFound`."""
+    views: dict[str, JobView] = {}
+    await _build_views(channel, (await channel.request(FindJob(job), JobList)).jobs, views)
+    (view,) = views.values()
+    return view
+
+
+async def request_action(channel: Channel, call: Call) -> bool:
+    """Send a call that changes something, and return whether it had an effect."""
+    return (await channel.request(call, ActionResult)).done
+
+
+async def with_job_id(channel: Channel, job_id: str, operation: Callable[[JobId], Awaitable[R]]) -> R:
+    """Convert the text `job_id` to an internal job id, call `operation` with that id, and return its result.
+
+    `job_id` can be an id that zhero generated, or an id that the application chose.
+    """
+    if not isinstance(job_id, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
+        raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
+    job = parse_job_id(job_id)
+    not_found: JobNotFound | None = None
+    if job is not None:
+        try:
+            result = await operation(job)
+        except JobNotFound as error:
+            not_found = error
+        else:
+            if result is not False:
+                return result
+    # An id that the application chose can look like a generated id (32 hexadecimal digits). So if `operation` found
+    # no job or returned False above, also try `job_id` as a chosen id.
+    keyed_job = await _find_by_key(channel, job_id)
+    if keyed_job is not None:
+        try:
+            return await operation(keyed_job)
+        except JobNotFound as error:
+            raise JobNotFound(str(error).replace(format_job_id(keyed_job), repr(job_id))) from None
+    if job is None or not_found is not None:
+        raise not_found or JobNotFound(
+            f"job {job_id!r} is not known: either it never existed, or it finished more than `id_ttl` ago. "
+            "Pass an id that you chose, or a generated id of 32 hexadecimal digits"
+        )
+    return cast("R", False)
+
+
+async def _find_by_key(channel: Channel, key: str) -> JobId | None:
+    """Return the internal id of the job whose application-chosen id is `key`, or None if no job has that id."""
+    answer = await channel.ask(FindJob(NO_JOB, key))
+    if not isinstance(answer, JobList):
+        return None
+    if len(answer.jobs) > 1:
+        candidates = ", ".join(f"{format_job_id(info.job)} ({info.task})" for info in answer.jobs)
+        raise ParamsInvalid(
+            f"jobs of several tasks have the id {key!r}; use one of these generated ids instead: {candidates}"
+        )
+    return answer.jobs[0].job if answer.jobs else None
+
+
+async def find_finished(channel: Channel, job_id: str, not_found: JobNotFound) -> tuple[JobView, str | None]:
+    """Return a job from the history and the queue that was chosen for it, or raise `not_found`."""
+    if not isinstance(job_id, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
+        raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
+    found = await history_queries.find(channel.ask, parse_job_id(job_id), job_id)
+    # The history does not have a custom id that is very long or contains a sensitive value.
+    if not found.rows and (job := await _find_by_key(channel, job_id)) is not None:
+        found = await history_queries.find(channel.ask, job)
+    view = found.finished_view()
+    if view is None:
+        raise JobNotFound(f"{not_found} (no history from {', '.join(found.silent)})") if found.silent else not_found
+    return view, found.own_queue()
+
+
+async def list_jobs(
+    channel: Channel, call: ListJobs, limit: int | None, after: str | None, error: str | None = None
+) -> JobViews:
+    check_text(call.text)
+    cursor = None if after is None else _parse_cursor(after)
+    if limit is None:
+        limit = PAGE_COUNT if cursor is not None else 0
+    elif isinstance(limit, bool) or not isinstance(limit, int) or limit < 1:  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
+        raise ParamsInvalid(f"limit={limit!r}: expected an integer of at least 1")
+    # Request one extra job, to learn whether there is another page.
+    listed = await channel.request(replace(call, limit=limit + 1 if limit else 0, after=cursor), JobList)
+    jobs = listed.jobs[:limit] if limit else listed.jobs
+    at_ms, job = jobs[-1].sort_key if len(jobs) < len(listed.jobs) else (0, NO_JOB)
+    views = JobViews((), listed.unreachable, listed.total, None if job == NO_JOB else f"{at_ms}.{format_job_id(job)}")
+    await _build_views(channel, jobs, views, lambda info: has_error(info, error))
+    views.total = max(views.total, len(views))
+    return views
+
+
+async def _build_views(
+    channel: Channel,
+    infos: list[JobInfo],
+    views: dict[str, JobView],
+    includes: Callable[[JobInfo], bool] = lambda info: True,
+) -> None:
+    """Move each job from the list `infos` to the dict `views`, and convert it to a `JobView` on the way.
+
+    Only the jobs that `includes` selects are kept. This method pauses regularly to let other coroutines run.
+    """
+    names: dict[Incarnation, str] | None = None
+    # Empty `infos` gradually, because freeing a million objects at once would block the event loop.
+    infos.reverse()
+    while infos:
+        info = infos.pop()
+        if infos and not len(infos) % VIEWS_PER_ITERATION:
+            await asyncio.sleep(0)
+        if not includes(info):
+            continue
+        if info.node is not None and names is None:
+            status = await channel.request(GetStatus(), ClusterStatus)
+            names = {member.member.incarnation: member.member.name for member in status.members}
+        view = JobView.of(info, names)
+        if view.id in views:  # jobs of different tasks can have the same caller-chosen id
+            view = JobView.of(replace(info, key=""), names)
+        views[view.id] = view
+
+
+async def change_failed(
+    channel: Channel, name: str | None, text: str | None, error: str | None, change: Callable[[JobId], Call]
+) -> int:
+    for argument, value in {"name": name, "text": text, "error": error}.items():
+        if value == "":  # An unset variable must not select every dead letter.
+            raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all failed jobs")
+    call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
+    check_text(call.text)
+    listed = await channel.request(call, JobList)
+    count = await apply_to_all(listed.jobs, error, lambda job: request_action(channel, change(job)))
+    if listed.unreachable:
+        silent = ", ".join(listed.unreachable)
+        raise NotReached(f"done for {count} failed jobs, but {silent} did not reply and may have more: try again")
+    return count
+
+
+def _parse_cursor(more: str) -> SortKey:
+    """Parse a pagination cursor (`JobViews.more`), and return the sort key of the last job on the previous page.
+
+    Raises:
+        ParamsInvalid: The cursor is invalid.
+    """
+    at_ms, _, digits = str(more).partition(".")
+    job = parse_job_id(digits)
+    if job is None or not at_ms.removeprefix("-").isdecimal() or abs(int(at_ms[:20])) > NUMBER_MAX:
+        raise ParamsInvalid(f"after={more!r}: not a valid cursor; pass the `more` attribute of the previous page")
+    return int(at_ms), job

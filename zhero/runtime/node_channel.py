@@ -1,0 +1,67 @@
+"""The channel to the engine of a node in this process."""
+
+from __future__ import annotations
+
+import concurrent.futures
+from collections.abc import Container
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+
+from ..channel import Channel, error_for
+from ..core.schema.requests import Answer, Call, Enqueue, Refusal
+from .blocking import result_of, running_loop
+from .driver import Driver
+from .execution.context import current_notes
+from .lifecycle import Lifecycle
+
+
+class NodeChannel(Channel):
+    """Passes calls to the node's driver: directly on the node's event loop, and through a mailbox elsewhere.
+
+    Attributes:
+        driver: None until the node has started.
+        tasks: The names of the node's tasks.
+    """
+
+    def __init__(self, lifecycle: Lifecycle) -> None:
+        super().__init__()
+        self._lifecycle = lifecycle
+        self.driver: Driver | None = None
+        self.tasks: Container[str] = ()
+
+    def running(self) -> Driver:
+        """Return the driver, or raise `NotRunning` if the node has not been started in this process."""
+        if self.driver is None or self._lifecycle.is_forked:
+            raise self._lifecycle.state_error()
+        return self.driver
+
+    async def ask(self, call: Call) -> Answer:
+        driver = self._driver_for(call)
+        if running_loop() is driver.loop:
+            return await driver.ask(call)
+        return await result_of(driver.ask_soon(call))
+
+    def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
+        return self._driver_for(call).ask_soon(call)
+
+    def _driver_for(self, call: Call) -> Driver:
+        driver = self.running()
+        if driver.running_jobs and type(call) is Enqueue and (notes := current_notes()) is not None:
+            notes.add_children(call.jobs)  # The history shows which job has enqueued these.
+        return driver
+
+    def check_enqueue(self, call: Enqueue) -> None:
+        driver = self.running()
+        # In a burst of calls, the engine has not seen the earlier ones, so its state would be outdated anyway.
+        if driver.thread_calls and call.task in self.tasks:
+            return
+        refused = driver.foresee_refusal(call)
+        # The engine may not have received the tasks that another thread has just set.
+        if refused is not None and not (refused.reason is Refusal.UNKNOWN_TASK and call.task in self.tasks):
+            raise error_for(refused)
+
+    def waiting(self) -> AbstractAsyncContextManager[None]:
+        driver = self.running()
+        return driver.waiting() if running_loop() is driver.loop else nullcontext()
+
+    def waiting_sync(self) -> AbstractContextManager[None]:
+        return self.running().waiting_sync()

@@ -1,0 +1,279 @@
+"""The definition of a task: its function and parsed options, from which a node builds the task's handler."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Literal
+
+from ..core.schema.constraints import UniqueRule
+from ..core.schema.definitions import Definition as Code
+from ..core.schema.values import TaskSpec
+from ..diagnostics.logger import LOG
+from ..errors import ParamsInvalid, TaskInvalid
+from ..runtime.cron import split_zone
+from ..runtime.execution.handlers import Handler, TaskSource
+from ..views.redaction import HIDDEN
+from .failures import retries_timeouts, with_retry_policy
+from .function_names import function_name, identify_code
+from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
+from .middleware import MiddlewareLike, with_middleware
+from .options import Executor, ParsedOptions
+from .param_limits import with_param_limits
+from .signature import Signature
+from .unique import with_defaults
+
+
+class TaskDefinition:
+    """A task's function, its parameters and its options. A `Task` holds its definition, and shares it with its copies.
+
+    Args:
+        function: The function to run, already bound if it is a method.
+        declaration: The function or class as it is declared in its module.
+        label: How error messages refer to the task.
+
+    Attributes:
+        code: The identity of the function and its parameters, by which a job finds a node that can run it.
+
+    Raises:
+        TaskInvalid: The function cannot be a task, or does not fit the options.
+    """
+
+    def __init__(self, options: ParsedOptions, function: Callable[..., Any], declaration: Any, label: str) -> None:
+        self.name = options.spec.name
+        self.description = options.description or summary_of(declaration)
+        self.options = options
+        self.function = function
+        self.declaration = declaration
+        try:
+            self.signature = Signature(function)
+        except ValueError as error:
+            raise TaskInvalid(f"{label}: run: {error}") from None
+        self.signature.adapter.sensitive = options.spec.sensitive
+        self._check_function(label)
+        self.mode: Literal["async", "thread", "process"] = self._resolve_executor(options.executor, label)
+        code = Code(function_name(declaration), *identify_code(function), options.spec.version)
+        self.code = self.signature.add_parameters_to(code)
+
+    @property
+    def spec(self) -> TaskSpec:
+        """The task's name, schedule, limits and other options that this node sends to the other cluster members."""
+        spec = with_param_limits(self.options.spec, self.signature)
+        return spec if spec.unique is None else replace(spec, unique=with_defaults(spec.unique, self.signature))
+
+    @property
+    def is_async(self) -> bool:
+        return is_coroutine_function(self.function)
+
+    def is_same(self, other: TaskDefinition) -> bool:
+        """Return whether both define the same task. Each access to a decorated method creates a definition."""
+        return self.options is other.options and self.function == other.function
+
+    # --- arguments ----------------------------------------------------------------------------------------------------
+
+    def bind(self, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by parameter name, or raise `ParamsInvalid`."""
+        return self.signature.bind(self.name, args, kwargs)
+
+    def dump(self, params: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
+        """Check arguments against the function, and convert their values to types that can be serialized.
+
+        Args:
+            is_partial: Whether these are only some of a job's arguments, whose names the caller has checked.
+
+        Raises:
+            ParamsInvalid: The arguments do not match the function.
+        """
+        if not is_partial:
+            self.signature.check(self.name, params)
+        adapter = self.signature.adapter
+        return dict(params) if adapter.is_plain else adapter.dump_params(self.name, dict(params))
+
+    def dump_selection(self, where: Mapping[str, Any], *, is_resume: bool) -> dict[str, Any]:
+        """Validate the argument values by which `pause(where=...)` selects jobs, and return them in serializable form.
+
+        Raises:
+            ParamsInvalid: An argument is unknown, is marked as sensitive, or does not match its type annotation.
+        """
+        if unknown := self.signature.describe_unknown([*where]):
+            raise ParamsInvalid(f"task {self.name}: {unknown}")
+        if not is_resume:  # A deploy may have marked an argument as sensitive after the jobs were paused.
+            self.refuse_sensitive(where, "a pause")
+        return self.dump(where, is_partial=True)
+
+    def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
+        """Raise `ParamsInvalid` if the task marks any argument in `params` as sensitive.
+
+        Args:
+            params: Arguments that are about to be stored where operators can see them.
+            shown: A description of that place for the error message, such as "a schedule".
+        """
+        hidden = next((name for name in params if name in self.options.spec.sensitive), None)
+        if hidden is not None:
+            raise ParamsInvalid(
+                f"task {self.name}: {hidden} is sensitive, but the arguments of {shown} are visible to operators: "
+                "remove that argument"
+            )
+
+    def described_params(self) -> dict[str, tuple[str, str | None]]:
+        """Return the annotation and the default value of each parameter as text, for display.
+
+        The default is None for a required parameter.
+        """
+        hidden = self.options.spec.sensitive
+        described = self.signature.adapter.describe_params().items()
+        return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
+
+    def complete_rule(self, rule: UniqueRule) -> UniqueRule:
+        """Check the job option `unique` against the function, and add the default values of its parameters.
+
+        Raises:
+            ParamsInvalid: The rule does not fit this task.
+        """
+        if unknown := self.signature.describe_unknown(rule.by):
+            raise ParamsInvalid(f"task {self.name}: unique: {unknown}")
+        if self.options.spec.is_periodic:
+            raise ParamsInvalid(
+                f"task {self.name}: a periodic task already has only one pending run, so it needs no deduplication: "
+                "remove `unique`"
+            )
+        return with_defaults(rule, self.signature)
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    def call(self, params: dict[str, Any], api: Any) -> Any:
+        """Call the function with decoded arguments, without middleware. A parameter named `api` receives the node."""
+        return self.signature.make_caller(self.function, api)(params)
+
+    def runner(self, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Callable[[dict[str, Any]], Any]:
+        """Return the function that runs a job, inside the node's `middleware`, the task's own and its retry policy."""
+        run = self.signature.make_runner(self.function, api)
+        return with_retry_policy(with_middleware(run, (*middleware, *self.options.middleware)), self.options)
+
+    def handler(self, task: object, api: Any, middleware: Sequence[MiddlewareLike] = ()) -> Handler:
+        """Build the `Handler` with which an executor runs the jobs.
+
+        Args:
+            task: The `Task` that holds this definition, which a child process imports.
+            api: The node.
+            middleware: The node's middleware. It is not applied in child processes.
+        """
+        options, run = self.options, self.runner(api, middleware)
+        spec = self.spec
+        return Handler(
+            self.name,
+            self.mode,
+            run,
+            options.timeout_ms,
+            options.retries,
+            options.backoff,
+            self._source(task) if self.mode == "process" else None,
+            spec.sensitive,
+            split_zone(spec.cron)[1],
+            retries_timeouts=retries_timeouts(options),
+            is_exclusive=bool(spec.limits or spec.unique),
+            child=options.child,
+        )
+
+    def _source(self, task: object) -> TaskSource:
+        """Return the module name and attribute name that a child process uses to import this task."""
+        module = sys.modules.get(self.declaration.__module__)
+        if self.options.factory:
+            path = getattr(module, "__file__", None)
+            return TaskSource(self.declaration.__module__, path, "", self.name, self.options.factory)
+        names = [name for name, value in vars(module).items() if value is task] if module is not None else []
+        is_bound_method = inspect.ismethod(self.function) and not isinstance(self.declaration, type)
+        previous = getattr(getattr(module, self.declaration.__qualname__, None), "__zhero__", None)
+        if (
+            not names
+            and not is_bound_method
+            and previous is not None
+            and previous.definition.declaration is not self.declaration
+        ):
+            # The task is being redefined, and the module will bind this name to it next.
+            names = [self.declaration.__qualname__]
+        if not names and is_bound_method:
+            raise TaskInvalid(
+                f"task {self.name}: executor='process': a child process cannot import a bound method: assign the "
+                f"task at the top level of {self.declaration.__module__}, as in `{self.name} = "
+                f"obj.{self.declaration.__name__}`"
+            )
+        if not names and self.signature.takes_dict and not isinstance(self.declaration, type):
+            raise TaskInvalid(
+                f"task {self.name}: executor='process': this task is not assigned to a module-level name, so a child "
+                "process can import only the plain function, and would not pass the arguments as one `params` dict; "
+                "decorate the function with @zhero.task, or give it named parameters"
+            )
+        if (
+            not names
+            and (self.options.retry_on or self.options.discard_on or self.options.middleware)
+            and not isinstance(self.declaration, type)
+        ):
+            raise TaskInvalid(
+                f"task {self.name}: executor='process': this task is not assigned to a module-level name, so a child "
+                "process can import only the plain function, and would ignore `retry_on`, `discard_on` and "
+                "`middleware`; decorate the function with @zhero.task"
+            )
+        attribute = names[0] if names else self.declaration.__qualname__
+        return TaskSource(self.declaration.__module__, getattr(module, "__file__", None), attribute, self.name)
+
+    # --- validation ---------------------------------------------------------------------------------------------------
+
+    def _check_function(self, label: str) -> None:
+        spec, signature = self.options.spec, self.signature
+        if is_generator_function(self.function):
+            raise TaskInvalid(f"{label}: run: a generator cannot be a task; return a list instead of yielding")
+        if unknown := signature.describe_unknown(spec.sensitive):
+            raise TaskInvalid(f"{label}: sensitive={spec.sensitive!r}: {unknown}")
+        if spec.unique is not None and (unknown := signature.describe_unknown(spec.unique.by)):
+            raise TaskInvalid(f"{label}: unique: {unknown}")
+        with_param_limits(spec, signature, is_final=False)
+        if spec.is_periodic:
+            self._warn_about_required_params(spec.name)
+        if (unsendable_type := signature.adapter.unserializable_result_type()) is not None:
+            LOG.warning(
+                "! %s: return type %s cannot be encoded, so jobs will run but have no result; return plain data, "
+                "such as a dict",
+                label,
+                unsendable_type,
+            )
+
+    def _warn_about_required_params(self, name: str) -> None:
+        # This is a warning and not an error, because zhero 0.2.0 accepted such a task.
+        try:
+            self.signature.check(name, {})
+        except ParamsInvalid as error:
+            LOG.warning(
+                "! %s, so every scheduled run will fail: give the parameter a default, or schedule the task with "
+                "`node.plan`, which passes arguments",
+                error,
+            )
+
+    def _resolve_executor(self, executor: Executor, label: str) -> Literal["async", "thread", "process"]:
+        label = f"{label}: executor={executor!r}"
+        if executor == "auto":
+            return "async" if self.is_async else "thread"
+        if executor == "async" and not wraps_coroutine_function(self.function):
+            raise TaskInvalid(
+                f"{label}: a plain function would block the event loop; use executor='thread', or write `async def`"
+            )
+        if executor == "thread" and self.is_async:
+            raise TaskInvalid(
+                f"{label}: a coroutine function cannot run in a thread; use executor='async' or 'process', or write "
+                "`def`"
+            )
+        if executor == "process":
+            if self.signature.takes_api:
+                raise TaskInvalid(
+                    f"{label}: the function cannot take the parameter `api` (the node), because a child process has "
+                    "no node; remove `api`, or use another executor"
+                )
+            is_local = "<" in getattr(self.declaration, "__qualname__", "<") or inspect.ismethod(self.declaration)
+            if is_local and not self.options.factory:
+                raise TaskInvalid(
+                    f"{label}: a child process must import the task but cannot; define the task's function at the top "
+                    "level of a module"
+                )
+        return executor

@@ -1,0 +1,259 @@
+"""The one path by which this process enqueues jobs.
+
+1. `prepare` checks the arguments against the task and encodes them, so that a later change to them has no effect. Its
+   errors contain no sensitive values. A single job is a batch of one.
+2. `submit` gives the jobs their ids, sends one `Enqueue` call inside the middleware, and returns the `Job` handles.
+   `submit_sync` blocks a thread until then, and `submit_soon` does not wait for the reply.
+
+Time can pass between the two steps, for example until a transaction commits or a workflow is complete.
+"""
+
+# pyright: reportPrivateUsage=false
+# The members of `HubBase` are private only to keep them out of the public API of nodes and clients.
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
+from itertools import islice
+from typing import Any, NamedTuple
+
+from ..channel import Channel, error_for
+from ..codec.sizes import any_larger_than
+from ..codec.values import encode_all
+from ..core.lazy_dataclass import dataclass
+from ..core.limits import KEY_MAX_LENGTH, PAYLOAD_MAX_BYTES, Limits
+from ..core.schema.ids import JobId, format_job_id, keyed_id, step_id
+from ..core.schema.requests import Accepted, Enqueue, NewStep
+from ..core.schema.workflows import StepSpec
+from ..diagnostics.logger import LOG
+from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound
+from ..views.redaction import Redactor
+from .job import Job, ResultLoader
+from .job_options import NO_OPTIONS
+from .middleware import run_enqueue_hooks
+from .shell_values import guess_value
+from .template import HubBase, JobTemplate
+
+BATCH_MAX_COUNT = Limits().batch_max_count
+_NO_MIDDLEWARE = nullcontext()
+
+
+class PreparedFlow(NamedTuple):
+    """The steps of a workflow, in the order of their numbers. `Enqueue` describes the other fields."""
+
+    steps: list[tuple[StepSpec, Prepared]]
+    result_step: int
+    result_ttl_ms: int | None
+
+
+@dataclass(slots=True)
+class Prepared:
+    """Jobs of one task that are ready to be submitted.
+
+    Attributes:
+        params: The encoded arguments of each job.
+        job: The id of the only job, if the caller has reserved one with `Channel.take_ids`.
+        texts: Arguments from a command line, which the node that has the task parses.
+        flow: The steps, if the only job represents a workflow.
+    """
+
+    template: JobTemplate
+    params: list[bytes]
+    job: JobId | None = None
+    texts: dict[str, str] | None = None
+    flow: PreparedFlow | None = None
+
+
+# --- preparing --------------------------------------------------------------------------------------------------------
+
+
+def prepare(
+    hub: HubBase | None, template: JobTemplate, batch: Iterable[Mapping[str, Any]], *, is_partial: bool = False
+) -> Prepared:
+    """Check and encode the arguments of jobs.
+
+    Args:
+        hub: The node or client whose size limit and clock apply, or None if it is not known yet.
+        batch: One dict of arguments for each job.
+        is_partial: Whether other steps of a workflow supply the remaining arguments.
+
+    Raises:
+        ParamsInvalid: The arguments do not match the task, cannot be encoded or are too large, or the options do not
+            fit the batch or the current time.
+    """
+    task, options = template.task, template.options
+    max_bytes = PAYLOAD_MAX_BYTES if hub is None else hub._payload_max_bytes
+    if type(batch) is list:
+        params = _encode(template, batch, max_bytes, is_partial)
+    else:  # A generator may change one dict and yield it again, and it may never end.
+        items = islice(_iterate(task, batch), BATCH_MAX_COUNT + 1)
+        params = [data for item in items for data in _encode(template, [item], max_bytes, is_partial)]
+    if len(params) > BATCH_MAX_COUNT:
+        raise ParamsInvalid(f"task {task}: the batch has more than {BATCH_MAX_COUNT} jobs: split it into several calls")
+    if len(params) > 1 and options.key is not None:
+        raise ParamsInvalid(
+            f"task {task}: the id {options.key!r} identifies one job, but the batch has {len(params)} jobs"
+        )
+    if hub is not None and (options.run_at_ms is not None or options.expires_at_ms is not None):
+        options.times_ms(hub._channel.wall_ms())  # An error at the time of `submit` can be too late for the caller.
+    return Prepared(template, params)
+
+
+def prepare_texts(hub: HubBase, template: JobTemplate, params: Mapping[str, Any], texts: dict[str, str]) -> Prepared:
+    """Prepare one job from the command line or the dashboard. `params` came from JSON, and `texts` are unparsed."""
+    if template.definition is not None:
+        return prepare(hub, template, [template.definition.signature.read_typed(template.task, params, texts)])
+    guesses = {name: guess_value(text) for name, text in texts.items()}
+    return replace(prepare(hub, template, [{**params, **guesses}]), texts=texts)
+
+
+def _iterate(task: str, batch: Any) -> Iterable[Any]:
+    try:
+        items: Iterable[Any] = iter(batch)
+    except TypeError:
+        raise ParamsInvalid(f"task {task}: expected an iterable of dicts, not {type(batch).__name__}") from None
+    return items
+
+
+def _encode(template: JobTemplate, batch: Sequence[Any], max_bytes: int, is_partial: bool) -> list[bytes]:
+    task, definition = template.task, template.definition
+    plain: list[dict[str, Any]] = []
+    try:
+        for params in batch:
+            if type(params) is not dict and not isinstance(params, Mapping):
+                raise ParamsInvalid(f"task {task}: each job's `params` must be a dict, not {type(params).__name__}")
+            plain.append(dict(params) if definition is None else definition.dump(params, is_partial=is_partial))
+        return _pack(task, plain, max_bytes)
+    except ParamsInvalid as error:
+        if definition is None or not (sensitive := definition.options.spec.sensitive):
+            raise
+        dicts: list[Any] = [params for params in (*batch, *plain) if isinstance(params, Mapping)]
+        values = {name: [params[name] for params in dicts if name in params] for name in sensitive}
+        raise ParamsInvalid(Redactor(values, sensitive).redact(str(error))) from None
+
+
+def _pack(task: str, batch: list[dict[str, Any]], max_bytes: int) -> list[bytes]:
+    # Arguments that are only a little too large are encoded, so that the error can give their exact size.
+    if any_larger_than(batch, 2 * max_bytes):
+        raise _too_large_error(task, f"over {2 * max_bytes}", max_bytes)
+    try:
+        encoded = encode_all(batch, "params")
+    except ParamsInvalid as error:
+        raise ParamsInvalid(f"task {task}: {error}") from error
+    for data in encoded:
+        if len(data) > max_bytes:
+            raise _too_large_error(task, len(data), max_bytes)
+    return encoded
+
+
+def _too_large_error(task: str, size: int | str, max_bytes: int) -> ParamsInvalid:
+    return ParamsInvalid(
+        f"task {task}: the arguments are {size} bytes when encoded, more than the {max_bytes} allowed (max_payload): "
+        "store large data elsewhere and pass its key"
+    )
+
+
+# --- submitting -------------------------------------------------------------------------------------------------------
+
+
+async def submit(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
+    """Send the jobs, and return their handles once the cluster has accepted them. It accepts all of them or none.
+
+    Raises:
+        ZheroError: One of the errors that `Task.enqueue` lists.
+    """
+    if not prepared.params:
+        return []
+    channel = hub._channel
+    call = _build_call(hub, channel, prepared)
+    with _middleware_around(call, hub, prepared):
+        answer = await channel.ask(call)
+        if not isinstance(answer, Accepted):
+            raise error_for(answer, [job for job, _ in call.jobs])
+    load = _result_loader(prepared)
+    # The cluster chooses another id for a duplicate of a unique job, and for a run of a periodic task.
+    key = call.key if answer.jobs[0] == call.jobs[0][0] else ""
+    handles: list[Job[Any]] = [Job(channel, call.task, job, key, load) for job in answer.jobs]
+    if answer.existed:
+        for handle, (requested, _) in zip(handles, call.jobs, strict=True):
+            handle.existed = len(handles) == 1 or handle.id != format_job_id(requested)
+    return handles
+
+
+def submit_sync(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
+    """Call `submit` in a thread with no event loop, and block until it returns."""
+    channel = hub._channel
+    with channel.waiting_sync():
+        return channel.run_sync(submit(hub, prepared))
+
+
+def submit_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
+    """Send one job from any thread without waiting. Raise the errors that this process can foresee."""
+    channel = hub._channel
+    call = _build_call(hub, channel, prepared)
+    call.is_id_exposed = True
+    with _middleware_around(call, hub, prepared):
+        channel.check_enqueue(call)
+        return Job(channel, call.task, call.jobs[0][0], call.key, _result_loader(prepared), channel.ask_soon(call))
+
+
+def submit_or_log(hub: HubBase, prepared: Prepared) -> None:
+    """Call `submit_soon` for a caller that has committed or replied, and can no longer react to a refusal."""
+    try:
+        submit_soon(hub, prepared)
+    except (TaskNotFound, QueueFull, NoMajority) as error:
+        LOG.error("! job not accepted task=%s error=%s", prepared.template.task, error)
+
+
+def _build_call(hub: HubBase, channel: Channel, prepared: Prepared) -> Enqueue:
+    template = prepared.template
+    options, key = template.options, template.options.key
+    if prepared.job is not None:
+        jobs = [(prepared.job, prepared.params[0])]
+    elif key is not None:
+        jobs = [(keyed_id(template.task, key), prepared.params[0])]
+    else:
+        jobs = [(next(channel.ids), data) for data in prepared.params]
+    call = Enqueue(template.task, jobs, function=template.function, typed=prepared.texts, definition=template.code)
+    if options is not NO_OPTIONS:
+        call.priority, call.announce, call.unique = options.priority, options.announce, options.unique
+        call.queue, call.carried, call.is_extra = options.queue, options.headers, options.is_extra
+        call.delay_ms, call.expires_ms = options.times_ms(channel.wall_ms())
+    if key is not None:
+        call.keyed, call.key = True, key if len(key) <= KEY_MAX_LENGTH else ""
+    if (flow := prepared.flow) is not None:
+        call.steps = [_build_step(hub, channel, jobs[0][0], spec, step) for spec, step in flow.steps]
+        call.result_step, call.result_ttl_ms = flow.result_step, flow.result_ttl_ms
+    return call
+
+
+def _build_step(hub: HubBase, channel: Channel, flow: JobId, spec: StepSpec, step: Prepared) -> NewStep:
+    (data,), template = step.params, step.template
+    if len(data) > hub._payload_max_bytes:  # The hub was not known when the step was prepared.
+        raise _too_large_error(template.task, len(data), hub._payload_max_bytes)
+    call = _build_call(hub, channel, Prepared(template, [data], step_id(flow, spec.number)))
+    # The hub's middleware wraps the whole workflow. That of a step ends here, because the steps are not nested.
+    with run_enqueue_hooks(call, template.middleware) if template.middleware else _NO_MIDDLEWARE:
+        return NewStep(
+            *(call.task, data, spec, call.priority, call.announce),
+            *(call.function, call.definition, call.queue, call.expires_ms, call.carried),
+        )
+
+
+def _middleware_around(call: Enqueue, hub: HubBase, prepared: Prepared) -> AbstractContextManager[None]:
+    middleware = hub._enqueue_middleware + prepared.template.middleware
+    return run_enqueue_hooks(call, middleware) if middleware else _NO_MIDDLEWARE
+
+
+def _result_loader(prepared: Prepared) -> ResultLoader | None:
+    """Return the function that converts the result of a job to its task's return type, if one is needed."""
+    if prepared.flow is None:
+        definition = prepared.template.definition
+        return None if definition is None else definition.signature.adapter.result_loader()
+    spec, step = prepared.flow.steps[prepared.flow.result_step - 1]
+    load = _result_loader(step)
+    if load is None or not spec.each:
+        return load
+    return lambda results: [load(result) for result in results]

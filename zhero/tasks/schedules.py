@@ -1,0 +1,302 @@
+"""The API for dynamic schedules, which an application creates while it runs in order to enqueue a job repeatedly."""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Collection, Mapping
+from dataclasses import field, fields
+from datetime import datetime, timedelta
+from typing import Any, Unpack
+
+from ..channel import Channel, blocking, channel_of
+from ..codec.values import decode
+from ..core.jobs.schedule_rules import new_record
+from ..core.lazy_dataclass import dataclass
+from ..core.limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PRIORITY_MAX
+from ..core.schema.payloads import NO_PARAMS
+from ..core.schema.requests import Enqueue, Refusal, Refused
+from ..core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
+from ..diagnostics.logger import LOG
+from ..errors import JobNotFound, ParamsInvalid, TaskNotFound
+from ..runtime.cron import (
+    find_surprises,
+    in_zone,
+    next_occurrence_ms,
+    parse_expression,
+    parse_zone,
+    split_zone,
+    with_zone,
+)
+from ..views.models import to_json_value
+from ..views.redaction import redact_params
+from . import options
+from .enqueue import Prepared, prepare, submit
+from .job import Job
+from .job_options import NO_OPTIONS, JobKeywords
+from .schedule_jobs import job_options_of
+from .schedule_requests import list_records, send_request
+from .template import HubBase, JobTemplate, template_for
+
+TIMES_MAX = 2**64 - 1
+"""The largest value of `times` that can be stored."""
+
+_SHORT = reprlib.Repr()
+_SHORT.maxstring = _SHORT.maxother = NAME_MAX_LENGTH + 2  # a valid name is shown whole, with its quotes
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """A snapshot of a schedule that was created at runtime. `Node.plan` and `Node.plans` return such snapshots.
+
+    Attributes:
+        name: The name of the schedule.
+        task: The name of the task that it enqueues.
+        params: The arguments of each job, with "(hidden)" in place of values that have since become `sensitive`.
+        cron: The cron expression, or None if the schedule uses `frequency`.
+        tz: The time zone of `cron`, or None if the schedule uses `frequency`.
+        frequency: The period in milliseconds, or 0 if the schedule uses `cron`.
+        until: The time at which the schedule ends, or None.
+        times: The number of remaining runs, or None for no maximum.
+        next_at: The due time of the next job, or None if the schedule is paused or has ended.
+        paused: Whether the schedule is paused.
+        ended: Whether the schedule has reached `until` or `times`. `Node.plans` does not list such a schedule.
+    """
+
+    name: str
+    task: str
+    params: dict[str, Any]
+    cron: str | None
+    tz: str | None
+    frequency: int
+    until: datetime | None
+    times: int | None
+    next_at: datetime | None
+    paused: bool
+    ended: bool
+    _hub: HubBase = field(repr=False, compare=False)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields as a dict that can be serialized to JSON."""
+        return {
+            attribute.name: to_json_value(getattr(self, attribute.name))
+            for attribute in fields(self)
+            if attribute.name != "_hub"
+        }
+
+    async def pause(self) -> None:
+        """Pause the schedule. Equivalent to `node.pause_plan(name)`."""
+        await change(self._channel, "pause", self.name)
+
+    async def resume(self) -> None:
+        """Resume the schedule. Equivalent to `node.resume_plan(name)`."""
+        await change(self._channel, "resume", self.name)
+
+    async def run_now(self, **options: Unpack[JobKeywords]) -> Job[Any]:
+        """Enqueue an extra job now, and return its handle. Equivalent to `node.run_plan(name)`."""
+        return await run_now(self._hub, self.name, options)
+
+    async def remove(self) -> None:
+        """Remove the schedule. Equivalent to `node.remove_plan(name)`."""
+        await change(self._channel, "remove", self.name)
+
+    pause_sync = blocking(pause)
+    resume_sync = blocking(resume)
+    run_now_sync = blocking(run_now)
+    remove_sync = blocking(remove)
+
+    @property
+    def _channel(self) -> Channel:
+        return channel_of(self._hub)
+
+
+def _to_plan(record: ScheduleRecord, hub: HubBase, sensitive: Collection[str] = ()) -> Plan:
+    name, definition, pause, cursor = record
+    timing = definition.timing
+    expression_text, zone = split_zone(timing.cron) if timing.cron else (None, None)
+
+    def to_datetime(time_ms: int) -> datetime | None:
+        return in_zone(time_ms, zone or "UTC") if time_ms else None
+
+    return Plan(
+        name,
+        definition.task,
+        redact_params(decode(definition.params), sensitive),
+        expression_text,
+        zone,
+        timing.every_ms,
+        to_datetime(cursor.end_ms),
+        timing.times - cursor.done if timing.times else None,
+        None if pause.is_paused else to_datetime(cursor.next_ms),
+        pause.is_paused,
+        not record.is_active,
+        hub,
+    )
+
+
+async def set_schedule(
+    hub: HubBase, name: str, template: JobTemplate, params: Mapping[str, Any] | None, timing: Timing, until: object
+) -> Plan:
+    """Create or update a schedule. `until` is the argument as the caller has passed it, for warnings."""
+    channel, arguments = channel_of(hub), _parse_params(name, params)
+    if template.definition is None:
+        await _require_task(channel, template.task)
+    else:
+        template.definition.refuse_sensitive(arguments, "a schedule")
+    (data,) = prepare(hub, template._replace(options=NO_OPTIONS), [arguments]).params
+    definition = ScheduleDefinition(0, timing, template.task, data, _stored_options(name, template))
+    wanted = new_record(name, definition, channel.time_of_day_ms(), next_occurrence_ms)
+    record = await send_request(channel, ScheduleRequest("set", wanted))
+    assert record is not None
+    # This is no error, because a program that calls `plan` at startup must still start after the end time.
+    if not record.is_active and isinstance(until, int | float) and until <= DURATION_MAX_MS:
+        LOG.warning(
+            "! schedule has ended name=%r: until=%s is read as milliseconds since 1970; for a duration, pass a "
+            "timedelta, such as timedelta(seconds=%s)",
+            name,
+            until,
+            until,
+        )
+    elif not (record.is_active or record.cursor.last):
+        LOG.warning("! schedule will never run name=%r: it is not due before until=%s", name, until)
+    return _to_plan(record, hub)
+
+
+async def change(channel: Channel, action: Action, name: str) -> ScheduleRecord:
+    """Apply an action to an existing schedule and return its record, or raise `JobNotFound`."""
+    try:
+        options.name(name)
+    except ValueError:
+        record = None
+    else:
+        record = await send_request(channel, ScheduleRequest(action, ScheduleRecord(name)))
+    if record is None:
+        raise JobNotFound(f"there is no dynamic schedule named {_SHORT.repr(name)}")
+    return record
+
+
+async def run_now(hub: HubBase, name: str, job_options: JobKeywords) -> Job[Any]:
+    record = await change(channel_of(hub), "find", name)
+    # Other code may have encoded the stored arguments, so they are not tied to this process's function.
+    template = template_for(record.definition.task, hub)._replace(function="", code="", options=job_options_of(record))
+    (job,) = await submit(hub, Prepared(template.with_options(job_options), [record.definition.params]))
+    return job
+
+
+async def list_schedules(hub: HubBase) -> list[Plan]:
+    return [_to_plan(record, hub, sensitive) for record, sensitive in await list_records(channel_of(hub))]
+
+
+def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:
+    """Raise `ParamsInvalid` if `Node.plan` has received other keyword arguments than its own."""
+    if unsupported:
+        option = next(iter(unsupported))
+        advice = (
+            "only a task that is declared with `cron` has this option"
+            if option in ("max_late", "jitter")
+            else "the options are `cron`, `tz`, `frequency`, `until` and `times`; pass job arguments in `params`"
+        )
+        raise ParamsInvalid(f"dynamic schedule {_SHORT.repr(name)}: `{option}` is not supported: {advice}")
+
+
+async def _require_task(channel: Channel, task: str) -> None:
+    """Raise `TaskNotFound` if no node in the cluster has a task with this name."""
+    # Without this check, a schedule for an unknown task would be stored and would silently run nothing.
+    (job,) = channel.take_ids(1)
+    # the invalid priority ensures a refusal
+    answer = await channel.ask(Enqueue(task, [(job, NO_PARAMS)], PRIORITY_MAX + 1))
+    if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK:
+        raise TaskNotFound(f"no task {task!r} in the cluster")
+
+
+def _stored_options(name: str, template: JobTemplate) -> tuple[tuple[str, int], ...]:
+    """Return the task's job options that apply to a schedule, and warn about whatever a schedule cannot honour."""
+    given = template.options
+    if given.queue or given.expires_ms or given.expires_at_ms or given.headers or given.is_extra:
+        raise ParamsInvalid(
+            f"dynamic schedule {name!r}: `queue`, `expires`, `headers` and `extra` cannot be set with `options` here: "
+            "set `queue` and `expires` in the task's decorator"
+        )
+    # These are warnings and not errors, because zhero 0.2.0 accepted such calls.
+    if template.definition is not None and template.definition.options.spec.is_periodic:
+        LOG.warning(
+            "! schedule cannot run name=%r task=%s: the task has its own `frequency` or `cron` option; remove it, or "
+            "schedule another task",
+            name,
+            template.task,
+        )
+    unusable = {"run_in": given.run_in_ms, "run_at": given.run_at_ms, "id": given.key, "unique": given.unique}
+    if ignored := [option for option, value in unusable.items() if value is not None]:
+        LOG.warning(
+            "! schedule ignores job options name=%r options=%s: it chooses the time and the id of each job itself",
+            name,
+            ",".join(ignored),
+        )
+    usable = (("announce", given.announce), ("priority", given.priority))
+    return tuple((option, int(value)) for option, value in usable if value is not None)
+
+
+def _invalid_argument(name: object, argument: str, value: object, problem: object) -> ParamsInvalid:
+    """Return the error for an invalid argument of `Node.plan`. Long values are shortened."""
+    subject = "dynamic schedule" if argument == "name" else f"dynamic schedule {_SHORT.repr(name)}"
+    return ParamsInvalid(f"{subject}: {argument}={_SHORT.repr(value)}: {problem}")
+
+
+def _parse_params(name: object, params: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return the job arguments of a schedule as a dict.
+
+    Raises:
+        ParamsInvalid: `params` cannot be converted to a dict.
+    """
+    try:
+        return dict(params or {})
+    except (TypeError, ValueError):
+        # The message omits the value, which may contain a sensitive argument.
+        raise ParamsInvalid(
+            f"dynamic schedule {_SHORT.repr(name)}: params: expected a dict of keyword arguments, such as "
+            f"{{'customer': 7}}, but got {type(params).__name__}"
+        ) from None
+
+
+def parse_timing(
+    name: object, cron: object, tz: object, frequency: object, until: object, times: object, now_ms: int
+) -> Timing:
+    """Validate the name and the timing arguments of `Node.plan`.
+
+    Raises:
+        ParamsInvalid: An argument is invalid. The message names it.
+    """
+    field_name, value = "name", name
+    try:
+        options.name(name)
+        field_name, value = "frequency", frequency
+        if not isinstance(frequency, int | float | timedelta) or isinstance(frequency, bool):
+            raise ValueError("expected a number of milliseconds or a timedelta, such as timedelta(hours=1)")
+        every_ms = options.frequency_ms(frequency)
+        field_name, value = "cron", cron
+        expression, prefix_zone = ("", None) if cron is None else parse_expression(cron)
+        if bool(expression) == bool(every_ms):
+            raise ValueError("a schedule needs either `cron` or `frequency`, but not both")
+        field_name, value = "tz", tz
+        zone = None if tz is None else parse_zone(tz)
+        cron_text = expression and with_zone(expression, prefix_zone, zone)
+        field_name, value = "times", times
+        if times is not None and (not isinstance(times, int) or isinstance(times, bool) or times < 1):
+            raise ValueError("expected an integer of at least 1, or None for no maximum")
+        if times is not None and times > TIMES_MAX:
+            raise ValueError("the number is too large; pass None for no maximum")
+        field_name, value = "until", until
+        until_ms = duration_ms = 0
+        if isinstance(until, timedelta):
+            duration_ms = options.time_left_ms(until, now_ms)
+        elif until is not None:
+            until_ms = max(1, options.timestamp_ms(until))
+            options.until_ms(until_ms, now_ms)  # refuses a timestamp in the wrong unit
+    except ValueError as error:
+        raise _invalid_argument(name, field_name, value, error) from None
+    for surprise in find_surprises(cron_text) if cron_text else ():
+        LOG.warning("! dynamic schedule %r: cron=%r: %s", name, cron, surprise)
+    if every_ms and zone is not None:
+        LOG.warning(
+            "! dynamic schedule %r: tz=%r has no effect with `frequency`: use `cron` for a time of day", name, zone
+        )
+    return Timing(cron_text, every_ms, times or 0, until_ms, duration_ms)

@@ -1,0 +1,105 @@
+"""The *template* of a job, which is everything that an enqueue needs except the arguments.
+
+A `Task` holds a template, and `Task.options` and `Task.on` return a task with a changed copy of it. For a task that is
+given by name, `template_for` creates one.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from ..channel import Channel
+from ..core.limits import Limits
+from ..errors import ParamsInvalid, TaskInvalid
+from .definition import TaskDefinition
+from .job_options import NO_OPTIONS, JobOptions
+from .middleware import Middleware, enqueue_middleware
+
+
+class HubBase(ABC):
+    """What an enqueue needs from a node or a client. `Hub` adds the public operations.
+
+    Attributes:
+        _payload_max_bytes: The maximum size of one job's encoded arguments.
+        _enqueue_middleware: The middleware that wraps every enqueue call of this node or client.
+    """
+
+    _payload_max_bytes: int = Limits().payload_max_bytes
+    _enqueue_middleware: tuple[Middleware, ...] = ()
+
+    @property
+    @abstractmethod
+    def _channel(self) -> Channel: ...
+
+    def _find_task(self, name: str) -> TaskBase | None:
+        return None
+
+
+class TaskBase:
+    """What an enqueue needs from a task. `Task` adds the public operations."""
+
+    # This is a task's only state. With its name, it cannot conflict with an attribute of an application's subclass.
+    __zhero__: JobTemplate
+
+
+class JobTemplate(NamedTuple):
+    """The task and the options of jobs that have no arguments yet.
+
+    Attributes:
+        definition: None if this process has only the task's name. The node that receives the job then checks it.
+        function, code: The function that must run the jobs, as in `Enqueue`. Empty if any function of the task may.
+        middleware: The task's middleware that wraps each enqueue call.
+        hub: The node or client that `Task.on` has chosen.
+    """
+
+    task: str
+    definition: TaskDefinition | None = None
+    function: str = ""
+    code: str = ""
+    middleware: tuple[Middleware, ...] = ()
+    options: JobOptions = NO_OPTIONS
+    hub: HubBase | None = None
+
+    @classmethod
+    def of(cls, definition: TaskDefinition) -> JobTemplate:
+        code, middleware = definition.code, enqueue_middleware(definition.options.middleware)
+        return cls(definition.name, definition, code.function, code.text, middleware)
+
+    def with_options(self, given: Mapping[str, object]) -> JobTemplate:
+        """Return a copy with the given `JobKeywords`, or raise `ParamsInvalid`."""
+        if not given:
+            return self
+        options, definition = self.options.updated(given), self.definition
+        if definition is not None and options.queue and definition.options.spec.scope == "all":
+            raise ParamsInvalid(
+                f"task {self.task} runs on every node, whichever queues the node serves: remove `queue`"
+            )
+        if definition is not None and options.unique is not None and options.unique is not self.options.unique:
+            options = options._replace(unique=definition.complete_rule(options.unique))
+        return self._replace(options=options)
+
+
+def template_for(task: object, hub: HubBase | None) -> JobTemplate:
+    """Return the template of a task, or of the task that `hub` has under this name.
+
+    Raises:
+        TaskInvalid: `task` is neither a task nor a name.
+    """
+    if isinstance(task, TaskBase):
+        return task.__zhero__
+    if not isinstance(task, str):
+        raise TaskInvalid(f"{task!r} is not a task: pass a task or its name")
+    found = None if hub is None else hub._find_task(task)  # pyright: ignore[reportPrivateUsage]
+    if found is None:
+        return JobTemplate(task)
+    # The node may have been given a copy from `Task.options`, but a name refers to the task itself.
+    template = found.__zhero__
+    return template if template.options is NO_OPTIONS else template._replace(options=NO_OPTIONS)
+
+
+def definition_of(task: TaskBase) -> TaskDefinition:
+    definition = task.__zhero__.definition
+    assert definition is not None
+    return definition
