@@ -47,15 +47,14 @@ from .queries.failures import FailureGroups, group_failures
 from .queries.filters import parse_stage
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
-from .tasks import schedules
+from .tasks import parsers, schedules
 from .tasks.enqueue import prepare, submit
 from .tasks.job import Job
 from .tasks.job_options import JobKeywords
-from .tasks.options import time_left_ms
-from .tasks.routing_options import parse_queue
 from .tasks.schedules import Plan
 from .tasks.task import Task
 from .tasks.template import HubBase, template_for
+from .tasks.times import time_left_ms
 from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
 
@@ -122,12 +121,12 @@ class Hub(HubBase):
 
     # --- jobs -----------------------------------------------------------------------------------------------------
 
-    async def result(self, job_id: str, timeout: float | None = None) -> Any:
+    async def result(self, job_id: str, timeout: float | timedelta | None = None) -> Any:
         """Wait until a job finishes, and return its result. The job may have been enqueued by any process.
 
         Args:
             job_id: The id of the job.
-            timeout: The maximum wait in seconds, or None to wait indefinitely.
+            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
 
         Returns:
             The task's return value, or an `Outcomes` if the task has `scope="all"`.
@@ -810,6 +809,6 @@ def _pause_target(name: str | Task | None, where: object, queue: str | None) -> 
     if name is not None or where or queue is None:
         raise ParamsInvalid("pass either a task, with or without `where`, or `queue`")
     try:
-        return QUEUE_PAUSE_PREFIX + parse_queue(queue)
+        return QUEUE_PAUSE_PREFIX + parsers.queue(queue)
     except ValueError as error:
         raise ParamsInvalid(f"queue={queue!r}: {error}") from None

@@ -54,13 +54,13 @@ from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
 from .settings.process_kind import wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
+from .tasks import parsers
 from .tasks.decorator import task
 from .tasks.draft import Draft
 from .tasks.from_clients import validate_client_call
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
-from .tasks.routing_options import parse_queue
 from .tasks.running_nodes import add_created_node, running_nodes
 from .tasks.schedule_jobs import run_schedule_job
 from .tasks.starts import bind_limits, permit_tasks_for
@@ -219,7 +219,7 @@ class Node(Hub):
         self._enqueue_middleware = enqueue_middleware(self._middleware)
         self.settings = settings.resolve_parameters(locals())
         for queue in self.settings.queues.keys() - {OTHER_QUEUES}:
-            parse_queue(queue)  # This warns about a built-in name.
+            parsers.queue(queue)  # This warns about a built-in name.
         self.name = self.settings.name
         self._payload_max_bytes = self.settings.max_payload
         self._log = LOG

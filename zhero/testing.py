@@ -39,8 +39,8 @@ from .runtime.execution.context import RUNNING
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
 from .tasks.middleware import MiddlewareLike, enqueue_middleware
-from .tasks.options import duration_ms, timestamp_ms
 from .tasks.task import Task
+from .tasks.times import duration_ms, timeout_s, timestamp_ms
 from .views.events import JobEvent
 from .views.models import JobView
 
@@ -158,7 +158,7 @@ class TestNode(Node):
         # With the normal `result_ttl`, results would expire as soon as a test advances the clock.
         return [replace(spec, result_ttl_ms=DURATION_MAX_MS) if spec.result_ttl_ms else spec for spec in specs]
 
-    async def advance(self, seconds: float | timedelta = 0, *, timeout: float = 10) -> list[JobEvent]:
+    async def advance(self, seconds: float | timedelta = 0, *, timeout: float | timedelta = 10) -> list[JobEvent]:
         """Advance the clock, run each job at its due time, and wait until those jobs have finished.
 
         The jobs that run include retries, runs of periodic tasks, and jobs that other jobs enqueue. A running job may
@@ -166,7 +166,7 @@ class TestNode(Node):
 
         Args:
             seconds: How far to advance, in seconds or as a `timedelta`. With 0, only the jobs that are due now run.
-            timeout: How long to wait for the jobs to finish after each step of the clock, in seconds of real time.
+            timeout: How long to wait for the jobs to finish after each step of the clock, in real time.
 
         Returns:
             One event for each job that finished, in order. Each has `name`, `kind` (such as "succeeded" or "failed")
@@ -182,12 +182,12 @@ class TestNode(Node):
             return await asyncio.wrap_future(self._advance_on_node_loop(driver, seconds, timeout))
         until_ms = deadline_after(driver.clock.now_ms(), duration_ms(seconds))
         events = self.events(EVENTS_MAX_COUNT)
-        while (next_ms := await self._wait_until_idle(driver, timeout)) <= until_ms:
+        while (next_ms := await self._wait_until_idle(driver, timeout_s(timeout) or 0)) <= until_ms:
             driver.skip(max(0, next_ms - driver.clock.now_ms()))
         driver.skip(max(0, until_ms - driver.clock.now_ms()))
         return [event for event in events.take() if isinstance(event, JobEvent) and event.kind in FINAL_EVENT_KINDS]
 
-    def advance_sync(self, seconds: float | timedelta = 0, *, timeout: float = 10) -> list[JobEvent]:
+    def advance_sync(self, seconds: float | timedelta = 0, *, timeout: float | timedelta = 10) -> list[JobEvent]:
         """Advance the clock like `advance`, in a synchronous test whose node was started with `start()`.
 
         Raises:
@@ -227,7 +227,7 @@ class TestNode(Node):
         return [dict(job.params) for job in ordered]
 
     def _advance_on_node_loop(
-        self, driver: Driver, seconds: float | timedelta, timeout: float
+        self, driver: Driver, seconds: float | timedelta, timeout: float | timedelta
     ) -> concurrent.futures.Future[list[JobEvent]]:
         return asyncio.run_coroutine_threadsafe(self.advance(seconds, timeout=timeout), driver.loop)
 

@@ -11,7 +11,7 @@ import re
 from pathlib import Path
 
 from ..errors import TaskInvalid
-from ..tasks import options
+from ..tasks import times
 
 TASK_TEMPLATE = '''\
 """The {function} task."""
@@ -70,7 +70,7 @@ def generate(name: str, scope: str, frequency_ms: int, folder: Path) -> list[Pat
     if not package.isidentifier() or keyword.iskeyword(package):
         raise TaskInvalid(f"invalid tasks folder {folder}: use a name that Python can import, such as `tasks`")
     try:
-        options.frequency_ms(frequency_ms)
+        times.frequency_ms(frequency_ms)
     except ValueError as error:
         raise TaskInvalid(f"frequency {frequency_ms}: {error}") from None
     imports = "from datetime import timedelta\n\n" if frequency_ms else ""

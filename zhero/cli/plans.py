@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
 
 from ..client import Client
 from ..runtime.cron import describe
+from ..tasks.job import Job
 from ..tasks.schedules import Plan
 from ..tasks.shell_values import guess_value
 from ..views.models import JobView
@@ -16,12 +18,13 @@ from .output import format_duration, format_time, print_notice, show_table
 
 async def plan(client: Client, args: argparse.Namespace) -> bool:
     if args.act is not None:
-        job = await {
+        actions: dict[str, Callable[[str], Awaitable[Job[Any] | None]]] = {
             "pause": client.pause_plan,
             "resume": client.resume_plan,
             "run_now": client.run_plan,
             "remove": client.remove_plan,
-        }[args.act](args.name)
+        }
+        job = await actions[args.act](args.name)
         if job is not None:
             print(job.id)
         return True

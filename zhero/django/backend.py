@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from importlib import import_module
 from typing import Any, TypeVar, cast
 
@@ -31,6 +31,7 @@ from ..producer.producer import Producer
 from ..runtime.blocking import running_loop
 from ..settings.process_kind import is_test
 from ..tasks.enqueue import prepare, submit
+from ..tasks.options import OPTIONS
 from ..tasks.template import definition_of
 from ..views.models import JobView
 from ..views.outcomes import Outcomes
@@ -70,49 +71,26 @@ The first query searches the unfinished jobs. The second query searches the stor
 """
 
 
+_OPTIONS = tuple(name for name in OPTIONS if name not in ("name", "priority", "queue", "factory"))
+"""The task options that `@task` accepts. Django has its own ways to set the others."""
+
+_TaskWithOptions: Any = make_dataclass(
+    "_TaskWithOptions",
+    [(name, Any, field(default=None, hash=False)) for name in _OPTIONS],  # A task with a list must stay hashable.
+    bases=(DjangoTask,),
+    frozen=True,
+    slots=True,
+    kw_only=True,
+)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Task(DjangoTask):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass, reportGeneralTypeIssues]
+class Task(_TaskWithOptions):  # type: ignore[misc]
     """A Django task that also accepts the options of `zhero.Task`, as in `@task(retries=5, timeout=30)`.
 
     In Django 6.0, the `@task` decorator does not accept these extra options. With that version, set them in the
     backend's `OPTIONS["TASKS"]` setting.
     """
-
-    # Tasks must stay hashable, so fields that may hold a list have hash=False.
-    description: Any = None
-    scope: Any = None
-    frequency: Any = None
-    fixed_rate: Any = None
-    run_on_start: Any = None
-    cron: Any = None
-    tz: Any = None
-    jitter: Any = None
-    max_late: Any = None
-    announce: Any = None
-    timeout: Any = None
-    retries: Any = None
-    backoff: Any = None
-    retry_on: Any = None
-    discard_on: Any = None
-    backups: Any = None
-    max_running: Any = None
-    rate: Any = None
-    in_order: Any = None
-    limits: Any = field(default=None, hash=False)
-    delivery: Any = None
-    executor: Any = None
-    grace: Any = None
-    jobs_per_child: Any = None
-    child_memory: Any = None
-    result_ttl: Any = None
-    reenqueue_on_error: Any = None
-    history: Any = None
-    sensitive: Any = field(default=None, hash=False)
-    middleware: Any = field(default=None, hash=False)
-    version: Any = None
-    unique: Any = field(default=None, hash=False)
-    expires: Any = None
-    on_failure: Any = None
 
     def get_result(self, result_id: str) -> Any:
         """Return the current `TaskResult` of the job with this id, which must be a job of this task."""
@@ -140,9 +118,6 @@ def _check_task_matches(task: Any, result: Any) -> Any:
     elif result.task.func != task.func:
         raise TaskResultMismatch(f"Task does not match (received {result.task.module_path!r})")
     return result
-
-
-_OPTIONS = tuple(Task.__annotations__)
 
 
 class ImmediateBackend(DjangoImmediateBackend):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]

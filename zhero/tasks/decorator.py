@@ -10,23 +10,17 @@ The decorator has many overloads, which give type checkers the parameter types a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
-from datetime import timedelta, tzinfo
+from collections.abc import Callable, Mapping
 from types import MethodType
-from typing import Any, Concatenate, Literal, Never, ParamSpec, Protocol, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, Concatenate, Literal, Never, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from ..errors import TaskInvalid
-from ..runtime.execution.backoff import Backoff
 from ..views.outcomes import Outcomes
 from . import options
 from .function_task import FunctionTask, MethodTask
 from .functions import is_method
-from .limits import Limit
-from .middleware import MiddlewareLike
-from .options import Delivery, Executor
 from .redefinition import replace_redefined_task
-from .task import Async, Task
-from .unique import Unique
+from .task import Async, Task, TaskOptions
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -61,51 +55,6 @@ class MethodFunction(Protocol[P, C_co]):
     """The type of a task function that is a method: its first parameter is `self`, and named parameters follow it."""
 
     def __call__(_protocol, self: Any, *args: P.args, **kwargs: P.kwargs) -> C_co: ...
-
-
-class TaskOptions(TypedDict, total=False):
-    """The types of the keyword options of `@zhero.task`. The `Task` class documents each option.
-
-    The option `scope` is not listed here. The decorator's overloads declare it, because it changes the result type.
-    """
-
-    name: str
-    description: str
-    frequency: float | timedelta
-    fixed_rate: bool
-    run_on_start: bool
-    cron: str | None
-    tz: str | tzinfo
-    jitter: float | timedelta
-    max_late: float | timedelta | None
-    announce: bool
-    timeout: float | timedelta | None
-    retries: int
-    backoff: float | timedelta | Backoff | None
-    retry_on: type[Exception] | tuple[type[Exception], ...] | None
-    discard_on: type[Exception] | tuple[type[Exception], ...]
-    priority: int
-    backups: int | None
-    max_running: int | None
-    rate: str | None
-    in_order: bool
-    limits: Collection[Limit]
-    delivery: Delivery
-    executor: Executor
-    grace: float | timedelta
-    jobs_per_child: int | None
-    child_memory: int | str | None
-    factory: Callable[[str], Task] | None
-    result_ttl: float | timedelta
-    reenqueue_on_error: bool
-    history: bool
-    sensitive: Collection[str]
-    middleware: Iterable[MiddlewareLike]
-    version: int
-    queue: str
-    expires: float | timedelta | None
-    on_failure: Task | None
-    unique: bool | str | Collection[str] | Unique | None
 
 
 class _DecoratorBase:

@@ -7,6 +7,7 @@ import concurrent.futures
 import time
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, Generic, TypeVar, cast, overload
 
 from ..channel import Channel, blocking, error_for, require_no_event_loop
@@ -31,6 +32,7 @@ from ..views.finished import finished_view
 from ..views.models import JobView
 from ..views.outcomes import Outcomes, error_from_outcome
 from ..views.refusals import error_from_refusal
+from .times import timeout_s
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -90,13 +92,13 @@ class Job(Generic[R_co]):
         """
         return display_id(self._id, self._key)
 
-    async def result(self, timeout: float | None = None) -> R_co:
+    async def result(self, timeout: float | timedelta | None = None) -> R_co:
         """Wait until the job finishes, and return its result.
 
         If you call this method inside another job, the calling job frees its worker slot during the wait.
 
         Args:
-            timeout: The maximum wait in seconds, or None to wait indefinitely.
+            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
 
         Returns:
             The task's return value, or an `Outcomes` with one result per node for a broadcast task (`scope="all"`).
@@ -111,17 +113,17 @@ class Job(Generic[R_co]):
         # Fast path: there is no timeout, and the caller is not a job whose worker slot must be released.
         if timeout is None and self._pending is None and RUNNING.get(None) is None:
             return self._unpack_result(await self._channel.ask(AwaitResult(self._id)))
-        return self._unpack_result(await self._wait_finished(timeout))
+        return self._unpack_result(await self._wait_finished(timeout_s(timeout)))
 
     @overload
-    async def outcomes(self: Job[Outcomes[R]], timeout: float | None = None) -> Outcomes[R]: ...
+    async def outcomes(self: Job[Outcomes[R]], timeout: float | timedelta | None = None) -> Outcomes[R]: ...
     @overload
-    async def outcomes(self: Job[R], timeout: float | None = None) -> Outcomes[R]: ...
-    async def outcomes(self, timeout: float | None = None) -> Outcomes[Any]:
+    async def outcomes(self: Job[R], timeout: float | timedelta | None = None) -> Outcomes[R]: ...
+    async def outcomes(self, timeout: float | timedelta | None = None) -> Outcomes[Any]:
         """Wait until a broadcast job (`scope="all"`) has finished on every node.
 
         Args:
-            timeout: The maximum wait in seconds, or None to wait indefinitely.
+            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
 
         Returns:
             The result or error of each node.
@@ -131,7 +133,7 @@ class Job(Generic[R_co]):
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
             TimeoutError: The job did not finish in time. It is not cancelled.
         """
-        ended = await self._wait_finished(timeout)
+        ended = await self._wait_finished(timeout_s(timeout))
         if ended.children is None:
             raise TaskInvalid(
                 f'task {self.task} has scope "any", so its job runs on only one node: use result() instead of '
@@ -216,11 +218,11 @@ class Job(Generic[R_co]):
                     return view
         return finished_view(self.id, self.task, outcome, previous)
 
-    def wait_accepted(self, timeout: float | None = None) -> None:
+    def wait_accepted(self, timeout: float | timedelta | None = None) -> None:
         """Block until the cluster has accepted a job from `enqueue_soon`. Call this in a thread with no event loop.
 
         Args:
-            timeout: The maximum wait in seconds, or None to wait indefinitely.
+            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
 
         Raises:
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
@@ -229,6 +231,7 @@ class Job(Generic[R_co]):
             ZheroError: The job was refused with another error that `Task.enqueue` lists.
         """
         require_no_event_loop("wait_accepted()", "use `await job.result()` here")
+        timeout = timeout_s(timeout)
         if self._pending is None:
             return
         with self._channel.waiting_sync():
@@ -240,11 +243,11 @@ class Job(Generic[R_co]):
                 raise TimeoutError(f"{self!r} was not accepted within {timeout} s") from None
         self._handle_reply(answer)
 
-    def result_sync(self, timeout: float | None = None) -> R_co:
+    def result_sync(self, timeout: float | timedelta | None = None) -> R_co:
         """Block until the job finishes, and return its result. Call this in a thread with no event loop.
 
         Args:
-            timeout: The maximum wait in seconds, or None to wait indefinitely.
+            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
 
         Returns:
             The task's return value, or an `Outcomes` with one result per node for a broadcast task (`scope="all"`).
@@ -255,6 +258,7 @@ class Job(Generic[R_co]):
             ZheroError: Any error that `result` or `wait_accepted` raises.
         """
         require_no_event_loop("result_sync()", "use `await job.result()` here")
+        timeout = timeout_s(timeout)
         deadline_s = None if timeout is None else time.monotonic() + timeout
         self.wait_accepted(timeout)
         with self._channel.waiting_sync():

@@ -11,8 +11,7 @@ from ..core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS
 from ..core.schema.constraints import UniqueRule
 from ..core.schema.payloads import INTERNAL_HEADER_PREFIX, CarriedHeaders, carried_size
 from ..errors import ParamsInvalid
-from . import options
-from .routing_options import parse_queue
+from . import options, parsers, times
 from .unique import Unique, parse_unique
 
 
@@ -75,28 +74,28 @@ class JobOptions(NamedTuple):
         """Return the fields that one option sets, or raise `ValueError`."""
         match name:
             case "run_in":
-                return {"run_in_ms": options.wait_ms(value)}
+                return {"run_in_ms": times.wait_ms(value)}
             case "run_at":
-                return {"run_at_ms": options.timestamp_ms(value)}
+                return {"run_at_ms": times.timestamp_ms(value)}
             case "priority":
-                return {"priority": options.priority(value)}
+                return {"priority": parsers.priority(value)}
             case "id":
                 return {"key": _parse_id(value)}
             case "announce":
-                return {"announce": options.flag(value)}
+                return {"announce": parsers.flag(value)}
             case "unique":
                 return {"unique": _parse_rule(value)}
             case "queue":
-                return {"queue": parse_queue(value)}
+                return {"queue": parsers.queue(value)}
             case "expires" if isinstance(value, datetime):
-                return {"expires_ms": None, "expires_at_ms": options.timestamp_ms(value)}
+                return {"expires_ms": None, "expires_at_ms": times.timestamp_ms(value)}
             case "expires":
-                return {"expires_ms": options.expires_ms(value), "expires_at_ms": None}
+                return {"expires_ms": parsers.expires_ms(value), "expires_at_ms": None}
             case "headers":
                 return {"headers": _parse_headers(dict(self.headers) | dict(_parse_headers(value)))}
             case _:
                 assert name == "extra"
-                return {"is_extra": options.flag(value)}
+                return {"is_extra": parsers.flag(value)}
 
     def delay_ms(self, wall_ms: float) -> int:
         """Return how many milliseconds the job must wait before it starts, or 0 if it can start immediately.
@@ -111,7 +110,7 @@ class JobOptions(NamedTuple):
         if self.run_at_ms is None:
             return self.run_in_ms or 0
         try:
-            return options.until_ms(self.run_at_ms, wall_ms)
+            return times.until_ms(self.run_at_ms, wall_ms)
         except ValueError as error:
             raise ParamsInvalid(f"run_at={self.run_at_ms}: {error}") from None
 
@@ -147,7 +146,7 @@ def _parse_id(value: object) -> str:
 
 
 def _parse_rule(value: object) -> UniqueRule:
-    rule = parse_unique(value, options.duration_ms)
+    rule = parse_unique(value)
     if rule is None:
         raise ValueError("expected True, parameter names or a zhero.Unique")
     return rule

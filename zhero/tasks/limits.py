@@ -16,6 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any, Literal, Protocol, cast
 
 from ..core.limits import LIMITS_MAX_COUNT, NAME_MAX_LENGTH, RUNNING_MAX_COUNT
@@ -26,6 +27,7 @@ from ..core.schema.values import TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
 from .rates import parse_rate
+from .times import timeout_s
 
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)
 _NAME = re.compile(r"[^\s()](?:[^()]*[^\s()])?")
@@ -127,19 +129,19 @@ class Limit:
         """
         await self._permit_source(cost).take(cost)
 
-    def take_sync(self, cost: int = 1, timeout: float | None = None) -> None:
+    def take_sync(self, cost: int = 1, timeout: float | timedelta | None = None) -> None:
         """Block until the limit has free capacity, and use it. This is `take` for threads with no event loop.
 
         Args:
             cost: The number of job starts that this call counts as.
-            timeout: The maximum wait in seconds, or None to wait indefinitely.
+            timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
 
         Raises:
             TimeoutError: The limit had no free capacity within `timeout`. The request is not withdrawn, so it still
                 uses capacity when capacity becomes free.
             ZheroError: Any error that `take` raises.
         """
-        self._permit_source(cost).take_sync(cost, timeout)
+        self._permit_source(cost).take_sync(cost, timeout_s(timeout))
 
     def _permit_source(self, cost: object) -> PermitSource:
         if not isinstance(cost, int) or isinstance(cost, bool) or cost < 1:

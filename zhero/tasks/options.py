@@ -1,60 +1,34 @@
-"""Parsing and validation of task options, durations and timestamps.
-
-Durations and timestamps are converted to whole milliseconds. They are rounded up, so that no job starts early.
-
-- A duration is a `timedelta` or a number of seconds. For the option `frequency`, a number means milliseconds.
-- A timestamp is a `datetime` with a time zone, or a number of milliseconds since the Unix epoch.
+"""The table of task options, and the parsing and cross-checking of all options of a task.
 
 An unknown option is rejected, and the error suggests a similar option name. Every option can also be written in
 camelCase, such as `runAt`.
-
-Each parser raises a `ValueError` that says what is expected. The caller adds the names of the task and the option, and
-raises `TaskInvalid` or `ParamsInvalid`.
 """
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import field as dataclass_field
-from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, TypeGuard, cast
+from typing import Any, Literal, NamedTuple, cast, get_args
 
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import (
-    BACKUPS_MAX,
-    DURATION_MAX_MS,
-    FREQUENCY_MIN_MS,
-    NAME_MAX_LENGTH,
-    PRIORITY_MAX,
-    SENSITIVE_MAX_COUNT,
-    VERSION_MAX,
-)
 from ..core.schema.queues import DEFAULT_QUEUE
-from ..core.schema.values import TaskSpec
+from ..core.schema.values import Scope, TaskSpec
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import closest_match
 from ..errors import TaskInvalid
 from ..runtime import cron
 from ..runtime.execution.backoff import Backoff
 from ..runtime.execution.handlers import ChildOptions
-from . import child_options, limits, middleware, rates, routing_options, unique
+from . import limits, middleware, parsers, rates, times, unique
 from .middleware import MiddlewareLike
 
 Executor = Literal["auto", "async", "thread", "process"]
 Delivery = Literal["at_least_once", "at_most_once"]
 
-_log = LOG
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _TYPO_SIMILARITY = 0.75
 """The minimum similarity (0 to 1) to a task option's name at which an attribute name counts as a typo of that option.
-"""
-_SURELY_SECONDS = frozenset((60, 1800, 3600, 7200, 10800, 14400, 21600, 28800, 43200, 86400, 604800))
-"""Values of the `frequency` option that are rejected, because the user almost certainly meant seconds.
-
-The option is in milliseconds, but values such as 60, 3600 and 86400 are a minute, an hour and a day in seconds.
 """
 _MAYBE_SECONDS = frozenset((15, 30, 120, 180, 240, 300, 600, 900, 1200))
 """Values of the `frequency` option (in milliseconds) that cause a warning, because the user may have meant seconds."""
@@ -79,11 +53,6 @@ _PREFERRED_SUGGESTIONS = {
 """The option that an error message suggests for a common misspelling, or for the name that Celery uses."""
 NEWER_THAN_TASK_CLASSES = ("history", "queue", "expires", "on_failure")
 """The options whose names a task class of zhero 0.2.0 could use for its own attributes and methods."""
-# Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
-_NEVER_SUGGESTED = frozenset(
-    ("retry_on", "discard_on", "rate", "limits", "in_order", *child_options.NAMES, *NEWER_THAN_TASK_CLASSES)
-)
-"""Task options that the check for misspelled attribute names on task classes ignores."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,345 +75,79 @@ class ParsedOptions:
     """
 
     spec: TaskSpec
-    description: str
-    timeout_ms: int | None
-    retries: int
-    backoff: Backoff
-    executor: Executor
+    description: str = ""
+    timeout_ms: int | None = None
+    retries: int = 0
+    backoff: Backoff = dataclass_field(default_factory=Backoff)
+    executor: Executor = "auto"
     retry_on: tuple[type[Exception], ...] | None = None
     discard_on: tuple[type[Exception], ...] = ()
     middleware: tuple[MiddlewareLike, ...] = ()
     child: ChildOptions = dataclass_field(default_factory=ChildOptions)
     on_failure: Any = None
-    factory: str = ""
+    factory: str | None = None
 
 
-# --- durations and timestamps -----------------------------------------------------------------------------------------
+class Option(NamedTuple):
+    """How a task option is parsed, and which field of which record stores it. That field also has its default.
 
-
-def _is_number(value: object) -> TypeGuard[int | float]:
-    return isinstance(value, int | float) and not isinstance(value, bool) and (isinstance(value, int) or value == value)
-
-
-def _ceil_ms(milliseconds: float) -> int:
-    # Round first, so that a floating-point error just above a whole number does not add a millisecond.
-    return math.ceil(round(milliseconds, 6))
-
-
-def _check_range(value_ms: int | None) -> int:
-    if value_ms is None or not 0 <= value_ms <= DURATION_MAX_MS:
-        raise ValueError("the duration must be between 0 and ten years")
-    return value_ms
-
-
-def duration_ms(value: object) -> int:
-    """Convert a duration in seconds, or a `timedelta`, to milliseconds.
-
-    Raises:
-        ValueError: The value is not a duration, is negative, or is longer than ten years.
+    An option without a record is combined with others in `parse_options`.
     """
-    if isinstance(value, timedelta):
-        return _check_range(_ceil_timedelta_ms(value))
-    if not _is_number(value):
-        raise ValueError("expected a number of seconds or a timedelta")
-    return _check_range(_ceil_ms(value * 1000) if abs(value) <= DURATION_MAX_MS else None)
+
+    parse: Callable[[object], Any]
+    record: type | None = None
+    field: str = ""
 
 
-def _ceil_timedelta_ms(value: timedelta) -> int:
-    return -(-(value // timedelta(microseconds=1)) // 1000)
-
-
-def frequency_ms(value: object) -> int:
-    """Convert a period in milliseconds, or a `timedelta`, to whole milliseconds. 0 means not periodic.
-
-    Raises:
-        ValueError: The value is not a duration, is out of range, or appears to be in seconds.
-    """
-    if isinstance(value, timedelta):
-        period_ms = _check_range(_ceil_timedelta_ms(value))
-    elif _is_number(value):
-        period_ms = _check_range(_ceil_ms(value) if abs(value) <= DURATION_MAX_MS else None)
-    else:
-        raise ValueError("expected a number of milliseconds or a timedelta; 0 means not periodic")
-    is_seconds = not isinstance(value, timedelta) and period_ms in _SURELY_SECONDS
-    if 0 < period_ms < FREQUENCY_MIN_MS or is_seconds:
-        problem = f", but {period_ms} looks like seconds" if is_seconds else f" and must be at least {FREQUENCY_MIN_MS}"
-        raise ValueError(
-            f"`frequency` is in milliseconds{problem}; {_seconds_hint(period_ms)}"
-            + (f"; if you do mean {period_ms} ms, write timedelta(milliseconds={period_ms})" if is_seconds else "")
-        )
-    return period_ms
-
-
-def _seconds_hint(seconds: int) -> str:
-    return f"if you mean seconds, write frequency={seconds * 1000} or timedelta(seconds={seconds})"
-
-
-def wait_ms(value: object) -> int:
-    """Convert the option `run_in` to milliseconds. If the value looks like a timestamp, the error suggests `run_at`."""
-    try:
-        return duration_ms(value)
-    except ValueError as error:
-        if isinstance(value, datetime) or (_is_number(value) and value * 1000 > DURATION_MAX_MS):
-            raise ValueError(f"{error}; for a point in time, use `run_at`") from None
-        raise
-
-
-def timestamp_ms(value: object) -> int:
-    """Convert an aware `datetime`, or milliseconds since the Unix epoch, to whole milliseconds since the epoch.
-
-    Raises:
-        ValueError: The value is not a timestamp, or is a naive `datetime`.
-    """
-    if isinstance(value, datetime):
-        if value.utcoffset() is None:
-            raise ValueError("this datetime has no time zone; use a datetime that has one, such as datetime.now(UTC)")
-        return -(-(value - _EPOCH) // timedelta(milliseconds=1))
-    if isinstance(value, timedelta):
-        raise ValueError("this is a duration, not a point in time; use `run_in`")
-    if not _is_number(value) or abs(value) == math.inf:
-        raise ValueError("expected an aware datetime or a number of milliseconds since the Unix epoch")
-    return _ceil_ms(value)
-
-
-def _wrong_unit_message(unit: str, intended_ms: int) -> str:
-    return f"expected milliseconds, but this looks like {unit} since 1970: pass {intended_ms} or an aware datetime"
-
-
-def until_ms(at_ms: int, now_ms: float) -> int:
-    """Return the time from `now_ms` until `at_ms`, or 0 if `at_ms` has passed.
-
-    Raises:
-        ValueError: `at_ms` is more than ten years away, or appears not to be in milliseconds.
-    """
-    remaining_ms = max(0, at_ms - math.floor(now_ms))
-    if remaining_ms > DURATION_MAX_MS:
-        for unit, units_per_ms in (("microseconds", 1000), ("nanoseconds", 1_000_000)):
-            if abs(at_ms // units_per_ms - now_ms) <= DURATION_MAX_MS:
-                raise ValueError(_wrong_unit_message(unit, at_ms // units_per_ms))
-        raise ValueError("this time is more than ten years away (a number is read as milliseconds since 1970)")
-    # A timestamp in seconds reads as January 1970, so the job would silently run at once. Such a date is never
-    # intended.
-    if at_ms < now_ms / 100 and 0 < at_ms * 1000 - now_ms <= DURATION_MAX_MS:
-        raise ValueError(_wrong_unit_message("seconds", at_ms * 1000))
-    return remaining_ms
-
-
-def time_left_ms(until: object, now_ms: float) -> int:
-    """Return the time left until a deadline, which is a timestamp or a `timedelta` from now.
-
-    Raises:
-        ValueError: The value is not a deadline, has passed, or is more than ten years away.
-    """
-    left_ms = duration_ms(until) if isinstance(until, timedelta) else until_ms(timestamp_ms(until), now_ms)
-    if not left_ms:
-        raise ValueError("this time has already passed")
-    return left_ms
-
-
-# --- other values -------------------------------------------------------------------------------------------------
-
-
-def name(value: object) -> str:
-    """Validate the name of a task or a schedule.
-
-    Raises:
-        ValueError: The name is empty, too long, or not a printable string.
-    """
-    if not isinstance(value, str) or not value.strip():
-        raise ValueError("expected a non-empty string")
-    if len(value) > NAME_MAX_LENGTH or not value.isprintable() or value != value.strip():
-        raise ValueError(
-            f"a name must be printable, have no surrounding spaces, and have at most {NAME_MAX_LENGTH} characters"
-        )
-    return value
-
-
-def flag(value: object) -> bool:
-    """Return the value if it is a bool. Otherwise raise `ValueError`."""
-    if not isinstance(value, bool):
-        raise ValueError("expected True or False")
-    return value
-
-
-def priority(value: object) -> int:
-    """Return the value if it is an integer in the range of priorities. Otherwise raise `ValueError`."""
-    if not isinstance(value, int) or isinstance(value, bool) or abs(value) > PRIORITY_MAX:
-        raise ValueError(
-            f"expected an integer from {-PRIORITY_MAX} to {PRIORITY_MAX}; jobs with a higher priority run first"
-        )
-    return value
-
-
-def _names(value: object) -> tuple[str, ...]:
-    if isinstance(value, str):
-        raise ValueError(f"expected a tuple of names, such as ({value!r},)")
-    if not isinstance(value, tuple | list | set | frozenset):
-        raise ValueError("expected a tuple of parameter names")
-    names = list(cast("tuple[object, ...]", value))
-    if not all(isinstance(name, str) and name for name in names) or len(names) > SENSITIVE_MAX_COUNT:
-        raise ValueError(f"expected a tuple of at most {SENSITIVE_MAX_COUNT} parameter names")
-    return tuple(sorted(dict.fromkeys(cast("list[str]", names))))
-
-
-def _text(value: object) -> str:
-    if not isinstance(value, str):
-        raise ValueError("expected a string")
-    return value
-
-
-def _one_of(*choices: str) -> Callable[[object], str]:
-    def parse(value: object) -> str:
-        if not isinstance(value, str) or value not in choices:
-            raise ValueError(f"expected one of {', '.join(repr(choice) for choice in choices)}")
-        return value
-
-    return parse
-
-
-def _timeout_ms(value: object) -> int | None:
-    if value is None:
-        return None
-    timeout_ms = duration_ms(value)
-    if not timeout_ms:
-        raise ValueError("the timeout must be more than 0, or None for no timeout")
-    return timeout_ms
-
-
-def expires_ms(value: object) -> int:
-    """Convert the option `expires`, a duration or None, to milliseconds. 0 means that jobs do not expire."""
-    if value is None:
-        return 0
-    result_ms = duration_ms(value)
-    if not result_ms:
-        raise ValueError("the duration must be more than 0; use None for jobs that never expire")
-    return result_ms
-
-
-def _retries(value: object) -> int:
-    if not isinstance(value, int) or isinstance(value, bool) or value < 0:
-        raise ValueError("expected an integer of at least 0 (how many times a failed job runs again)")
-    return value
-
-
-def _version(value: object) -> int:
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= VERSION_MAX:
-        raise ValueError(
-            f"expected an integer from 0 to {VERSION_MAX}; give a newer definition of the task a higher version"
-        )
-    return value
-
-
-def _backups(value: object) -> int | None:
-    if value is None:
-        return None
-    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= BACKUPS_MAX:
-        raise ValueError(f"expected an integer from 0 to {BACKUPS_MAX}, or None to use the node's setting")
-    return value
-
-
-def _exceptions(value: object) -> tuple[type[Exception], ...]:
-    is_collection = isinstance(value, tuple | list | set | frozenset)
-    classes = tuple(cast("tuple[object, ...]", value)) if is_collection else (value,)
-    if not classes or not all(isinstance(item, type) and issubclass(item, Exception) for item in classes):
-        raise ValueError("expected an exception class or a tuple of them, such as (ConnectionError, TimeoutError)")
-    return cast("tuple[type[Exception], ...]", classes)
-
-
-def _retry_on(value: object) -> tuple[type[Exception], ...] | None:
-    return None if value is None else _exceptions(value)
-
-
-def _discard_on(value: object) -> tuple[type[Exception], ...]:
-    return () if value == () else _exceptions(value)
-
-
-def _cron(value: object) -> tuple[str, str | None] | None:
-    return None if value is None else cron.parse_expression(value)
-
-
-def _max_late_ms(value: object) -> int:
-    if value is None:
-        return 0
-    late_ms = duration_ms(value)
-    if not late_ms:
-        raise ValueError("the duration must be more than 0; use None to start a missed cron run however late it is")
-    return late_ms
-
-
-def _backoff(value: object) -> Backoff:
-    if value is None:
-        return Backoff()
-    if not isinstance(value, Backoff):
-        first_ms = duration_ms(value)
-        return Backoff(first_ms, max_ms=max(first_ms, Backoff().max_ms))
-    if not (0 <= value.first_ms <= DURATION_MAX_MS and 0 <= value.max_ms <= DURATION_MAX_MS):
-        raise ValueError("the backoff's `first_ms` and `max_ms` must be between 0 and ten years")
-    if not (math.isfinite(value.factor) and value.factor >= 1 and 0 <= value.jitter <= 1):
-        raise ValueError("the backoff's `factor` must be at least 1, and its `jitter` must be between 0 and 1")
-    return value
-
-
-# --- all options of a task ----------------------------------------------------------------------------------------
-
-_PARSERS: dict[str, Callable[[object], Any]] = {
-    "name": name,
-    "description": _text,
-    "scope": _one_of("any", "all"),
-    "frequency": frequency_ms,
-    "fixed_rate": flag,
-    "run_on_start": flag,
-    "cron": _cron,
-    "tz": cron.parse_zone,
-    "jitter": duration_ms,
-    "max_late": _max_late_ms,
-    "announce": flag,
-    "timeout": _timeout_ms,
-    "retries": _retries,
-    "backoff": _backoff,
-    "retry_on": _retry_on,
-    "discard_on": _discard_on,
-    "priority": priority,
-    "backups": _backups,
-    "max_running": limits.parse_running,
-    "rate": rates.validate_rate,
-    "in_order": flag,
-    "limits": limits.parse_shared_limits,
-    "delivery": _one_of("at_least_once", "at_most_once"),
-    "executor": _one_of("auto", "async", "thread", "process"),
-    "grace": duration_ms,
-    "jobs_per_child": child_options.parse_job_count,
-    "child_memory": child_options.parse_memory,
-    "factory": child_options.parse_factory,
-    "result_ttl": duration_ms,
-    "reenqueue_on_error": flag,
-    "history": flag,
-    "sensitive": _names,
-    "middleware": middleware.parse_middleware,
-    "version": _version,
-    "queue": routing_options.parse_queue,
-    "expires": expires_ms,
-    "on_failure": routing_options.parse_failure_task,
-    "unique": lambda value: unique.parse_unique(value, duration_ms),
+OPTIONS = {
+    "name": Option(parsers.name, TaskSpec, "name"),
+    "description": Option(parsers.text, ParsedOptions, "description"),
+    "scope": Option(parsers.one_of(*get_args(Scope)), TaskSpec, "scope"),
+    "frequency": Option(times.frequency_ms, TaskSpec, "frequency_ms"),
+    "fixed_rate": Option(parsers.flag, TaskSpec, "fixed_rate"),
+    "run_on_start": Option(parsers.flag, TaskSpec, "run_on_start"),
+    "cron": Option(parsers.cron_expression),
+    "tz": Option(cron.parse_zone),
+    "jitter": Option(times.duration_ms, TaskSpec, "jitter_ms"),
+    "max_late": Option(parsers.max_late_ms, TaskSpec, "max_late_ms"),
+    "announce": Option(parsers.flag, TaskSpec, "announce"),
+    "timeout": Option(parsers.timeout_ms, ParsedOptions, "timeout_ms"),
+    "retries": Option(parsers.retries, ParsedOptions, "retries"),
+    "backoff": Option(parsers.backoff, ParsedOptions, "backoff"),
+    "retry_on": Option(parsers.retry_on, ParsedOptions, "retry_on"),
+    "discard_on": Option(parsers.discard_on, ParsedOptions, "discard_on"),
+    "priority": Option(parsers.priority, TaskSpec, "priority"),
+    "backups": Option(parsers.backups, TaskSpec, "backups"),
+    "max_running": Option(limits.parse_running),
+    "rate": Option(rates.validate_rate),
+    "in_order": Option(parsers.flag),
+    "limits": Option(limits.parse_shared_limits),
+    "delivery": Option(parsers.one_of(*get_args(Delivery))),
+    "executor": Option(parsers.one_of(*get_args(Executor)), ParsedOptions, "executor"),
+    "grace": Option(times.duration_ms, ChildOptions, "grace_ms"),
+    "jobs_per_child": Option(parsers.job_count, ChildOptions, "jobs"),
+    "child_memory": Option(parsers.memory_bytes, ChildOptions, "memory_bytes"),
+    "factory": Option(parsers.factory, ParsedOptions, "factory"),
+    "result_ttl": Option(times.duration_ms, TaskSpec, "result_ttl_ms"),
+    "reenqueue_on_error": Option(parsers.flag, TaskSpec, "reenqueue_on_error"),
+    "history": Option(parsers.flag, TaskSpec, "history"),
+    "sensitive": Option(parsers.parameter_names, TaskSpec, "sensitive"),
+    "middleware": Option(middleware.parse_middleware, ParsedOptions, "middleware"),
+    "version": Option(parsers.version, TaskSpec, "version"),
+    "queue": Option(parsers.queue, TaskSpec, "queue"),
+    "expires": Option(parsers.expires_ms, TaskSpec, "expires_ms"),
+    "on_failure": Option(parsers.failure_task, ParsedOptions, "on_failure"),
+    "unique": Option(unique.parse_unique, TaskSpec, "unique"),
 }
+"""All task options. `task.py` has their documentation and their types."""
 
-NAMES = tuple(_PARSERS)
-"""The names of all task options."""
-
-_SPEC_FIELDS = {
-    **{option: option for option in ("name", "scope", "fixed_rate", "run_on_start", "announce", "priority", "backups")},
-    "version": "version",
-    "queue": "queue",
-    "expires": "expires_ms",
-    "unique": "unique",
-    "reenqueue_on_error": "reenqueue_on_error",
-    "history": "history",
-    "sensitive": "sensitive",
-    "frequency": "frequency_ms",
-    "result_ttl": "result_ttl_ms",
-    "jitter": "jitter_ms",
-    "max_late": "max_late_ms",
-}
+NAMES = tuple(OPTIONS)
+_CHILD_NAMES = (*(name for name, option in OPTIONS.items() if option.record is ChildOptions), "factory")
+# Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
+_NEVER_SUGGESTED = frozenset(
+    ("retry_on", "discard_on", "rate", "limits", "in_order", *_CHILD_NAMES, *NEWER_THAN_TASK_CLASSES)
+)
+"""Task options that the check for misspelled attribute names on task classes ignores."""
 
 
 def canonical_name(word: str) -> str:
@@ -499,7 +202,7 @@ def parse_option(field: str, value: object, label: str) -> Any:
         TaskInvalid: The value is invalid. The message starts with `label` and names the option.
     """
     try:
-        return _PARSERS[field](value)
+        return OPTIONS[field].parse(value)
     except ValueError as error:
         raise TaskInvalid(f"{label}: {field}={_short_repr(value)}: {error}") from None
 
@@ -509,10 +212,16 @@ def is_own_attribute(field: str, value: object) -> bool:
     if field not in NEWER_THAN_TASK_CLASSES:
         return False
     try:
-        _PARSERS[field](value)
+        OPTIONS[field].parse(value)
     except ValueError:
         return True
     return False
+
+
+def is_unused_child_option(task_class: type, name: str) -> bool:
+    """Return whether an attribute of a task class has the name of a child process option, but cannot be one."""
+    # A class written for zhero 0.2.0 may use a name such as `grace` for its own purposes.
+    return name in _CHILD_NAMES and getattr(task_class, "executor", None) != "process"
 
 
 def warn_about_own_attribute(field: str, value: object, label: str) -> None:
@@ -520,7 +229,7 @@ def warn_about_own_attribute(field: str, value: object, label: str) -> None:
     try:
         parse_option(field, value, label)
     except TaskInvalid as error:
-        _log.warning("! %s. zhero ignores this attribute; rename it if it is not meant as an option", error)
+        LOG.warning("! %s. zhero ignores this attribute; rename it if it is not meant as an option", error)
 
 
 def parse_options(fields: Mapping[str, object], label: str) -> ParsedOptions:
@@ -539,31 +248,26 @@ def parse_options(fields: Mapping[str, object], label: str) -> ParsedOptions:
     _check_conflicts(values, label)
     if fields.get("frequency") in _MAYBE_SECONDS:
         period_ms = values["frequency"]
-        _log.warning(
-            "! %s: frequency=%s runs the task every %s ms; %s", label, period_ms, period_ms, _seconds_hint(period_ms)
+        LOG.warning(
+            "! %s: frequency=%s runs the task every %s ms; %s",
+            label,
+            period_ms,
+            period_ms,
+            times.seconds_hint(period_ms),
         )
-    once, failure_task = values.get("delivery") == "at_most_once", values.get("on_failure")
+
+    def fields_of(record: type) -> dict[str, Any]:
+        return {OPTIONS[name].field: value for name, value in values.items() if OPTIONS[name].record is record}
+
+    failure_task = values.get("on_failure")
     spec = TaskSpec(
-        **{spec_field: values[field] for field, spec_field in _SPEC_FIELDS.items() if field in values},
-        once=once,
+        **fields_of(TaskSpec),
+        once=values.get("delivery") == "at_most_once",
         cron=_cron_with_zone(values, label),
         limits=limits.limits_from_options(values, label),
-        on_failure=None if failure_task is None else routing_options.failure_handler_of(failure_task),
+        on_failure=None if failure_task is None else parsers.failure_handler_of(failure_task),
     )
-    return ParsedOptions(
-        spec,
-        values.get("description", ""),
-        values.get("timeout"),
-        values.get("retries", 0),
-        values.get("backoff", Backoff()),
-        values.get("executor", "auto"),
-        values.get("retry_on"),
-        values.get("discard_on", ()),
-        values.get("middleware", ()),
-        child=child_options.from_values(values, label),
-        on_failure=failure_task,
-        factory=values.get("factory") or "",
-    )
+    return ParsedOptions(spec, child=ChildOptions(**fields_of(ChildOptions)), **fields_of(ParsedOptions))
 
 
 def _cron_with_zone(values: Mapping[str, Any], label: str) -> str:
@@ -576,11 +280,14 @@ def _cron_with_zone(values: Mapping[str, Any], label: str) -> str:
     except ValueError as error:
         raise TaskInvalid(f"{label}: {error}") from None
     for surprise in cron.find_surprises(text, values.get("jitter", 0)):
-        _log.warning("! %s: cron=%r: %s", label, expression, surprise)
+        LOG.warning("! %s: cron=%r: %s", label, expression, surprise)
     return text
 
 
 def _check_conflicts(values: Mapping[str, Any], label: str) -> None:
+    given = next((name for name in _CHILD_NAMES if values.get(name) is not None), None)
+    if given is not None and values.get("executor") != "process":
+        raise TaskInvalid(f"{label}: {given} applies only to child processes: add executor='process', or remove it")
     if values.get("delivery") == "at_most_once" and values.get("retries"):
         raise TaskInvalid(
             f"{label}: delivery='at_most_once' never runs a job twice, so it cannot be combined with "

@@ -6,15 +6,11 @@ import math
 import re
 
 from ..core.limits import DURATION_MAX_MS, RUNNING_MAX_COUNT
+from ..settings.units import UNITS_MS
 
 _NUMBER = r"\d{1,12}(?:\.\d{1,12})?|\.\d{1,12}"
 _RATE = re.compile(rf"\s*({_NUMBER})(?:\s*/\s*|\s+per\s+)({_NUMBER})?\s*([A-Za-z]+)\s*", re.ASCII)
-_UNITS_MS = {
-    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1_000),
-    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60_000),
-    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3_600_000),
-    **dict.fromkeys(("d", "day", "days"), 86_400_000),
-}
+_UNITS_MS = {unit: length_ms for unit, length_ms in UNITS_MS.items() if unit != "ms"}  # "100/ms" is rather a typo.
 
 
 def parse_rate(value: object) -> tuple[int, int]:

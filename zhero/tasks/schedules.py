@@ -29,13 +29,14 @@ from ..runtime.cron import (
 )
 from ..views.models import to_json_value
 from ..views.redaction import redact_params
-from . import options
+from . import parsers
 from .enqueue import Prepared, prepare, submit
 from .job import Job
 from .job_options import NO_OPTIONS, JobKeywords
 from .schedule_jobs import job_options_of
 from .schedule_requests import list_records, send_request
 from .template import HubBase, JobTemplate, template_for
+from .times import frequency_ms, time_left_ms, timestamp_ms, until_ms
 
 TIMES_MAX = 2**64 - 1
 """The largest value of `times` that can be stored."""
@@ -164,7 +165,7 @@ async def set_schedule(
 async def change(channel: Channel, action: Action, name: str) -> ScheduleRecord:
     """Apply an action to an existing schedule and return its record, or raise `JobNotFound`."""
     try:
-        options.name(name)
+        parsers.name(name)
     except ValueError:
         record = None
     else:
@@ -267,11 +268,11 @@ def parse_timing(
     """
     field_name, value = "name", name
     try:
-        options.name(name)
+        parsers.name(name)
         field_name, value = "frequency", frequency
         if not isinstance(frequency, int | float | timedelta) or isinstance(frequency, bool):
             raise ValueError("expected a number of milliseconds or a timedelta, such as timedelta(hours=1)")
-        every_ms = options.frequency_ms(frequency)
+        every_ms = frequency_ms(frequency)
         field_name, value = "cron", cron
         expression, prefix_zone = ("", None) if cron is None else parse_expression(cron)
         if bool(expression) == bool(every_ms):
@@ -285,12 +286,12 @@ def parse_timing(
         if times is not None and times > TIMES_MAX:
             raise ValueError("the number is too large; pass None for no maximum")
         field_name, value = "until", until
-        until_ms = duration_ms = 0
+        end_ms = duration_ms = 0
         if isinstance(until, timedelta):
-            duration_ms = options.time_left_ms(until, now_ms)
+            duration_ms = time_left_ms(until, now_ms)
         elif until is not None:
-            until_ms = max(1, options.timestamp_ms(until))
-            options.until_ms(until_ms, now_ms)  # refuses a timestamp in the wrong unit
+            end_ms = max(1, timestamp_ms(until))
+            until_ms(end_ms, now_ms)  # refuses a timestamp in the wrong unit
     except ValueError as error:
         raise _invalid_argument(name, field_name, value, error) from None
     for surprise in find_surprises(cron_text) if cron_text else ():
@@ -299,4 +300,4 @@ def parse_timing(
         LOG.warning(
             "! dynamic schedule %r: tz=%r has no effect with `frequency`: use `cron` for a time of day", name, zone
         )
-    return Timing(cron_text, every_ms, times or 0, until_ms, duration_ms)
+    return Timing(cron_text, every_ms, times or 0, end_ms, duration_ms)

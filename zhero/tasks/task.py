@@ -17,7 +17,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import timedelta, tzinfo
-from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
+from typing import Any, Never, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
 
 from ..channel import require_no_event_loop
 from ..core.schema.queues import DEFAULT_QUEUE
@@ -28,7 +28,7 @@ from ..errors import TaskInvalid
 from ..runtime.blocking import running_loop
 from ..runtime.execution.backoff import Backoff
 from ..views.refusals import error_from_refusal
-from . import child_options, options
+from . import options
 from .definition import TaskDefinition
 from .enqueue import prepare, submit, submit_soon, submit_sync
 from .inline import run_inline
@@ -59,6 +59,51 @@ class HasApiParamsRun(Protocol[C_co]):
 
     # `Never` lets `api` be annotated with any type.
     def run(self, api: Never, params: dict[str, Any]) -> C_co: ...
+
+
+class TaskOptions(TypedDict, total=False):
+    """The types of the keyword options of `@zhero.task`. The `Task` class documents each option.
+
+    The option `scope` is not listed here. The decorator's overloads declare it, because it changes the result type.
+    """
+
+    name: str
+    description: str
+    frequency: float | timedelta
+    fixed_rate: bool
+    run_on_start: bool
+    cron: str | None
+    tz: str | tzinfo
+    jitter: float | timedelta
+    max_late: float | timedelta | None
+    announce: bool
+    timeout: float | timedelta | None
+    retries: int
+    backoff: float | timedelta | Backoff | None
+    retry_on: type[Exception] | tuple[type[Exception], ...] | None
+    discard_on: type[Exception] | tuple[type[Exception], ...]
+    priority: int
+    backups: int | None
+    max_running: int | None
+    rate: str | None
+    in_order: bool
+    limits: Collection[Limit]
+    delivery: Delivery
+    executor: Executor
+    grace: float | timedelta
+    jobs_per_child: int | None
+    child_memory: int | str | None
+    factory: Callable[[str], Task] | None
+    result_ttl: float | timedelta
+    reenqueue_on_error: bool
+    history: bool
+    sensitive: Collection[str]
+    middleware: Iterable[MiddlewareLike]
+    version: int
+    queue: str
+    expires: float | timedelta | None
+    on_failure: Task | None
+    unique: bool | str | Collection[str] | Unique | None
 
 
 class Task(TaskBase):
@@ -181,7 +226,7 @@ class Task(TaskBase):
             return
         label = f"class {cls.__qualname__}"
         for field, value in vars(cls).items():
-            if child_options.is_own_attribute(cls, field):
+            if options.is_unused_child_option(cls, field):
                 LOG.warning("! %s: %s is not used as an option, because the executor is not 'process'", label, field)
             elif options.is_own_attribute(field, value):
                 options.warn_about_own_attribute(field, value, label)
@@ -208,7 +253,7 @@ class Task(TaskBase):
         attributes = {
             field: getattr(cls, field, None)
             for field in options.NAMES
-            if not child_options.is_own_attribute(cls, field)
+            if not options.is_unused_child_option(cls, field)
         }
         fields = {field: value for field, value in attributes.items() if value is not getattr(Task, field, None)}
         fields = {field: value for field, value in fields.items() if not options.is_own_attribute(field, value)}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, cast, get_args
@@ -13,6 +13,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import UNIQUE_BY_MAX_COUNT
 from ..core.schema.constraints import DuplicatePolicy, UniqueRule
 from ..errors import ParamsInvalid
+from . import times
 from .signature import Signature
 
 DEFAULT_MAX_BYTES = 1000
@@ -58,12 +59,8 @@ class Unique:
     max_wait: float | timedelta | None = None
 
 
-def parse_unique(value: object, parse_duration_ms: Callable[[object], int]) -> UniqueRule | None:
+def parse_unique(value: object) -> UniqueRule | None:
     """Parse the `unique` option. Return None if it turns deduplication off.
-
-    Args:
-        value: The option's value.
-        parse_duration_ms: A function that converts a duration to milliseconds.
 
     Raises:
         ValueError: The value is invalid. The message says what is expected.
@@ -83,7 +80,7 @@ def parse_unique(value: object, parse_duration_ms: Callable[[object], int]) -> U
 
     def parse_duration(name: str, given: object) -> int:
         try:
-            duration_ms = 0 if given is None else parse_duration_ms(given)
+            duration_ms = 0 if given is None else times.duration_ms(given)
         except ValueError as error:
             raise ValueError(f"{name}={given!r}: {error}") from None
         if not duration_ms and given is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 import re
 from datetime import UTC, datetime, timedelta, timezone
 from fractions import Fraction
@@ -16,9 +17,10 @@ from zhero.core.limits import DURATION_MAX_MS
 from zhero.core.schema.constraints import LimitSpec as CoreLimit
 from zhero.core.schema.values import TaskSpec
 from zhero.errors import TaskInvalid
-from zhero.runtime.execution.backoff import Backoff
-from zhero.tasks import options
+from zhero.runtime.execution.backoff import Backoff, retry_delay_ms
+from zhero.tasks import options, times
 from zhero.tasks.limits import Limit
+from zhero.tasks.task import Task, TaskOptions
 from zhero.tasks.unique import Unique
 
 STRIPE = Limit("stripe", running=10)
@@ -40,7 +42,7 @@ STRIPE = Limit("stripe", running=10)
     ],
 )
 def test_duration_accepts_seconds_or_timedelta_and_rounds_up(given: Any, expected_ms: int) -> None:
-    assert options.duration_ms(given) == expected_ms
+    assert times.duration_ms(given) == expected_ms
 
 
 @pytest.mark.parametrize(
@@ -63,7 +65,7 @@ def test_duration_accepts_seconds_or_timedelta_and_rounds_up(given: Any, expecte
 )
 def test_invalid_duration_is_rejected(given: Any) -> None:
     with pytest.raises(ValueError, match=r"seconds|between 0 and ten years"):
-        options.duration_ms(given)
+        times.duration_ms(given)
 
 
 @pytest.mark.parametrize(
@@ -71,25 +73,25 @@ def test_invalid_duration_is_rejected(given: Any) -> None:
     [(0, 0), (10, 10), (1000, 1000), (10.2, 11), (timedelta(seconds=1), 1000), (timedelta(0), 0)],
 )
 def test_frequency_accepts_milliseconds_or_timedelta(given: Any, expected_ms: int) -> None:
-    assert options.frequency_ms(given) == expected_ms
+    assert times.frequency_ms(given) == expected_ms
 
 
 @pytest.mark.parametrize("given", [1, 5, 9, 0.5, timedelta(milliseconds=9)])
 def test_frequency_below_the_minimum_is_rejected(given: Any) -> None:
     with pytest.raises(ValueError, match="milliseconds"):
-        options.frequency_ms(given)
+        times.frequency_ms(given)
 
 
 def test_error_for_a_too_short_interval_suggests_the_value_in_milliseconds() -> None:
     with pytest.raises(ValueError, match="frequency=5000"):
-        options.frequency_ms(5)
+        times.frequency_ms(5)
 
 
 @pytest.mark.parametrize("given", [60, 60.0, 3600, 86_400])
 def test_frequency_given_in_seconds_instead_of_milliseconds_is_rejected(given: float) -> None:
     with pytest.raises(ValueError, match=rf"frequency={given * 1000:.0f} .*timedelta\(milliseconds={given:.0f}\)"):
-        options.frequency_ms(given)
-    assert options.frequency_ms(timedelta(milliseconds=given)) == given
+        times.frequency_ms(given)
+    assert times.frequency_ms(timedelta(milliseconds=given)) == given
 
 
 def test_warning_is_logged_if_a_frequency_looks_like_seconds_instead_of_milliseconds(
@@ -107,7 +109,7 @@ def test_warning_is_logged_if_a_frequency_looks_like_seconds_instead_of_millisec
 @pytest.mark.parametrize("given", [-1, -1000, math.nan, math.inf, True, False, "1000", None, datetime.now(UTC)])
 def test_invalid_frequency_is_rejected(given: Any) -> None:
     with pytest.raises(ValueError, match=r"milliseconds|between 0 and ten years"):
-        options.frequency_ms(given)
+        times.frequency_ms(given)
 
 
 @pytest.mark.parametrize(
@@ -122,7 +124,7 @@ def test_invalid_frequency_is_rejected(given: Any) -> None:
     ],
 )
 def test_timestamp_accepts_epoch_milliseconds_or_aware_datetime(given: Any, expected_ms: int) -> None:
-    assert options.timestamp_ms(given) == expected_ms
+    assert times.timestamp_ms(given) == expected_ms
 
 
 @pytest.mark.parametrize(
@@ -138,7 +140,7 @@ def test_timestamp_accepts_epoch_milliseconds_or_aware_datetime(given: Any, expe
 )
 def test_invalid_timestamp_is_rejected_with_a_hint(given: Any, hint: str) -> None:
     with pytest.raises(ValueError, match=hint):
-        options.timestamp_ms(given)
+        times.timestamp_ms(given)
 
 
 def test_task_options_are_parsed_into_the_definition() -> None:
@@ -350,3 +352,13 @@ def test_unknown_option_error_suggests_known_names() -> None:
         options.normalize_names({"zzz": 1}, options.NAMES, "option")
     with pytest.raises(ValueError, match="unknown option 5"):
         options.normalize_names({5: 1}, options.NAMES, "option")  # type: ignore[dict-item]
+
+
+def test_typed_signatures_list_the_options_of_the_table() -> None:
+    assert {"scope", *TaskOptions.__annotations__} == {*options.OPTIONS} == {*Task.__annotations__} - {"function_name"}
+
+
+def test_backoff_accepts_timedeltas() -> None:
+    given = Backoff(timedelta(seconds=2), max_ms=timedelta(seconds=5), jitter=0)
+    backoff = options.parse_option("backoff", given, "task it")
+    assert [retry_delay_ms(backoff, tries, random.Random(1)) for tries in (1, 2, 3)] == [2000, 4000, 5000]

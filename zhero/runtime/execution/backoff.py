@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from datetime import timedelta
 
 from ...core.lazy_dataclass import dataclass
 
@@ -21,27 +22,32 @@ class Backoff:
         def send_email(to: str) -> None: ...
 
     Attributes:
-        first_ms: The delay before the first retry, in milliseconds.
+        first_ms: The delay before the first retry, in milliseconds or as a `timedelta`.
         factor: The multiplier for each further delay. It must be at least 1.
-        max_ms: The longest delay, in milliseconds.
+        max_ms: The longest delay, in milliseconds or as a `timedelta`.
         jitter: The largest fraction of a delay that is randomly removed, from 0 to 1. Jitter keeps jobs that failed
             together from being retried together.
     """
 
-    first_ms: int = 1_000
+    first_ms: int | timedelta = 1_000
     factor: float = 2.0
-    max_ms: int = 3_600_000
+    max_ms: int | timedelta = 3_600_000
     jitter: float = 0.5
 
-    def wait_ms(self, tries: int, rng: random.Random) -> int:
-        """Return the delay before the next retry, in milliseconds.
 
-        Args:
-            tries: The number of tries that have failed so far, starting at 1.
-            rng: The source of randomness for the jitter.
-        """
-        try:
-            base_ms = min(float(self.max_ms), self.first_ms * self.factor ** (tries - 1))
-        except OverflowError:
-            base_ms = self.max_ms
-        return round(base_ms * (1 - self.jitter * rng.random()))
+def retry_delay_ms(backoff: Backoff, tries: int, rng: random.Random) -> int:
+    """Return the delay before the next retry, in milliseconds.
+
+    Args:
+        tries: The number of tries that have failed so far, starting at 1.
+        rng: The source of randomness for the jitter.
+    """
+    try:
+        base_ms = min(float(to_ms(backoff.max_ms)), to_ms(backoff.first_ms) * backoff.factor ** (tries - 1))
+    except OverflowError:
+        base_ms = to_ms(backoff.max_ms)
+    return round(base_ms * (1 - backoff.jitter * rng.random()))
+
+
+def to_ms(delay: int | timedelta) -> int:
+    return -(-delay // timedelta(milliseconds=1)) if isinstance(delay, timedelta) else delay

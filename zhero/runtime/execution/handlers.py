@@ -19,7 +19,7 @@ from ...core.schema.values import (
     RunReport,
     Status,
 )
-from .backoff import Backoff
+from .backoff import Backoff, retry_delay_ms
 from .redaction import redact_failure
 from .results import CallResult, Raised
 
@@ -136,5 +136,5 @@ class Handler:
             return RunReport(run.job, run.attempt, Disposition.SNOOZE, outcome, result.delay_ms or 0, pauses_limits)
         if result.action == "dead" or not self.has_retries_left(run):
             return RunReport(run.job, run.attempt, Disposition.DEAD, outcome)
-        delay_ms = self.backoff.wait_ms(run.tries, rng) if result.delay_ms is None else result.delay_ms
+        delay_ms = retry_delay_ms(self.backoff, run.tries, rng) if result.delay_ms is None else result.delay_ms
         return RunReport(run.job, run.attempt, Disposition.RETRY, outcome, delay_ms)

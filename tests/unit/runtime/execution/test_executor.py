@@ -23,7 +23,7 @@ from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.values import SUCCEEDED, Disposition, RunReport, Status
 from zhero.errors import Discard, NotRunning, Retry, Snooze
 from zhero.runtime.execution import stopping
-from zhero.runtime.execution.backoff import Backoff
+from zhero.runtime.execution.backoff import Backoff, retry_delay_ms
 from zhero.runtime.execution.context import current, current_or_none
 from zhero.runtime.execution.executor import Executor
 from zhero.runtime.execution.failures import TRACEBACK_MAX_BYTES
@@ -99,7 +99,7 @@ def test_failed_job_is_retried_with_backoff_until_retries_run_out() -> None:
 
 def test_backoff_is_capped_and_jittered() -> None:
     backoff = Backoff(first_ms=1000, factor=2, max_ms=60_000, jitter=0.5)
-    waits = [backoff.wait_ms(tries, random.Random(seed)) for tries in (1, 10, 5000) for seed in range(50)]
+    waits = [retry_delay_ms(backoff, tries, random.Random(seed)) for tries in (1, 10, 5000) for seed in range(50)]
     assert all(500 <= wait <= 1000 for wait in waits[:50])
     assert all(30_000 <= wait <= 60_000 for wait in waits[50:])
     assert len(set(waits)) > 50
