@@ -13,6 +13,7 @@ import zhero
 from tests.support.waiting import PATIENCE_S, until
 from zhero.channel import channel_of
 from zhero.core.api.admission import Admission
+from zhero.producer.session import close_sessions
 from zhero.tasks.job_options import JOB_OPTION_NAMES
 
 pytestmark = pytest.mark.anyio
@@ -206,3 +207,21 @@ async def test_handle_shows_the_name_of_the_worker_and_has_blocking_methods(node
     await until(lambda: node.queue_length("processing"))
     assert (await asyncio.to_thread(job.view_sync)).node == node.name
     assert await asyncio.to_thread(job.cancel_sync)
+
+
+def test_batch_and_workflow_wait_in_the_inbox_for_the_next_node(tmp_path):
+    first, second = (zhero.Node([bill], data_dir=tmp_path / "data") for _ in range(2))
+    first.start()
+    first.stop()
+    flow = zhero.Flow("billing")
+    flow.add(bill, [2])
+    try:
+        jobs = [*bill.enqueue_many_sync({"lines": [number]} for number in range(2)), flow.enqueue_sync()]
+        for job in jobs:
+            with pytest.raises(zhero.NotReached, match="waits in the journal"):
+                job.cancel_sync()
+        second.start()
+        assert [job.result_sync(WAIT).lines for job in jobs] == [[0], [1], [2]]
+    finally:
+        close_sessions()
+        second.stop()

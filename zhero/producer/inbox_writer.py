@@ -28,6 +28,7 @@ class InboxWriter:
         self._inbox = None if data_dir is None else Inbox(data_dir)
         self._count = self._size_bytes = 0
         self._recount_at_s = -math.inf
+        self._batches: dict[InboxEntry, set[JobId]] = {}  # The name of a file has only the id of its first job.
 
     @property
     def folder(self) -> Path | None:
@@ -54,6 +55,7 @@ class InboxWriter:
         if time.monotonic() >= self._recount_at_s:
             entries = inbox.entries()
             self._count, self._size_bytes = len(entries), sum(entry.size_bytes for entry in entries)
+            self._batches = {entry: self._batches[entry] for entry in self._batches.keys() & entries}
             self._recount_at_s = time.monotonic() + RECOUNT_INTERVAL_S
         max_count, max_bytes = min(INBOX_MAX_COUNT, self._settings.max_jobs), self._settings.max_bytes
         if self._count >= max_count or self._size_bytes + sum(len(params) for _, params in call.jobs) > max_bytes:
@@ -69,11 +71,14 @@ class InboxWriter:
                 "nothing was enqueued"
             ) from error
         self._count, self._size_bytes = self._count + 1, self._size_bytes + entry.size_bytes
+        if len(call.jobs) > 1:
+            self._batches[entry] = {job for job, _ in call.jobs}
         return entry
 
     def entries_of(self, job: JobId) -> list[InboxEntry]:
         """Return the waiting calls that enqueue this job."""
-        return [] if self._inbox is None else [entry for entry in self._inbox.entries() if entry.job == job]
+        entries = [] if self._inbox is None else self._inbox.entries()
+        return [entry for entry in entries if entry.job == job or job in self._batches.get(entry, ())]
 
     def is_waiting(self, entry: InboxEntry) -> bool:
         """Return whether a call is still in the inbox."""
