@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import sys
 from collections.abc import Iterator
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
@@ -106,7 +107,7 @@ def is_within(module: str, package: str) -> bool:
 
 
 def imports_of(file: Path, package: Path) -> Iterator[tuple[int, str, str]]:
-    """Yield the line, absolute module and name of every import in a file, including those relative functions."""
+    """Yield the line, absolute module and name of every import in a file, including calls of `import_module`."""
     folder = (package.name, *file.relative_to(package).parts[:-1])
     for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
@@ -117,6 +118,18 @@ def imports_of(file: Path, package: Path) -> Iterator[tuple[int, str, str]]:
             base = ".".join([*parent, *([node.module] if node.module else [])])
             for alias in node.names:
                 yield node.lineno, base, alias.name
+        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
+            for literal in _literals(node.args[0]):
+                # Optional libraries are imported in this way on purpose, so only the package's own modules count.
+                if is_within(base := resolve_name(literal, ".".join(folder)), package.name):
+                    yield node.lineno, base, ""
+
+
+def _literals(node: ast.expr) -> list[str]:
+    """Return the literal strings to which an expression can evaluate."""
+    if isinstance(node, ast.IfExp):
+        return _literals(node.body) + _literals(node.orelse)
+    return [node.value] if isinstance(node, ast.Constant) and isinstance(node.value, str) else []
 
 
 def find_violations(package: Path, table: str) -> list[str]:
@@ -198,7 +211,7 @@ def _check_internal_import(module: str, target: str, layer_of: dict[str, int]) -
     if target_component is None:
         return f"imports {target}, which is not in the layer table"
     if any(is_within(module, importer) and is_within(target, banned) for importer, banned in FORBIDDEN):
-        return f"imports {target}: the runtime and the simulator must not import each other"
+        return f"imports {target}, which is forbidden for its package"
     if layer_of[target_component] >= layer_of[component]:
         return f"imports {target}, which is not in a lower layer"
     return None
@@ -270,11 +283,13 @@ def test_allowed_import_is_accepted(file: str, code: str, package: Path) -> None
         ("config.py", "from .core.values import JobId", "imports core.values, which is not in a lower layer"),
         ("core/values.py", "from .. import node", "imports node, which is not in a lower layer"),
         ("core/values.py", "import zhero.node", "imports node, which is not in a lower layer"),
+        ("config.py", "import_module('zhero.node')", "imports node, which is not in a lower layer"),
+        ("config.py", "importlib.import_module('a' if b else '.node', __package__)", "imports node, which is not"),
         ("node.py", "from zhero import Node", "imports __init__, which is not in a lower layer"),
         ("node.py", "from . import Node", "imports __init__, which is not in a lower layer"),
         ("node.py", "from .missing import Node", "imports missing"),
-        ("sim/late.py", "from ..runtime.driver import Driver", "must not import each other"),
-        ("sim/late.py", "from ..runtime import driver", "must not import each other"),
+        ("sim/late.py", "from ..runtime.driver import Driver", "is forbidden for its package"),
+        ("sim/late.py", "from ..runtime import driver", "is forbidden for its package"),
         ("core/values.py", "import time", "is pure and may not import time"),
         ("core/values.py", "import random", "is pure and may not import random"),
         ("core/values.py", "from random import random", "is pure and may not import random random"),

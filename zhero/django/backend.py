@@ -165,6 +165,11 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         self._process.expect(self._task_options)
         request_started.connect(start_at_request, dispatch_uid="zhero")
 
+    def __zhero_hub__(self) -> Hub:
+        """Implement `get_hub`. `zhero.celery` calls this method too, because it must not import this package."""
+        configured_processes()  # The node may start now, and must then know the Celery application.
+        return self._process.hub()
+
     def validate_task(self, task: Any) -> None:
         """Check and register a task. Django calls this when the task is defined.
 
@@ -506,5 +511,4 @@ def get_hub(alias: str = "default") -> Hub:
     backend = task_backends[alias]
     if not isinstance(backend, Backend):
         raise ImproperlyConfigured(f'TASKS["{alias}"] is not a zhero.django.Backend')
-    configured_processes()  # The node may start now, and must then know the Celery application.
-    return process_for(backend).hub()
+    return backend.__zhero_hub__()
