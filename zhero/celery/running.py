@@ -20,12 +20,11 @@ from ..errors import ClusterError, Interrupted, JobFailed, JobTimedOut, NotRunni
 from ..runtime.execution.context import current
 from . import connection, revocation
 from .contract import ExceptionInfo, backends, exceptions, signals, states, trace
-from .interrupts import raise_if_interrupted
+from .interrupts import raise_if_interrupted, soft_time_limit
 from .messages import TaskMessage
 from .options import parse_time_limits
 from .processes import process_of
 from .sending import JOB_ID_PREFIX, TAKE_RETRY
-from .soft_limit import soft_time_limit
 
 RETRY_MAX_BYTES = 15 * 1024
 """The size of a retry's message that fits into a checkpoint. A larger retry becomes a new job."""

@@ -54,10 +54,9 @@ from .contract import (
 )
 from .contract import ImmediateBackend as DjangoImmediateBackend
 from .contract import Task as DjangoTask
-from .definition import BackendTask
+from .definition import BackendTask, unusable_reason
 from .duplicates import REDIRECT, TARGET, add_redirect, target_in
 from .process import Process, find_celery_app, is_client, process_of
-from .queues import unusable_reason
 from .results import from_job, from_record, from_unfinished, mark_refused, new_result, update
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from typing import Annotated, Any, cast
 from ..codec.annotations import AnnotationScope, adapter_for
 from ..codec.function_adapter import scope_of
 from ..core.limits import NAME_MAX_LENGTH
-from ..core.schema.queues import DEFAULT_QUEUE
+from ..core.schema.queues import DEFAULT_QUEUE, is_queue_name
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
@@ -29,7 +29,6 @@ from ..tasks.template import definition_of
 from ..tasks.unique import Unique
 from .calls import Arguments, Call, is_wrapped
 from .execution import run_task
-from .queues import unusable_reason
 
 RESULT_TTL_S = 86_400
 """The time for which results are kept, unless the task sets `result_ttl`."""
@@ -198,3 +197,13 @@ def _names_wrapped_params(option: object, parameters: list[Parameter]) -> bool:
     # In 0.2.0, an option could name only `args` or `kwargs`. If the task really has parameters with these names, the
     # option refers to those parameters instead.
     return all(name in ("args", "kwargs") for name in names) and any(name not in declared for name in names)
+
+
+def unusable_reason(queue_name: object, scope: object) -> str:
+    """Return why a task with this `scope` cannot run in the queue `queue_name`, or "" if it can.
+
+    zhero 0.2.0 ignored every `queue_name`, so such a task must keep working, in its usual queue.
+    """
+    if not isinstance(queue_name, str) or not is_queue_name(queue_name):
+        return "it is not a valid name for a zhero queue"
+    return 'a task with scope="all" runs on every node' if scope == "all" else ""

@@ -23,7 +23,7 @@ from ..core.schema.requests import Call, Enqueue, Leave
 from ..core.schema.values import RunReport
 from .background import BackgroundTasks, Ts
 from .blocking import in_thread
-from .network.large_calls import large_params, shard_name_of
+from .network.large_messages import large_params, shard_name_of
 from .network.transport import Transport
 
 WRITE_WAIT_S = 5.0

@@ -33,9 +33,9 @@ from ...core.schema.values import (
     interrupted_report,
 )
 from ..background import BackgroundTasks
-from . import stacks
 from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RunningJob, pending_save
+from .failures import format_coroutine, format_thread
 from .handlers import Handler
 from .job_waits import JobWaits
 from .reports import Reports
@@ -220,9 +220,7 @@ class Executor:
             return ""
         if active.handler.mode == "process":
             return "No stack is available: the job runs in a child process."
-        text = (
-            stacks.format_thread(active.code) if isinstance(active.code, int) else stacks.format_coroutine(active.code)
-        )
+        text = format_thread(active.code) if isinstance(active.code, int) else format_coroutine(active.code)
         return text or "No stack is available: the job has just started or finished."
 
     def describe_current_job(self) -> str | None:

@@ -27,7 +27,7 @@ from ...core.schema.requests import Answer, Enqueue, Hello
 from ...errors import NotReached
 from ..payload_registry import PayloadRegistry
 from .exchange import PayloadExchange
-from .large_calls import large_params, shard_name_of
+from .large_messages import large_params, shard_name_of
 from .sockets import MESSAGE_MAX_BYTES, HandshakeMonitor, ZmqContext
 from .watched import Socket, WatchedSocket
 

@@ -27,7 +27,7 @@ from ...core.schema.messages import Frame
 from ..payload_registry import EXPECTED_S, USED_S, PayloadRegistry
 from .downloads import CHUNK_BYTES, DOWNLOADS_MAX_COUNT, RECEIVING_MAX_BYTES, WINDOW_BYTES, Download, Downloads
 from .held_frames import HeldFrame, HeldFrames
-from .substitutes import substitute_for
+from .large_messages import substitute_for
 
 TICK_S = 0.5
 PRELOAD_SILENT_TICKS_MAX = 3

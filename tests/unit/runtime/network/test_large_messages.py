@@ -8,7 +8,7 @@ from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.messages import RunsFinished
 from zhero.core.schema.requests import Accepted, ClientResponse, Refusal, Refused
 from zhero.core.schema.values import Disposition, Outcome, RunReport, Status
-from zhero.runtime.network.substitutes import substitute_for
+from zhero.runtime.network.large_messages import substitute_for
 
 
 def test_answer_becomes_a_refusal() -> None:

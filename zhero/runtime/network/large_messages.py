@@ -1,4 +1,4 @@
-"""Substitutes for a message that is too large even with references to its payloads.
+"""Find the large payloads of a call, and replace a message that is too large even with references to its payloads.
 
 Without a substitute, a caller would wait forever, and a reliable message would block all messages behind it.
 """
@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from ...core.limits import INLINE_MAX_BYTES
+from ...core.limits import INLINE_MAX_BYTES, LARGE_BYTES
+from ...core.schema.members import ShardName
 from ...core.schema.messages import ActiveAssignments, Message, RunsFinished
 from ...core.schema.payloads import ENCODED_NONE
-from ...core.schema.requests import ClientResponse, PeerResponse, Refusal, Refused
+from ...core.schema.requests import ClientResponse, Enqueue, PeerResponse, Refusal, Refused
 from ...core.schema.values import Failure, Outcome, RunReport
 
 
@@ -37,3 +38,14 @@ def _without_large_result(report: RunReport) -> RunReport:
         return report
     failure = Failure("ResultTooLarge", f"the result has {size} bytes, and too many large results were sent at once")
     return replace(report, outcome=Outcome(report.outcome.status, ENCODED_NONE, failure))
+
+
+def large_params(call: Enqueue) -> list[bytes]:
+    """Return the encoded arguments in the call that are sent in chunks."""
+    values = [params for _, params in call.jobs if len(params) > LARGE_BYTES]
+    return values + [step.params for step in call.steps if len(step.params) > LARGE_BYTES] if call.steps else values
+
+
+def shard_name_of(call: Enqueue) -> ShardName:
+    """Return the shard that stores the call's jobs, unless their task has limits or a deduplication rule."""
+    return "delayed" if call.delay_ms or call.keyed or call.replaces or call.unique or call.steps else "own"
