@@ -20,7 +20,7 @@ from pathlib import Path
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.members import ProbeResult
-from .directory import ANY_HOST, connectable_endpoint, format_endpoint, parse_endpoint
+from .directory import ANY_HOST, connectable_endpoint, format_endpoint, parse_endpoint, split_endpoint
 
 PROBE_TIMEOUT_S = 1.0
 LOCAL_PROBE_TIMEOUT_S = 0.25
@@ -65,10 +65,10 @@ def public_endpoints(
             only its host is used, with the ports of the bound sockets.
         seeds: The endpoints of the nodes to join, with host names already resolved.
     """
-    host, port = parse_endpoint(inbox) or ("", 0)
-    _, heartbeat_port = parse_endpoint(heartbeat_endpoint) or ("", 0)
+    host, port = split_endpoint(inbox)
+    _, heartbeat_port = split_endpoint(heartbeat_endpoint)
     if advertise is not None:
-        advertised_host, advertised_port = parse_endpoint(advertise) or ("", 0)
+        advertised_host, advertised_port = split_endpoint(advertise)
         if advertised_port:
             port, heartbeat_port = advertised_port, advertised_port + 1
         return PublicEndpoints(
@@ -165,8 +165,8 @@ def is_loopback(host: str) -> bool:
 
 def reaches_listener(endpoint: str, bound: str) -> bool:
     """Return whether a connection to `endpoint` reaches the socket of this host that is bound to `bound`."""
-    host, port = parse_endpoint(endpoint) or ("", 0)
-    bound_host, bound_port = parse_endpoint(bound) or ("", 0)
+    host, port = split_endpoint(endpoint)
+    bound_host, bound_port = split_endpoint(bound)
     if not is_ip(host) or port != bound_port:
         return False
     if bound_host not in ANY_HOST:
@@ -186,7 +186,7 @@ async def resolve(endpoint: str) -> list[str]:
     Raises:
         OSError: The name does not resolve at present.
     """
-    host, port = parse_endpoint(endpoint) or ("", 0)
+    host, port = split_endpoint(endpoint)
     if is_ip(host) or host in ANY_HOST:
         return [connectable_endpoint(endpoint)]
     address_infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -231,7 +231,7 @@ def can_bind_locally(endpoint: str) -> bool:
 
     A result of True proves that no process listens at the endpoint.
     """
-    host, port = parse_endpoint(connectable_endpoint(endpoint)) or ("", 0)
+    host, port = split_endpoint(connectable_endpoint(endpoint))
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     if not is_ip(host) or not _is_local(host):
         return False
@@ -251,7 +251,7 @@ async def _refuses(endpoint: str) -> bool:
 
     Connect again if a connection is closed before any data arrives.
     """
-    host, port = parse_endpoint(endpoint) or ("", 0)
+    host, port = split_endpoint(endpoint)
     loop = asyncio.get_running_loop()
     # An accepted connection alone does not prove that the process is alive. A killed process loses its listening socket
     # last, so the system can briefly still accept connections for it. A live libzmq socket always sends a greeting.

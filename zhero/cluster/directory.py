@@ -121,6 +121,11 @@ def parse_endpoint(endpoint: str) -> tuple[str, int] | None:
     return match[1] or match[2], int(match[3])
 
 
+def split_endpoint(endpoint: str | None) -> tuple[str, int]:
+    """Return an endpoint's host and port, or "" and 0 if the endpoint is missing or invalid."""
+    return parse_endpoint(endpoint or "") or ("", 0)
+
+
 def format_endpoint(host: str, port: int) -> str:
     """Return "tcp://host:port", with brackets around an IPv6 host."""
     return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
@@ -128,7 +133,7 @@ def format_endpoint(host: str, port: int) -> str:
 
 def connectable_endpoint(endpoint: str) -> str:
     """Return the endpoint with a wildcard host, such as 0.0.0.0, replaced by the loopback address."""
-    host, port = parse_endpoint(endpoint) or ("", 0)
+    host, port = split_endpoint(endpoint)
     return format_endpoint(ANY_HOST.get(host, host), port)
 
 

@@ -23,12 +23,8 @@ allowed key until the connection succeeds. This is practical for tens of keys, b
 
 from __future__ import annotations
 
-import base64
-import binascii
 import hashlib
 import os
-import stat
-import sys
 from pathlib import Path
 
 import zmq
@@ -38,8 +34,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NodeId
 from ..errors import ConfigError
 from .private_files import write_new
-from .secrets import FILE_MAX_BYTES, ROOT_BYTES, Keyring, Keys
-from .text_files import decode_text
+from .secrets import ROOT_BYTES, Keyring, Keys, decode_key, encode_key, read_key_lines
 
 SECRET_PREFIX, PUBLIC_PREFIX = "zhero-node-", "zhero-public-"
 PREFIX_BYTES = 10
@@ -97,7 +92,7 @@ def new_id(prefix: bytes = b"") -> NodeId:
 
 def public_text(public: bytes) -> str:
     """Format a Z85 public key as the text that users put in `allow`."""
-    return PUBLIC_PREFIX + base64.urlsafe_b64encode(z85.decode(public)).rstrip(b"=").decode()
+    return encode_key(z85.decode(public), PUBLIC_PREFIX)
 
 
 def make_key_file(file: Path) -> str:
@@ -107,7 +102,7 @@ def make_key_file(file: Path) -> str:
         OSError: The file exists or cannot be written.
     """
     secret = os.urandom(ROOT_BYTES)
-    text = SECRET_PREFIX + base64.urlsafe_b64encode(secret).rstrip(b"=").decode()
+    text = encode_key(secret, SECRET_PREFIX)
     public = public_text(zmq.curve_public(z85.encode(secret)))
     write_new(file, f"# its public key, for `allow`: {public}\n{text}\n")
     return public
@@ -123,12 +118,12 @@ def read_identity(key_file: Path, allow: tuple[str, ...]) -> Identity:
         ConfigError: A file cannot be read or has unsafe permissions, a key is invalid, or the node's own key is not
             allowed.
     """
-    lines = _read_lines(key_file, "key_file", private=True)
+    lines, _ = read_key_lines(key_file, "key_file", private=True)
     if len(lines) != 1 or (secret := _parse_key(lines[0], SECRET_PREFIX)) is None:
         raise ConfigError(f"key_file {key_file} must contain exactly one key from `zhero keygen --node`")
     allowed: list[bytes] = []
     for item in allow:
-        texts = [item] if item.startswith(PUBLIC_PREFIX) else _read_lines(Path(item), "allow", private=False)
+        texts = [item] if item.startswith(PUBLIC_PREFIX) else read_key_lines(Path(item), "allow", private=False)[0]
         for text in texts:
             public = _parse_key(text.split()[0], PUBLIC_PREFIX)
             if public is None:
@@ -148,29 +143,7 @@ def read_identity(key_file: Path, allow: tuple[str, ...]) -> Identity:
     return Identity(secret, own, tuple(allowed))
 
 
-def _read_lines(file: Path, setting: str, *, private: bool) -> list[str]:
-    try:
-        with open(file, "rb") as stream:
-            mode = os.fstat(stream.fileno()).st_mode
-            data = stream.read(FILE_MAX_BYTES * 4)
-        lines = [line.strip() for line in decode_text(data).splitlines()]
-    except (OSError, ValueError) as error:
-        reason = error.strerror if isinstance(error, OSError) else error
-        raise ConfigError(f"{setting} {file} can't be read: {reason}") from None
-    if sys.platform != "win32" and mode & (0o077 if private else 0o022):
-        access = "read" if private and not mode & 0o022 else "written"
-        raise ConfigError(
-            f"{setting} {file} can be {access} by other users (mode {stat.S_IMODE(mode):o}): run chmod 600 on the file"
-        )
-    return [line for line in lines if line and not line.startswith("#")]
-
-
 def _parse_key(text: str, prefix: str) -> bytes | None:
     """Parse a key that is written as `prefix` followed by base64. Return it in Z85, or None if it is invalid."""
-    if not text.startswith(prefix):
-        return None
-    try:
-        raw = base64.b64decode(text.removeprefix(prefix) + "=", altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
-        return None
-    return z85.encode(raw) if len(raw) == ROOT_BYTES else None
+    raw = decode_key(text, prefix)
+    return None if raw is None else z85.encode(raw)

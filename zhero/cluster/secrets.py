@@ -179,7 +179,7 @@ def keyring_of(secret: Secret, cluster: str) -> Keyring:
 
 def generate() -> str:
     """Return a new random secret."""
-    return PREFIX + base64.urlsafe_b64encode(os.urandom(ROOT_BYTES)).rstrip(b"=").decode()
+    return encode_key(os.urandom(ROOT_BYTES), PREFIX)
 
 
 def unmet_requirement(text: str) -> str | None:
@@ -188,7 +188,7 @@ def unmet_requirement(text: str) -> str | None:
     The description completes the error message "the secret must be ...". It never contains the secret.
     """
     if text.startswith(PREFIX):
-        return None if _parse_generated(text) is not None else "a complete key: this one was truncated or altered"
+        return None if decode_key(text, PREFIX) is not None else "a complete key: this one was truncated or altered"
     if len(text) < PASSPHRASE_MIN_LENGTH:
         return f"a key from `zhero keygen`, or a passphrase of at least {PASSPHRASE_MIN_LENGTH} characters"
     if len(text) > SECRET_MAX_LENGTH or not text.isprintable() or text != text.strip() or "," in text:
@@ -202,7 +202,7 @@ def keys_of(text: str, cluster: str) -> Keys:
 
     Results are cached, because a passphrase takes 0.1 s and 32 MiB to hash.
     """
-    root = _parse_generated(text)
+    root = decode_key(text, PREFIX)
     if root is None:
         # scrypt makes it slow to try passphrases on recorded traffic, and the salt ties each try to one cluster.
         root = hashlib.scrypt(
@@ -224,12 +224,16 @@ def _derive(root: bytes, label: str, size: int) -> bytes:
     return hashlib.blake2b(f"zhero 1 {label}".encode(), key=root, digest_size=size).digest()
 
 
-def _parse_generated(text: str) -> bytes | None:
-    """Return the random bytes in a secret that `zhero keygen` generated, or None if the text is not such a secret."""
-    if not text.startswith(PREFIX):
+def encode_key(key: bytes, prefix: str) -> str:
+    return prefix + base64.urlsafe_b64encode(key).rstrip(b"=").decode()
+
+
+def decode_key(text: str, prefix: str) -> bytes | None:
+    """Return the bytes of a key that `zhero keygen` has printed, or None if the text is not such a key."""
+    if not text.startswith(prefix):
         return None
     try:
-        root = base64.b64decode(text.removeprefix(PREFIX) + "=", altchars=b"-_", validate=True)
+        root = base64.b64decode(text.removeprefix(prefix) + "=", altchars=b"-_", validate=True)
     except (binascii.Error, ValueError):
         return None
     return root if len(root) == ROOT_BYTES else None
@@ -238,26 +242,32 @@ def _parse_generated(text: str) -> bytes | None:
 # --- files --------------------------------------------------------------------------------------------------------
 
 
+def read_key_lines(file: Path, setting: str, *, private: bool) -> tuple[list[str], int]:
+    """Check the permissions of a file, and return its lines without comments and the number of bytes read."""
+    try:
+        with open(file, "rb") as stream:
+            mode = os.fstat(stream.fileno()).st_mode
+            data = stream.read(FILE_MAX_BYTES * 4)
+        lines = [line.strip() for line in decode_text(data).splitlines()]
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise ConfigError(f"{setting} {file} can't be read: {reason}") from None
+    if sys.platform != "win32" and mode & (0o077 if private else 0o022):
+        access = "read" if private and not mode & 0o022 else "written"
+        raise ConfigError(
+            f"{setting} {file} can be {access} by other users (mode {stat.S_IMODE(mode):o}): run chmod 600 on the file"
+        )
+    return [line for line in lines if line and not line.startswith("#")], len(data)
+
+
 def read_secret_file(path: Path) -> Secret:
     """Read a file with one secret per line, the current one first. Lines that start with # are comments.
 
     Raises:
         ConfigError: The file cannot be read, other users can write it, or a secret is invalid.
     """
-    try:
-        with open(path, "rb") as stream:
-            mode = os.fstat(stream.fileno()).st_mode
-            data = stream.read(FILE_MAX_BYTES + 1)
-        lines = [line.strip() for line in decode_text(data).splitlines()]
-    except (OSError, ValueError) as error:
-        reason = error.strerror if isinstance(error, OSError) else error
-        raise ConfigError(f"secret_file {path} can't be read: {reason}") from None
-    if sys.platform != "win32" and mode & 0o022:
-        raise ConfigError(
-            f"secret_file {path} can be written by other users (mode {stat.S_IMODE(mode):o}): run chmod 600 on the file"
-        )
-    texts = [line for line in lines if line and not line.startswith("#")]
-    if not 1 <= len(texts) <= SECRETS_MAX_COUNT or len(data) > FILE_MAX_BYTES:
+    texts, size_bytes = read_key_lines(path, "secret_file", private=False)
+    if not 1 <= len(texts) <= SECRETS_MAX_COUNT or size_bytes > FILE_MAX_BYTES:
         raise ConfigError(f"secret_file {path} must hold 1 to {SECRETS_MAX_COUNT} secrets, one per line")
     for number, text in enumerate(texts, 1):
         requirement = unmet_requirement(text)
@@ -359,6 +369,6 @@ def _read_key(file: Path) -> str:
     if sys.platform != "win32" and (file_stat.st_uid != os.geteuid() or file_stat.st_mode & 0o077):
         raise RuntimeDirInvalid(f"the key file {file} is not private to this user: remove it, and restart your nodes")
     text = data.decode(errors="replace").strip()
-    if _parse_generated(text) is None:
+    if decode_key(text, PREFIX) is None:
         raise RuntimeDirInvalid(f"the key file {file} holds no key: remove it, and restart your nodes")
     return text

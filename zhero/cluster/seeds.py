@@ -21,7 +21,7 @@ from random import Random
 from ..core.membership.founding import UNRESOLVED
 from ..core.schema.ids import NodeId
 from .addresses import LOCAL_PROBE_TIMEOUT_S, check_vacant, resolve
-from .directory import NodeEntry, connectable_endpoint, parse_endpoint
+from .directory import NodeEntry, connectable_endpoint, split_endpoint
 from .discovery import LocalDiscovery
 
 INITIAL_REFRESH_DELAYS_S = (0.5, 1.0, 2.0)
@@ -213,5 +213,5 @@ def _without_starting_crowd(entries: list[NodeEntry]) -> list[NodeEntry]:
 
 
 def _host(endpoint: str) -> str:
-    host, _ = parse_endpoint(endpoint) or ("", 0)
+    host, _ = split_endpoint(endpoint)
     return host

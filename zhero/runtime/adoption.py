@@ -28,7 +28,7 @@ from pathlib import Path
 from random import Random
 
 from ..cluster.addresses import is_loopback
-from ..cluster.directory import parse_endpoint
+from ..cluster.directory import split_endpoint
 from ..cluster.seeds import scan_interval_s
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerOutdated
@@ -99,9 +99,9 @@ def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bo
         majority: Whether the cluster uses `partition="majority"`.
     """
     # A temporary node listens on a spare port, so all members must be able to reach more than the port in `bind`.
-    host, port = parse_endpoint(config.bind) or ("", 0)
-    _, advertised_port = parse_endpoint(config.advertise or "") or ("", 0)
-    _, own_port = parse_endpoint(endpoint) or ("", 0)
+    host, port = split_endpoint(config.bind)
+    _, advertised_port = split_endpoint(config.advertise)
+    _, own_port = split_endpoint(endpoint)
     # If another local node has the configured port, this node already depends on other ports being reachable.
     may_use_spare_port = is_loopback(host) or port != own_port
     # In majority mode, a temporary node would count as a member, and so would change the size of the majority.

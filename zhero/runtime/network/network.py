@@ -22,7 +22,7 @@ from typing import Protocol
 
 from ...cluster.addresses import is_ip, is_loopback, probe_listener, public_endpoints, reaches_listener, resolve
 from ...cluster.cluster import SET_CLUSTER_HINT, Cluster
-from ...cluster.directory import ANY_HOST, PORT_MAX, NodeEntry, format_endpoint, parse_endpoint
+from ...cluster.directory import ANY_HOST, PORT_MAX, NodeEntry, format_endpoint, parse_endpoint, split_endpoint
 from ...cluster.platforms import isolating_platform
 from ...cluster.seeds import Seeds
 from ...core.lazy_dataclass import dataclass
@@ -196,8 +196,8 @@ class Network:
         # Register first and search afterwards, so that of two nodes that start together, at least one finds the other.
         seeds = await self._seeds.refresh(())
         address = public_endpoints(inbox, self.publisher.endpoint, config.advertise, seeds)
-        host, _ = parse_endpoint(inbox) or ("", 0)
-        if host in ANY_HOST and is_loopback((parse_endpoint(address.endpoint) or ("", 0))[0]):
+        host, _ = split_endpoint(inbox)
+        if host in ANY_HOST and is_loopback(split_endpoint(address.endpoint)[0]):
             self._log.warning(
                 "! no other host can reach this node: no network interface has an address yet. Start the node after "
                 "the network is up, or put this host's address in the `advertise` setting"
@@ -223,7 +223,7 @@ class Network:
             BindFailed: The configured port is in use, and this node cannot switch to a spare port.
         """
         requested = self._config.bind
-        _, port = parse_endpoint(requested) or ("", 0)
+        _, port = split_endpoint(requested)
         if port and self._config.is_temporary:
             return self._bind_spare_port()
         if not port and self._config.port_count != PORT_COUNT:
@@ -233,7 +233,7 @@ class Network:
         try:
             return requested, self.transport.open(requested, self._incarnation)
         except BindFailed:
-            _, advertised_port = parse_endpoint(self._config.advertise or "") or ("", 0)
+            _, advertised_port = split_endpoint(self._config.advertise)
             # A spare port would not work if `advertise` names a port. A port that another program holds is an error.
             if advertised_port or not await is_held_by_local_node(requested, self._directory.entries):
                 raise
@@ -253,7 +253,7 @@ class Network:
         for endpoint in spare_endpoints(config.bind, config.port_count):
             with suppress(BindFailed):  # another node was faster
                 return endpoint, self.transport.open(endpoint, self._incarnation)
-        host, port = parse_endpoint(config.bind) or ("", 0)
+        host, port = split_endpoint(config.bind)
         any_port = format_endpoint(host, 0)
         inbox = self.transport.open(any_port, self._incarnation)
         self._log.warning(
@@ -428,8 +428,8 @@ def _heartbeat_endpoint(requested: str, inbox: str) -> str:
     Raises:
         BindFailed: The configured port is 65535, so the next port does not exist.
     """
-    host, port = parse_endpoint(inbox) or ("", 0)
-    _, requested_port = parse_endpoint(requested) or ("", 0)
+    host, port = split_endpoint(inbox)
+    _, requested_port = split_endpoint(requested)
     if requested_port == PORT_MAX:
         raise BindFailed(
             f"can't listen at {requested}: heartbeats need the next port too, but this is the highest port number."

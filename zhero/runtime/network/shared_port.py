@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 
 from ...cluster.addresses import is_ip
-from ...cluster.directory import PORT_MAX, NodeEntry, format_endpoint, parse_endpoint
+from ...cluster.directory import PORT_MAX, NodeEntry, format_endpoint, split_endpoint
 
 REGISTRATION_WAIT_S = 1.0
 """Time to wait, if the configured port is in use, for proof that another node on this host holds the port.
@@ -32,7 +32,10 @@ POLL_INTERVAL_S = 0.02
 async def is_held_by_local_node(endpoint: str, entries: Callable[[], Iterable[NodeEntry]]) -> bool:
     """Return whether a node of this cluster on this host holds the endpoint's port."""
     until_s = time.monotonic() + REGISTRATION_WAIT_S
-    while not any(_port(endpoint) in (_port(entry.endpoint), _port(entry.door)) for entry in entries()):
+    _, port = split_endpoint(endpoint)
+    while not any(
+        held and split_endpoint(held)[1] == port for entry in entries() for held in (entry.endpoint, entry.door)
+    ):
         if time.monotonic() > until_s:
             return False
         await asyncio.sleep(POLL_INTERVAL_S)
@@ -41,7 +44,7 @@ async def is_held_by_local_node(endpoint: str, entries: Callable[[], Iterable[No
 
 def spare_endpoints(configured: str, port_count: int) -> Iterator[str]:
     """Yield the endpoints of the port range whose port is free, and whose next port is free for heartbeats."""
-    host, first_port = parse_endpoint(configured) or ("", 0)
+    host, first_port = split_endpoint(configured)
     last_port = min(first_port + port_count - 1, PORT_MAX)
     # Begin at the end of the range, because another application on this host often has the next ports in its `bind`.
     for port in reversed(range(first_port + 2, last_port, 2)):
@@ -58,8 +61,3 @@ def _is_in_use(host: str, port: int) -> bool:
         except OSError:
             return True
     return False
-
-
-def _port(endpoint: str) -> int | None:
-    address = parse_endpoint(endpoint)
-    return None if address is None else address[1]
