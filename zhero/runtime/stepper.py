@@ -36,7 +36,7 @@ from .execution.executor import Executor
 from .execution.handlers import Handler
 from .log_limit import EventLogger
 from .lookups import LOOKUPS, HeldLookups
-from .network.heartbeat_thread import HeartbeatConfig, HeartbeatThread
+from .network.heartbeat_thread import HeartbeatThread
 from .network.network import Network
 from .preloader import Preloader
 from .timers import Timers
@@ -103,10 +103,15 @@ class Stepper:
         write = None if journal is None else journal.preload
         submit = partial(self._submit, is_preloaded=True)
         self.preloader = Preloader(engine, network.transport, write, submit, self.feed)
-        heartbeat_config = HeartbeatConfig(
-            network.publisher, self._on_heartbeat_tick, setup.stuck_after_ms, network.gate, setup.on_failure
+        thread = HeartbeatThread(
+            network.publisher,
+            network.gate,
+            logger,
+            describe_running=self.executor.describe_current_job,
+            on_mark=self._on_heartbeat_tick,
+            on_failure=setup.on_failure,
+            stuck_after_ms=setup.stuck_after_ms,
         )
-        thread = HeartbeatThread(self._loop, logger, self.executor.describe_current_job, config=heartbeat_config)
         alarm = Alarm(clock, partial(self.step, check_deadline=True))
         self.timers = Timers(engine, network, clock, alarm, thread, self._apply_effects, self.wake)
 

@@ -39,7 +39,7 @@ from ...cluster.secrets import DOMAIN, Keyring
 from .descriptors import descriptor_limit
 from .inflow import Inflow, close_inherited
 from .listening import DescriptorReserve, PausableListener, has_free_descriptors
-from .sockets import HANDSHAKE_MS, ZmqContext, read_parts
+from .sockets import HANDSHAKE_FAILED, HANDSHAKE_MS, ZmqContext, open_monitor, read_parts
 from .watched import Socket
 
 LOG_INTERVAL_S = 60.0
@@ -72,8 +72,7 @@ _WRONG_SECRET, _NOT_ENCRYPTED, _BAD_HANDSHAKE = "denied: wrong secret", "denied:
 _UNFINISHED, _NO_ZMTP = "denied: unfinished handshake", "denied: no ZMTP"
 _TURNED_AWAY, _PAUSED, _NO_DESCRIPTOR = "denied: turned away", "listener paused", "no descriptor left"
 _ENDLESS_MESSAGE = "denied: message without end"
-_FAILED = zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
-_EVENTS = zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_HANDSHAKE_SUCCEEDED | _FAILED
+_EVENTS = zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_ACCEPT_FAILED | zmq.EVENT_HANDSHAKE_SUCCEEDED
 _TABLE_FULL = (errno.EMFILE, errno.ENFILE)
 
 
@@ -127,13 +126,7 @@ class Gate:
         Args:
             inflow: Tracks the bytes that the socket's connections receive.
         """
-        endpoint = f"inproc://zhero-gate-{len(self._monitors)}"
-        listening.monitor(endpoint, _EVENTS)
-        monitor = self._context.socket(zmq.PAIR)
-        # With a limit, libzmq's I/O thread would block until the events are read.
-        monitor.setsockopt(zmq.RCVHWM, 0)
-        monitor.setsockopt(zmq.LINGER, 0)
-        monitor.connect(endpoint)
+        monitor = open_monitor(self._context, listening, _EVENTS | HANDSHAKE_FAILED)
         try:
             yield
         except BaseException:
@@ -188,13 +181,12 @@ class Gate:
             for monitor, inflow in self._monitors.items():
                 if monitor in ready:
                     self._read_batch(monitor, partial(self._handle_event, inflow))
-            if interruptible and self._wake_reader.fileno() in ready:
-                self._drain_wakeups()
+            is_woken = self._wake_reader.fileno() in ready
+            if is_woken:
+                with contextlib.suppress(BlockingIOError):
+                    self._wake_reader.recv(4096)
+            if (is_woken and interruptible) or time.monotonic() >= until:
                 return
-            if time.monotonic() >= until:
-                return
-            if not interruptible and self._wake_reader.fileno() in ready:
-                self._drain_wakeups()
 
     def close(self) -> None:
         """Close the gate. Connections that are still waiting for authentication are not admitted."""
@@ -223,12 +215,6 @@ class Gate:
         self._listeners.clear()
         for inflow, port in self._ports.items():
             inflow.close_in_child(port)
-
-    def _drain_wakeups(self) -> None:
-        try:
-            self._wake_reader.recv(4096)
-        except BlockingIOError:
-            pass
 
     @staticmethod
     def _read_batch(source: Socket, handle: Callable[[list[bytes]], None]) -> None:
@@ -283,7 +269,7 @@ class Gate:
             if value in _TABLE_FULL:
                 self._count(_NO_DESCRIPTOR)
                 self._pause()
-        elif event & _FAILED:
+        elif event & HANDSHAKE_FAILED:
             self._failed += 1
             self._count(_denial_reason(event, value))
 

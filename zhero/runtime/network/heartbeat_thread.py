@@ -20,8 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from ...core.lazy_dataclass import dataclass
-from ...core.limits import BLOCKED_WARN_MS, STUCK_AFTER_MS
+from ...core.limits import BLOCKED_WARN_MS
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.messages import Frame, Message
 from .gate import Gate
@@ -35,11 +34,12 @@ MIN_INTERVAL_MS = 50
 """Minimum time between two heartbeats, even if an update is urgent."""
 
 
-@dataclass(frozen=True, slots=True)
-class HeartbeatConfig:
-    """The resources and callbacks that the heartbeat thread needs to publish heartbeats.
+class HeartbeatThread:
+    """A thread that publishes the node's heartbeats, and warns when the node's event loop is blocked.
 
-    Attributes:
+    Args:
+        describe_running: Returns a description of the job that is running on the loop, or None. Called in the thread.
+        warn_ms: Time for which the loop must be blocked before a warning is logged.
         on_mark: Called on the event loop in each heartbeat interval, when the heartbeats of the other members are due.
             The argument is the number of seconds until the next call.
         stuck_after_ms: If the event loop is blocked for longer than this, the thread stops publishing heartbeats.
@@ -48,36 +48,27 @@ class HeartbeatConfig:
             callback must stop the node.
     """
 
-    publisher: HeartbeatPublisher
-    on_mark: Callable[[float], None]
-    stuck_after_ms: int = STUCK_AFTER_MS
-    gate: Gate | None = None
-    on_failure: Callable[[], None] | None = None
-
-
-class HeartbeatThread:
-    """A thread that publishes the node's heartbeats, and warns when the node's event loop is blocked.
-
-    Args:
-        describe_running: Returns a description of the job that is running on the loop, or None. Called in the thread.
-        warn_ms: Time for which the loop must be blocked before a warning is logged.
-        config: How to publish heartbeats. If None, the thread only watches the loop.
-    """
-
     def __init__(
         self,
-        loop: asyncio.AbstractEventLoop,
+        publisher: HeartbeatPublisher,
+        gate: Gate,
         logger: logging.Logger,
-        describe_running: Callable[[], str | None],
         *,
+        describe_running: Callable[[], str | None],
+        on_mark: Callable[[float], None],
+        on_failure: Callable[[], None],
+        stuck_after_ms: int,
         warn_ms: int = BLOCKED_WARN_MS,
-        config: HeartbeatConfig | None = None,
     ) -> None:
-        self._loop = loop
+        self._loop = asyncio.get_running_loop()
+        self._publisher = publisher
+        self._gate = gate
         self._log = logger
         self._describe_running = describe_running
+        self._on_mark = on_mark
+        self._on_failure = on_failure
+        self._stuck_after_ms = stuck_after_ms
         self._warn_s = warn_ms / 1000
-        self._config = config
         self._snapshot: tuple[Frame, float] | None = None  # with the time at which it was set
         self._interval_s = CHECK_INTERVAL_S
         self._sequence = 0
@@ -123,8 +114,7 @@ class HeartbeatThread:
 
     def _wake(self) -> None:
         self._wakeup.set()
-        if self._config is not None and self._config.gate is not None:
-            self._config.gate.wake()
+        self._gate.wake()
 
     def mark(self) -> None:
         """Record that the event loop is running, and log a warning if it was blocked."""
@@ -137,8 +127,7 @@ class HeartbeatThread:
 
     @property
     def _mark_interval_s(self) -> float:
-        stuck_after_ms = STUCK_AFTER_MS if self._config is None else self._config.stuck_after_ms
-        return min(self._interval_s, CHECK_INTERVAL_S, stuck_after_ms / 2000)  # an idle loop must not look stuck
+        return min(self._interval_s, CHECK_INTERVAL_S, self._stuck_after_ms / 2000)  # an idle loop must not look stuck
 
     def _set_timer(self) -> float:
         """Schedule the next mark, and return the number of seconds until then."""
@@ -153,8 +142,7 @@ class HeartbeatThread:
         while len(self.lags_ms) * self._mark_interval_s > LAG_WINDOW_S:
             self.lags_ms.popleft()
         delay_s = self._set_timer()
-        if self._config is not None:
-            self._config.on_mark(delay_s)
+        self._on_mark(delay_s)
         self._idle_s = delay_s / 2  # other code can begin to block the loop at any time before the next mark
 
     # --- in the thread --------------------------------------------------------------------------------------------
@@ -166,13 +154,11 @@ class HeartbeatThread:
         except BaseException:
             self._log.exception("! bug: heartbeat thread failed")
         finally:
-            if self._config is not None:
-                self._config.publisher.close()
-                if self._config.gate is not None:
-                    self._config.gate.close()
-        if not self._stopped.is_set() and self._config is not None and self._config.on_failure is not None:
+            self._publisher.close()
+            self._gate.close()
+        if not self._stopped.is_set():
             # The node must stop. Without heartbeats, the other members declare it dead and run its jobs again.
-            self._config.on_failure()
+            self._on_failure()
 
     def _run_until_stopped(self) -> None:
         publish_at, published_at, warned_mark = 0.0, 0.0, -1.0
@@ -185,28 +171,20 @@ class HeartbeatThread:
                 published_at, is_urgent = now, False
                 publish_at = time.monotonic() + seconds_until_publish(self._interval_s)
             warned_mark = self._warn_if_blocked(now, warned_mark)
-            # Too soon after the last heartbeat; the wake-up event is already set, so wait on the other one.
-            if is_urgent:
-                self._wait(MIN_INTERVAL_MS / 1000 - (now - published_at), self._stopped)
+            # Running the gate in this thread lets handshakes complete while the loop is blocked. The gate returns in
+            # time even during a flood of connections, so heartbeats are not delayed.
+            if is_urgent:  # It is too soon after the last heartbeat.
+                self._gate.wait(MIN_INTERVAL_MS / 1000 - (now - published_at), interruptible=self._stopped.is_set())
             elif not self._stopped.is_set():
                 wait_s = publish_at - time.monotonic()
-                self._wait(CHECK_INTERVAL_S if wait_s > CHECK_INTERVAL_S + EARLY_S else wait_s, self._wakeup)
-
-    def _wait(self, seconds: float, event: threading.Event) -> None:
-        gate = self._config.gate if self._config is not None else None
-        if gate is None:
-            event.wait(seconds)
-        else:
-            # Running the gate in this thread lets handshakes complete while the loop is blocked. The gate returns after
-            # `seconds` even during a flood of connections, so heartbeats are not delayed.
-            gate.wait(seconds, interruptible=event is self._wakeup or self._stopped.is_set())
+                self._gate.wait(CHECK_INTERVAL_S if wait_s > CHECK_INTERVAL_S + EARLY_S else wait_s)
 
     def _publish(self, now: float) -> None:
-        snapshot, config, mark = self._snapshot, self._config, self._marked_at
-        if config is None or snapshot is None:
+        snapshot, mark = self._snapshot, self._marked_at
+        if snapshot is None:
             return
         age_ms = max(0, round((now - mark) * 1000))
-        if age_ms > config.stuck_after_ms:
+        if age_ms > self._stuck_after_ms:
             if mark != self._stuck_mark:
                 self._stuck_mark = mark
                 self._log.error(
@@ -225,7 +203,7 @@ class HeartbeatThread:
             for message in frame.messages
         ]
         try:
-            config.publisher.publish(Frame(frame.sender, None, messages))
+            self._publisher.publish(Frame(frame.sender, None, messages))
         except Exception:  # one bad snapshot must not end the thread
             self._log.exception("! heartbeat could not be published")
 

@@ -13,13 +13,12 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
-from contextlib import nullcontext
 from functools import partial
 from random import Random
 
 import zmq
 
-from ...cluster.secrets import PLAIN, Keyring
+from ...cluster.secrets import Keyring
 from ...codec import frames as wire
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.members import Incarnation
@@ -52,7 +51,6 @@ SENDER_PREFIX_BYTES = 47
 """Length of the prefix that identifies the sender of a heartbeat. All heartbeats of one node have the same prefix."""
 _SUBSCRIBER_BACKLOG_MAX_COUNT = 8
 _QUEUED_HEARTBEATS_MAX_COUNT = 10_000
-_MONITOR = "inproc://zhero-beats"
 
 
 class HeartbeatPublisher:
@@ -71,9 +69,7 @@ class HeartbeatPublisher:
         BindFailed: The address is in use.
     """
 
-    def __init__(
-        self, context: ZmqContext, tag: bytes, endpoint: str, keyring: Keyring = PLAIN, gate: Gate | None = None
-    ) -> None:
+    def __init__(self, context: ZmqContext, tag: bytes, endpoint: str, keyring: Keyring, gate: Gate) -> None:
         self._tag = tag
         self._socket = new_socket(
             context,
@@ -88,7 +84,7 @@ class HeartbeatPublisher:
             "can't publish heartbeats at"
         )
         try:
-            with nullcontext() if gate is None else gate.watching(self._socket, Inflow(SUBSCRIBER_MAX_BYTES)):
+            with gate.watching(self._socket, Inflow(SUBSCRIBER_MAX_BYTES)):
                 self.endpoint = bind(self._socket, endpoint, error_prefix)
         except BaseException:
             self._socket.close(0)
@@ -147,7 +143,7 @@ class HeartbeatSubscriber:
         self._socket = WatchedSocket(socket, self._read, delay_s=self._batch_delay_s)
         # The monitor's queue has no limit, so that libzmq never waits for a blocked event loop. The queue holds one
         # event per lost connection.
-        self._monitor = monitor(context, self._socket, _MONITOR + key_id, zmq.EVENT_DISCONNECTED, self._read_event)
+        self._monitor = monitor(context, self._socket, zmq.EVENT_DISCONNECTED, self._read_event)
         self._socket.start()
 
     def connect(self, incarnation: Incarnation, endpoint: str, key: str = "") -> None:

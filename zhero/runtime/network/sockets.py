@@ -51,10 +51,12 @@ SKIP_BATCH_COUNT = 100
 """Maximum number of message parts that one call of `MessageReader.read` discards if a message has too many parts."""
 CONNECTIONS_MAX_COUNT = 10_000
 """Maximum number of connections whose file descriptors a `MessageReader` caches."""
-_HANDSHAKE_FAILED = (
+HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 )
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_COUNT = 60, 30, 3
+
+_monitor_numbers = itertools.count()
 
 
 def new_context() -> ZmqContext:
@@ -128,20 +130,21 @@ def connect(socket: Socket, endpoint: str, rng: Random) -> bool:
     return True
 
 
-def monitor(
-    context: ZmqContext, watched: WatchedSocket, endpoint: str, events: int, read: Callable[[Socket], None]
-) -> WatchedSocket:
-    """Start monitoring the connection events of a socket, such as disconnects, on the running event loop.
-
-    libzmq delivers the events through the inproc address `endpoint`.
-    """
-    with watched.access() as socket:
-        socket.monitor(endpoint, events)
+def open_monitor(context: ZmqContext, socket: Socket, events: int) -> Socket:
+    """Return a new socket that receives the connection events of `socket`, such as disconnects."""
+    endpoint = f"inproc://zhero-monitor-{next(_monitor_numbers)}"
+    socket.monitor(endpoint, events)
     pair = context.socket(zmq.PAIR)
-    pair.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq's I/O thread would wait for a blocked loop
+    pair.setsockopt(zmq.RCVHWM, 0)  # with a limit, libzmq's I/O thread would block until the events are read
     pair.setsockopt(zmq.LINGER, 0)
     pair.connect(endpoint)
-    reader = WatchedSocket(pair, read)
+    return pair
+
+
+def monitor(context: ZmqContext, watched: WatchedSocket, events: int, read: Callable[[Socket], None]) -> WatchedSocket:
+    """Start reading the connection events of a socket on the running event loop."""
+    with watched.access() as socket:
+        reader = WatchedSocket(open_monitor(context, socket, events), read)
     reader.start()
     return reader
 
@@ -155,8 +158,6 @@ class HandshakeMonitor:
         on_lost: Called when an established connection is lost.
     """
 
-    _numbers = itertools.count()
-
     def __init__(
         self,
         context: ZmqContext,
@@ -167,9 +168,8 @@ class HandshakeMonitor:
         self._on_refused = on_refused
         self._on_lost = on_lost
         self._watched = socket
-        endpoint = f"inproc://zhero-complaints-{next(self._numbers)}"
-        events = _HANDSHAKE_FAILED | (zmq.EVENT_DISCONNECTED if on_lost is not None else 0)
-        self._monitor = monitor(context, socket, endpoint, events, self._read)
+        events = HANDSHAKE_FAILED | (zmq.EVENT_DISCONNECTED if on_lost is not None else 0)
+        self._monitor = monitor(context, socket, events, self._read)
 
     def close(self) -> None:
         """Stop monitoring. Call this before the socket is closed."""

@@ -42,14 +42,6 @@ from .watched import Socket, WatchedSocket
 _QUEUED_FRAMES_MAX = 10_000
 
 
-def _ignore_loss(incarnation: Incarnation) -> None:
-    pass
-
-
-def _ignore_rejection(endpoint: str, reason: str) -> None:
-    pass
-
-
 class Transport:
     """The component that sends and receives the frames of one node over ZeroMQ sockets.
 
@@ -68,8 +60,8 @@ class Transport:
         on_frame: Callable[[Frame, bool], None],
         *,
         rng: Random,
-        on_lost: Callable[[Incarnation], None] = _ignore_loss,
-        on_rejected: RejectionHandler = _ignore_rejection,
+        on_lost: Callable[[Incarnation], None] = lambda incarnation: None,
+        on_rejected: RejectionHandler = lambda endpoint, reason: None,
         keyring: Keyring = PLAIN,
         logger: logging.Logger | None = None,
         payloads: PayloadRegistry | None = None,

@@ -10,16 +10,19 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
 
 import pytest
 import zmq
 
+from zhero.cluster.secrets import PLAIN
 from zhero.codec import frames as wire
 from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.members import Incarnation
 from zhero.core.schema.messages import Frame
-from zhero.runtime.network.heartbeat_thread import HeartbeatConfig, HeartbeatThread
+from zhero.runtime.network.gate import Gate
+from zhero.runtime.network.heartbeat_thread import HeartbeatThread
 from zhero.runtime.network.heartbeats import HeartbeatPublisher
 from zhero.runtime.network.sockets import ZmqContext, new_context
 
@@ -48,6 +51,20 @@ def lines() -> object:
     LOGGER.removeHandler(handler)
 
 
+@pytest.fixture
+def context() -> Iterator[ZmqContext]:
+    with new_context() as context:
+        yield context
+
+
+def new_thread(context: ZmqContext, running: str | None = None, **options: Any) -> tuple[HeartbeatThread, str]:
+    """Return a heartbeat thread that has not started, and the endpoint at which it publishes."""
+    gate = Gate(context, PLAIN, LOGGER)
+    publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0", PLAIN, gate)
+    options = {"on_mark": lambda next_in_s: None, "on_failure": lambda: None, "stuck_after_ms": 60_000, **options}
+    return HeartbeatThread(publisher, gate, LOGGER, describe_running=lambda: running, **options), publisher.endpoint
+
+
 def block_until_noticed(lines: LogRecorder) -> None:
     deadline = time.monotonic() + TIMEOUT_S
     while not lines.first.is_set() and time.monotonic() < deadline:
@@ -56,10 +73,10 @@ def block_until_noticed(lines: LogRecorder) -> None:
 
 @pytest.mark.parametrize(("running", "expected_text"), [("job 7 (spin)", "job 7 (spin)"), (None, "outside any job")])
 def test_log_names_the_job_that_blocks_the_event_loop(
-    lines: LogRecorder, running: str | None, expected_text: str
+    context: ZmqContext, lines: LogRecorder, running: str | None, expected_text: str
 ) -> None:
     async def scenario() -> None:
-        thread = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: running, warn_ms=300)
+        thread, _ = new_thread(context, running, warn_ms=300)
         thread.start()
         try:
             block_until_noticed(lines)
@@ -75,10 +92,10 @@ def test_log_names_the_job_that_blocks_the_event_loop(
     assert len(lines.lines) == 2
 
 
-def test_responsive_loop_logs_nothing(lines: LogRecorder) -> None:
+def test_responsive_loop_logs_nothing(context: ZmqContext, lines: LogRecorder) -> None:
     async def scenario() -> None:
         checked = asyncio.Event()
-        thread = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: None, warn_ms=60_000)
+        thread, _ = new_thread(context, warn_ms=60_000)
         thread.start()
         asyncio.get_running_loop().call_later(0.6, checked.set)  # the thread has checked once by then
         await checked.wait()
@@ -88,10 +105,10 @@ def test_responsive_loop_logs_nothing(lines: LogRecorder) -> None:
     assert lines.lines == []
 
 
-def test_repeated_start_and_stop_leaks_no_thread() -> None:
+def test_repeated_start_and_stop_leaks_no_thread(context: ZmqContext) -> None:
     async def scenario() -> None:
         for _ in range(200):
-            thread = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: None)
+            thread, _ = new_thread(context)
             thread.start()
             thread.stop()
 
@@ -145,11 +162,9 @@ def publishing(
 ) -> Iterator[tuple[HeartbeatThread, Subscriber]]:
     """Provide a running heartbeat thread and a subscriber, and stop both afterwards."""
     context = new_context()
-    publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0")
-    subscriber = Subscriber(context, publisher.endpoint)
+    thread, endpoint = new_thread(context, "job 7 (spin)", on_mark=on_mark, stuck_after_ms=stuck_after_ms)
+    subscriber = Subscriber(context, endpoint)
     subscriber.start()
-    config = HeartbeatConfig(publisher, on_mark, stuck_after_ms)
-    thread = HeartbeatThread(asyncio.get_running_loop(), LOGGER, lambda: "job 7 (spin)", config=config)
     thread.start()
     try:
         yield thread, subscriber
@@ -301,13 +316,7 @@ def test_starting_heartbeat_threads_repeatedly_leaks_no_descriptors() -> None:
         context = new_context()
         before = 0
         for number in range(200):
-            publisher = HeartbeatPublisher(context, TAG, "tcp://127.0.0.1:0")
-            thread = HeartbeatThread(
-                asyncio.get_running_loop(),
-                LOGGER,
-                lambda: None,
-                config=HeartbeatConfig(publisher, lambda next_in_s: None),
-            )
+            thread, _ = new_thread(context)
             thread.start()
             thread.set_snapshot(Frame(ME, None, [HEARTBEAT]), 500, is_urgent=True)
             thread.stop()
