@@ -28,10 +28,9 @@ from ...errors import NotReached
 from ..payload_registry import PayloadRegistry
 from .exchange import PayloadExchange
 from .large_messages import large_params, shard_name_of
-from .sockets import MESSAGE_MAX_BYTES, HandshakeMonitor, ZmqContext
+from .sockets import HandshakeMonitor, ZmqContext, new_socket
 from .watched import Socket, WatchedSocket
 
-_HANDSHAKE_MS = 5_000
 _RECONNECT_MS = 50
 _RECONNECT_MAX_MS = 1_000
 _QUEUED_FRAMES_MAX = 10_000
@@ -88,19 +87,12 @@ class ClientConnection:
         )
         self._uploads: dict[str, asyncio.Lock] = {}  # by task, while it has enqueue calls that wait for an upload
         self._upload_counts = Counter[str]()
-        socket = context.socket(zmq.DEALER)
-        for option, value in (
-            (zmq.LINGER, 0),
-            (zmq.MAXMSGSIZE, MESSAGE_MAX_BYTES),
-            (zmq.HANDSHAKE_IVL, _HANDSHAKE_MS),
-            (zmq.RECONNECT_IVL, _RECONNECT_MS),
-            (zmq.RECONNECT_IVL_MAX, _RECONNECT_MAX_MS),
-            (zmq.SNDHWM, _QUEUED_FRAMES_MAX),
-            (zmq.RCVHWM, _QUEUED_FRAMES_MAX),
-            (zmq.TCP_KEEPALIVE, 1),
-            (zmq.IPV6, 1 if "[" in endpoint else 0),
-        ):
-            socket.setsockopt(option, value)
+        socket = new_socket(
+            context, zmq.DEALER, send_max=_QUEUED_FRAMES_MAX, receive_max=_QUEUED_FRAMES_MAX, linger_ms=0
+        )
+        socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
+        socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MAX_MS)
+        socket.setsockopt(zmq.IPV6, 1 if "[" in endpoint else 0)
         keyring.configure_client(socket, key)
         self._socket = WatchedSocket(socket, self._read)
         self._monitor = HandshakeMonitor(
