@@ -83,7 +83,6 @@ def prefix_of(public: bytes) -> bytes:
 
 
 def new_id(prefix: bytes = b"") -> NodeId:
-    """Return a random node id that starts with `prefix`."""
     return NodeId(prefix + os.urandom(_ID_BYTES - len(prefix)))
 
 

@@ -92,7 +92,6 @@ class Seeds:
         self.has_older_local_node = False  # whether the last refresh found a local node that started earlier
 
     def next_delay_s(self, *, is_alone: bool) -> float:
-        """Return the time until the next refresh."""
         delay_s = next(self._initial_delays_s, scan_interval_s(REFRESH_INTERVAL_S, self._local_member_count, self._rng))
         if self._join and is_alone and time.monotonic() < self._started_at + LONE_REFRESH_S:
             delay_s = min(delay_s, LONE_REFRESH_INTERVAL_S)

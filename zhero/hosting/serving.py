@@ -19,6 +19,7 @@ from typing import Any, Self
 from ..diagnostics.logger import LOG
 from ..errors import NodeError, NotRunning
 from ..node import Node
+from ..runtime.background import call_on_loop
 from ..runtime.execution import forks
 
 # A supervisor may signal both a process and its group, so signals within this interval count as one.
@@ -158,8 +159,7 @@ class _SignalCounter:
         if self._count <= 2:
             if self._wakeup is not None:
                 loop, changed = self._wakeup
-                with contextlib.suppress(RuntimeError):  # the loop has just been closed
-                    loop.call_soon_threadsafe(changed.set)
+                call_on_loop(loop, changed.set)
         elif os.getpid() == 1:  # the default action of a signal does not terminate PID 1
             os._exit(128 + number)
         else:

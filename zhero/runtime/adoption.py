@@ -33,7 +33,6 @@ from ..cluster.seeds import scan_interval_s
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerOutdated
 from ..core.schema.ids import NodeId
-from ..core.schema.members import MemberState
 from ..core.schema.queues import ANY_QUEUE
 from ..core.schema.requests import MemberStatus
 from ..diagnostics.logger import LOG
@@ -189,7 +188,7 @@ class JournalAdopter:
         with contextlib.suppress(NotRunning):  # the node has stopped by itself
             while not self._stopping.is_set():
                 is_waiting_for_peers = not self._driver.is_settled
-                members = self._alive_members()
+                members = self._driver.alive_members()
                 alive = {status.member.incarnation.node for status in members}
                 orphans = await in_thread(
                     "zhero-journals",
@@ -202,12 +201,6 @@ class JournalAdopter:
                     await self._wait(JOINING_SCAN_INTERVAL_S)
                 else:
                     await self._wait(scan_interval_s(SCAN_INTERVAL_S, _count_local(members), self._rng))
-
-    def _alive_node_ids(self) -> Collection[NodeId]:
-        return {status.member.incarnation.node for status in self._alive_members()}
-
-    def _alive_members(self) -> list[MemberStatus]:
-        return [status for status in self._driver.members() if status.state in (MemberState.ALIVE, MemberState.SUSPECT)]
 
     async def _wait(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
@@ -249,7 +242,9 @@ class JournalAdopter:
         # A lock alone is not enough. The lock could belong to a node that has not joined yet, or to a temporary node
         # that is still recovering the journal.
         members = [
-            status.member.pid for status in self._alive_members() if not _RECOVERY_NODE_NAME.search(status.member.name)
+            status.member.pid
+            for status in self._driver.alive_members()
+            if not _RECOVERY_NODE_NAME.search(status.member.name)
         ]
         return Counter(pids) <= Counter(members)
 
@@ -295,7 +290,7 @@ class JournalAdopter:
             recovery_node.is_settled for recovery_node in self._recovery_nodes
         ):
             await asyncio.sleep(RECOVERY_POLL_S)
-        alive = self._alive_node_ids()
+        alive = {node for node, _ in self._driver.known()}
         remaining = await asyncio.gather(*[recovery_node.hand_off(alive) for recovery_node in self._recovery_nodes])
         for recovery_node, has_journal in zip(self._recovery_nodes, remaining, strict=True):
             if has_journal:  # an emptied slot may soon have the journal of another node

@@ -159,7 +159,6 @@ class Callers:
             self._has_many_callers = is_answered and sum([len(batch.calls) for batch in batches]) >= 2 * len(batches)
 
     def on_reply(self, reply: Reply) -> None:
-        """Deliver the engine's reply to its caller."""
         if reply.ref == self._current_ref:
             self._immediate_answer = reply.answer
             return

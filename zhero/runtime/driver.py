@@ -292,6 +292,9 @@ class Driver:
             raise self._setup.not_running_error()
         return self._engine.members(self.clock.now_ms())
 
+    def alive_members(self) -> list[MemberStatus]:
+        return [status for status in self.members() if status.state in (MemberState.ALIVE, MemberState.SUSPECT)]
+
     def foresee_refusal(self, call: Enqueue) -> Refused | None:
         """Return the refusal that an enqueue call is certain to get, or None. Safe to call from any thread.
 
@@ -388,9 +391,4 @@ class Driver:
 
     def known(self) -> set[tuple[NodeId, int]]:
         """Return the node id and boot time of each member that is alive or suspected."""
-        incarnations = [
-            status.member.incarnation
-            for status in self.members()
-            if status.state in (MemberState.ALIVE, MemberState.SUSPECT)
-        ]
-        return {(incarnation.node, incarnation.boot) for incarnation in incarnations}
+        return {(status.member.incarnation.node, status.member.incarnation.boot) for status in self.alive_members()}

@@ -13,6 +13,7 @@ from concurrent.futures import Future, InvalidStateError
 
 from ..core.schema.requests import Answer, Call
 from ..errors import NotRunning
+from .background import call_on_loop
 
 
 class ThreadCall(Future[Answer]):
@@ -41,8 +42,7 @@ class ThreadCall(Future[Answer]):
 
         def on_done(thread_call: Future[Answer]) -> None:
             if thread_call.cancelled():
-                with contextlib.suppress(RuntimeError):  # the loop is closed
-                    loop.call_soon_threadsafe(callback)
+                call_on_loop(loop, callback)
 
         self.add_done_callback(on_done)
 
@@ -99,8 +99,7 @@ class Mailbox:
                 self._is_wakeup_pending = False
                 if not (isinstance(error, RuntimeError) and loop.is_closed()):
                     # A signal handler has raised. Other threads may have relied on this wakeup.
-                    with contextlib.suppress(RuntimeError):
-                        loop.call_soon_threadsafe(self._collect)
+                    call_on_loop(loop, self._collect)
                     raise
                 self._loop = None
         if self._loop is None:  # `close` may have missed this call, and the loop may never run again

@@ -68,7 +68,6 @@ def register(node: RunningNode) -> None:
 
 
 def unregister(node: RunningNode) -> None:
-    """Forget a node that has stopped."""
     _nodes.discard(node)
 
 

@@ -21,12 +21,7 @@ from ..core.limits import LARGE_BYTES
 from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
 from ..core.schema.events import EngineEvent
 from ..core.schema.messages import Frame
-from ..core.schema.requests import (
-    Call,
-    Enqueue,
-    Leave,
-    LeaveResult,
-)
+from ..core.schema.requests import Call, Enqueue, Leave, LeaveResult
 from .alarm import Alarm
 from .background import Ts
 from .callers import Callers

@@ -17,6 +17,7 @@ from contextvars import Context
 from queue import Empty, SimpleQueue
 from typing import TypeVar
 
+from ..background import call_on_loop
 from .results import ResultOrAwaitable, result_from_exception
 from .threads import JobThreadPool
 
@@ -64,8 +65,7 @@ class CallerThread:
                 result = context.run(work)
             except BaseException as error:
                 result = result_from_exception(error)
-            if not loop.is_closed():
-                loop.call_soon_threadsafe(resolve, result)
+            call_on_loop(loop, resolve, result)
 
         self._calls.put(call)
         try:
@@ -101,6 +101,5 @@ class CallerThread:
         return future.result(0)
 
     def close(self) -> None:
-        """Close the fallback pool."""
         assert self._pool is not None
         self._pool.close()

@@ -27,11 +27,7 @@ from ...channel import channel_of
 from ...core.limits import MIB
 from ...core.schema.ids import JobId
 from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
-from ...core.schema.values import (
-    Run,
-    RunReport,
-    interrupted_report,
-)
+from ...core.schema.values import Run, RunReport, interrupted_report
 from ..background import BackgroundTasks
 from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RunningJob, pending_save

@@ -14,9 +14,7 @@ from collections.abc import Iterator
 from types import FrameType, TracebackType
 from typing import Any, cast
 
-from ...core.schema.values import (
-    Failure,
-)
+from ...core.schema.values import Failure
 from ...errors import Signal
 
 TRACEBACK_MAX_BYTES = 16 * 1024

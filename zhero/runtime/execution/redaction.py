@@ -6,10 +6,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from ...core.limits import PROGRESS_TEXT_MAX_LENGTH
-from ...core.schema.values import (
-    Failure,
-    Progress,
-)
+from ...core.schema.values import Failure, Progress
 from ...views.redaction import Redactor
 from .failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES
 from .results import Raised, decode_params

@@ -17,13 +17,7 @@ from ...codec.adapter import ParamsUnfit
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import DURATION_MAX_MS
-from ...core.schema.values import (
-    JOB_EXPIRED,
-    SUCCEEDED,
-    Failure,
-    Outcome,
-    Status,
-)
+from ...core.schema.values import JOB_EXPIRED, SUCCEEDED, Failure, Outcome, Status
 from ...errors import Discard, ParamsInvalid, Retry, Skip, Snooze, TooMany
 from .failures import failure_from_exception
 from .groups import find_signal, has_only_signals

@@ -15,9 +15,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from ...core.schema.ids import JobId
-from ...core.schema.values import (
-    Status,
-)
+from ...core.schema.values import Status
 from ..background import BackgroundTasks, call_on_loop
 from .children.pool import ProcessPool
 from .context import RunningJob

@@ -183,7 +183,6 @@ class PayloadFiles:
         sync_directory(self._folder)  # also if the file exists, because another thread may just have renamed it
 
     def has_garbage(self) -> bool:
-        """Return whether some files are no longer needed."""
         for payload_id, until_s in self._preloaded.copy().items() if self._preloaded else ():
             if time.monotonic() >= until_s:
                 del self._preloaded[payload_id]

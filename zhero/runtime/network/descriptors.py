@@ -6,6 +6,7 @@ connections and may even abort the process.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 
@@ -40,14 +41,11 @@ def ensure_descriptors() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return
-    effective_limit = soft
     if soft < TARGET_LIMIT_COUNT:
         target = TARGET_LIMIT_COUNT if hard == resource.RLIM_INFINITY else min(hard, TARGET_LIMIT_COUNT)
-        try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, target), hard))
-            effective_limit = max(soft, target)
-        except (OSError, ValueError):
-            pass
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
+    effective_limit = descriptor_limit()
     try:
         used = len(os.listdir("/dev/fd"))
     except OSError:

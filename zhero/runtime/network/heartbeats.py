@@ -166,7 +166,6 @@ class HeartbeatSubscriber:
         self._incarnations_at.setdefault(endpoint, []).append(incarnation)
 
     def disconnect(self, incarnation: Incarnation) -> None:
-        """Unsubscribe from a member's heartbeats."""
         endpoint = self._endpoint_of.pop(incarnation, None)
         if endpoint is None:
             return

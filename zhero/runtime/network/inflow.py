@@ -109,7 +109,6 @@ class Inflow:
         return any(usage.suspicious_since is not None for usage in self._connections.values())
 
     def add_connection(self, descriptor: int) -> None:
-        """Start tracking a newly accepted connection."""
         if sys.platform == "linux":
             self._connections[descriptor] = _ConnectionUsage(message_count=self._message_counts.get(descriptor, 0))
 

@@ -71,7 +71,6 @@ class PausableListener:
                 pass
 
     def resume(self) -> None:
-        """Allow new connections again."""
         if sys.platform == "linux":
             try:
                 self._socket.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)

@@ -198,7 +198,6 @@ class Transport:
                 self._subscriber_for(key).connect(member.incarnation, member.heartbeat_endpoint, key)
 
     def disconnect(self, incarnation: Incarnation) -> None:
-        """Close the connections to a member."""
         if self._is_open:
             self._peers.disconnect(incarnation)
             self.exchange.forget(incarnation)

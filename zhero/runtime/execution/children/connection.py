@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import contextlib
 import signal
 from collections import Counter, deque
 from collections.abc import Callable
@@ -17,6 +16,7 @@ from ....codec.encodings import WireError
 from ....core.schema.requests import AwaitResult, Call
 from ....core.schema.values import Failure, Progress, Status
 from ....errors import InterruptReason, NotRunning
+from ...background import call_on_loop
 from ...blocking import running_loop
 from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RUNNING, RunningJob
 from ..handlers import TaskSource
@@ -203,8 +203,7 @@ class Child(asyncio.Protocol):
         if running_loop() is self._loop:  # this saves the system calls that wake the loop
             self._loop.call_soon(callback, future)
             return
-        with contextlib.suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(callback, future)
+        call_on_loop(self._loop, callback, future)
 
     def _on_saved(self, number: int, saved: concurrent.futures.Future[str]) -> None:
         self.send(Message(["reply", number, _error_of(saved) or saved.result()]))

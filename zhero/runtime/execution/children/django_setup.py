@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Generator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
@@ -44,13 +44,10 @@ def before_fork() -> None:
     import_module("django.db").connections.close_all()
 
 
-def around_job() -> AbstractContextManager[None]:
-    """Close unusable and obsolete database connections before and after a job, as Django does for a request."""
-    return _fresh_connections(import_module("django.db"))
-
-
 @contextmanager
-def _fresh_connections(db: Any) -> Generator[None]:
+def around_job() -> Generator[None]:
+    """Close unusable and obsolete database connections before and after a job, as Django does for a request."""
+    db = import_module("django.db")
     db.reset_queries()
     db.close_old_connections()
     try:

@@ -126,6 +126,5 @@ def before_fork() -> None:
 
 
 def around_job() -> AbstractContextManager[Any]:
-    """Return an application context."""
     context: AbstractContextManager[Any] = _application.app_context()
     return context

@@ -80,7 +80,6 @@ class Growth:
             self._admit_waiting()
 
     def remove(self, job: Job) -> None:
-        """Forget a job that has ended."""
         if self._brief.pop(job, None) is not None and len(self._brief) < self._core_count:
             self._admit_waiting()
 

@@ -46,7 +46,6 @@ class Program(NamedTuple):
 
     @classmethod
     def current(cls, tasks: Iterable[TaskSource], node: object, payload_max_bytes: int) -> Program:
-        """Describe the program of this process."""
         describe: Describer | None = getattr(node, "describe_framework", None)
         frameworks = [django_setup.describe(), None if describe is None else describe()]
         return cls(
@@ -68,7 +67,6 @@ class Program(NamedTuple):
 
     @classmethod
     def unpack(cls, data: bytes) -> Program:
-        """Decode the result of `pack`."""
         plain: Any = cls(*unpackb(data, unicode_errors="surrogateescape"))
         return cls(*plain)._replace(
             frameworks=[Framework(*fields) for fields in plain.frameworks],
