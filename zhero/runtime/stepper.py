@@ -96,8 +96,7 @@ class Stepper:
             result_max_bytes=setup.limits.payload_max_bytes,
         )
         write = None if journal is None else journal.preload
-        submit = partial(self._submit, is_preloaded=True)
-        self.preloader = Preloader(engine, network.transport, write, submit, self.feed)
+        self.preloader = Preloader(engine, network.transport, write, self._call_engine, self.feed)
         thread = HeartbeatThread(
             network.publisher,
             network.gate,
@@ -135,16 +134,17 @@ class Stepper:
             self._apply_effects(handle(*arguments, self._clock.now_ms()))
             self.wake()
 
-    def _submit(self, ref: int, call: Call, *, is_preloaded: bool = False) -> None:
+    def _submit(self, ref: int, call: Call) -> None:
         """Pass a call from this process to the engine. `ref` is the number that identifies the engine's reply."""
-        if not is_preloaded:
-            # These cheap tests spare the most common calls the preloader's own check.
-            may_be_large = type(call) is Enqueue and (
-                call.steps or len(call.jobs) > 1 or (call.jobs and len(call.jobs[0][1]) > LARGE_BYTES)
-            )
-            if (may_be_large or self.preloader.calls or type(call) is Leave) and self.preloader.hold(ref, call):
-                return
-        elif not self.is_running:
+        # These cheap tests spare the most common calls the preloader's own check.
+        may_be_large = type(call) is Enqueue and (
+            call.steps or len(call.jobs) > 1 or (call.jobs and len(call.jobs[0][1]) > LARGE_BYTES)
+        )
+        if not ((may_be_large or self.preloader.calls or type(call) is Leave) and self.preloader.hold(ref, call)):
+            self._call_engine(ref, call)
+
+    def _call_engine(self, ref: int, call: Call) -> None:
+        if not self.is_running:  # a preload can end after the node has stopped
             return
         engine, now_ms = self._engine, self._clock.now_ms()
         if self.executor.reports.are_delayed and type(call) is not Enqueue:  # The caller may be asking for one of them.
@@ -161,10 +161,8 @@ class Stepper:
             return
         if effects:
             self._apply_effects(effects)
-        if not (
-            self.executor.inline_step.is_owed
-            or (was_idle and type(call) is Enqueue and self.executor.inline_step.offer(self.executor.pools))
-        ):
+        inline_step = self.executor.inline_step
+        if not (inline_step.is_owed or (was_idle and type(call) is Enqueue and inline_step.offer(self.executor.pools))):
             self.wake()
 
     def _abandon(self, ref: int) -> None:
@@ -233,25 +231,25 @@ class Stepper:
 
     def _collect_reports(self, now_ms: int) -> list[Effect]:
         """Pass the executor's reports and capacities to the engine. `Engine.process_pending` must follow."""
-        engine, executor = self._engine, self.executor
-        self.executor.reports.are_delayed = False
+        engine, reports, pools = self._engine, self.executor.reports, self.executor.pools
+        reports.are_delayed = False
         effects: list[Effect] = []
-        if executor.reports.started:
+        if reports.started:
             self.events.update_listening()
-            effects += engine.handle_started(executor.reports.take_started(), now_ms, more=True)
-        if executor.reports.has_progress:
-            effects += engine.handle_progress(executor.reports.take_progress(), now_ms, more=True)
-        if executor.reports.finished:
-            reports = self.preloader.filter_reports(executor.reports.take_finished())
-            effects += engine.handle_finished(reports, now_ms, more=True)
-        capacities = executor.pools.capacities(executor.reports.oldest_at)
-        executor.reports.oldest_at = 0.0
+            effects += engine.handle_started(reports.take_started(), now_ms, more=True)
+        if reports.has_progress:
+            effects += engine.handle_progress(reports.take_progress(), now_ms, more=True)
+        if reports.finished:
+            finished = self.preloader.filter_reports(reports.take_finished())
+            effects += engine.handle_finished(finished, now_ms, more=True)
+        capacities = pools.capacities(reports.oldest_at)
+        reports.oldest_at = 0.0
         if capacities != self._capacities:
             self._capacities = capacities
             for pool, capacity, ahead in capacities:
-                effects += engine.set_capacity(capacity, now_ms, ahead, executor.pools.waiting_count, pool, more=True)
-        if executor.pools.congested:
-            effects += engine.handle_returned(executor.pools.take_surplus(engine.can_return), now_ms, more=True)
+                effects += engine.set_capacity(capacity, now_ms, ahead, pools.waiting_count, pool, more=True)
+        if pools.congested:
+            effects += engine.handle_returned(pools.take_surplus(engine.can_return), now_ms, more=True)
         return effects
 
     def _on_reports(self) -> None:
@@ -267,9 +265,8 @@ class Stepper:
         engine, now_ms = self._engine, self._clock.now_ms()
         if not self.is_running or engine.has_more or not engine.may_delay_reports(now_ms, frees_slots=frees_slots):
             return False
-        if (
-            frees_slots and self.executor.pools.has_queued
-        ):  # That job could block the event loop, and with it the reports.
+        # A queued job could block the event loop, and with it the reports.
+        if frees_slots and self.executor.pools.has_queued:
             return False
         self.executor.reports.are_delayed = True
         self.timers.alarm.check_soon(now_ms)

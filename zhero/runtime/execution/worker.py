@@ -30,6 +30,7 @@ class Worker:
         self.task.add_done_callback(self._on_done)
 
     async def _work(self) -> None:
+        """Run jobs, and sleep while there are none. `worker_task.py` explains why a worker is reused."""
         self._has_started = True
         # Both methods count references. In `worker.method()`, Python 3.14 and later add a reference for `self` at some
         # call sites but not at others. A call of a stored bound method always adds one.
