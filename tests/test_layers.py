@@ -38,12 +38,14 @@ views runtime.callers runtime.journal runtime.alarm runtime.lookups
 channel
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 runtime.preloader
-history
 runtime.driver_setup runtime.timers
 runtime.stepper
+runtime.driver
+runtime.adoption runtime.lifecycle
+history
 queries
-exports tasks runtime.driver runtime.client_channel
-hub runtime.adoption runtime.lifecycle
+exports tasks runtime.client_channel
+hub
 runtime.node_channel
 admin client node hosting.child_process
 producer
@@ -68,7 +70,7 @@ sim.__main__
 """
 """One layer per line, lowest first."""
 
-FORBIDDEN = [("runtime", "sim"), ("sim", "runtime")]
+FORBIDDEN = [("runtime", "history"), ("runtime", "sim"), ("sim", "runtime")]
 """Pairs of packages in which the first must not import the second, regardless of their layers."""
 
 PURE = ("errors", "core")

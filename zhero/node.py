@@ -33,7 +33,7 @@ from .core.schema.values import TaskSpec
 from .core.schema.workflows import WORKFLOW_TASK
 from .diagnostics.logger import LOG
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
-from .history.service import HistoryConfig
+from .history.service import HistoryConfig, HistoryService
 from .hub import Hub
 from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
 from .runtime.clock import Clock
@@ -387,6 +387,7 @@ class Node(Hub):
         data_directory = self._data_directory = self._open_data_dir()
         if data_directory is not None:
             stack.callback(data_directory.close)
+        history = HistoryConfig(config.data_dir, config.history, config.history_bytes)
         setup = DriverSetup(
             network_config=NetworkConfig(
                 config.name, cluster, config.bind, config.advertise, __version__, config.port_count
@@ -407,7 +408,7 @@ class Node(Hub):
             zone=config.zone or "",
             durable_disk=config.durable_disk,
             clock=self._clock(),
-            history=HistoryConfig(config.data_dir, config.history, config.history_bytes) if config.history else None,
+            open_history=partial(HistoryService, history if config.history else HistoryConfig()),
         )
         driver = Driver(setup, self._handlers, self._log)
         stack.callback(self._unregister)

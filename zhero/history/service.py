@@ -24,6 +24,7 @@ from ..runtime.blocking import WorkerThread, in_thread
 from ..runtime.clock import Clock
 from ..runtime.execution.attempt_notes import observe_log_records
 from ..runtime.execution.context import current_notes
+from ..runtime.execution.runner import Runner
 from ..runtime.network.heartbeat_times import seconds_until_read
 from ..runtime.preloader import Feed
 from . import counts
@@ -68,6 +69,7 @@ class HistoryService:
         clock: Clock,
         ask: Callable[[Call], Awaitable[Answer]],
         feed: Feed,
+        has_journal: bool,
     ) -> None:
         self._engine = engine
         self._feed = feed
@@ -75,7 +77,7 @@ class HistoryService:
         name, now_s = engine.me.name, clock.time_of_day_s
         self._memory = self._main = Archive(name, None, config.retention_s, MEMORY_MAX_BYTES, now_s)
         self._archives = [self._memory]
-        if config.folder is not None:
+        if config.folder is not None and has_journal:
             self._main = Archive(name, config.folder / HISTORY_FILE, config.retention_s, config.max_bytes, now_s)
             self._archives.insert(0, self._main)
         self.recorder = Recorder(engine.history, clock, self._main.buffer, self._memory.buffer)
@@ -90,8 +92,9 @@ class HistoryService:
         self._final_handover: asyncio.Task[None] | None = None
         self._is_handed_over = False
 
-    def start(self) -> None:
-        """Connect the history to the engine, and start writing."""
+    def start(self, runner: Runner) -> None:
+        """Connect the history to the engine and the executor, and start writing."""
+        runner.record_attempt = self.recorder.record_attempt
         observe_log_records(current_notes)
         self._engine.set_history_hooks(HistoryHooks(self._serve, self.recorder.record_ending, self._may_leave))
         self._timer = self._loop.call_later(seconds_until_read(WRITE_INTERVAL_S), self._on_timer)

@@ -42,7 +42,6 @@ from ..core.schema.requests import (
 )
 from ..core.schema.values import TaskSpec
 from ..errors import ConfigError, DataDirInvalid, ParamsInvalid
-from ..history.service import HistoryConfig, HistoryService
 from . import cron
 from .background import call_on_loop
 from .blocking import in_thread
@@ -150,9 +149,7 @@ class Driver:
         self._executor = executor = stepper.executor
         self.ask, self.ask_soon = stepper.callers.ask, stepper.callers.mailbox.put
         self.running_jobs = executor.active.keys()
-        history = setup.history or HistoryConfig()
-        history = history._replace(folder=None) if self._journal is None else history
-        self._history = HistoryService(history, engine, self.clock, self.ask, stepper.feed)
+        self._history = setup.open_history(engine, self.clock, self.ask, stepper.feed, self._journal is not None)
         engine.set_duration_source(executor.runner.run_times)
         engine.set_stack_source(executor.stack)
         engine.set_unreported_source(executor.reports.unreported_jobs)
@@ -183,8 +180,7 @@ class Driver:
         """
         if awaits_local_journals:
             self._engine.await_local_journals()
-        self._history.start()
-        self._executor.runner.record_attempt = self._history.recorder.record_attempt
+        self._history.start(self._executor.runner)
         self._start(specs)
 
     def _start(self, specs: list[TaskSpec]) -> None:
@@ -314,10 +310,6 @@ class Driver:
         return self._executor.waits.waiting_sync()
 
     # --- test support -------------------------------------------------------------------------------------------------
-
-    @property
-    def _step_handle(self) -> bool:
-        return self._stepper.is_step_scheduled
 
     def idle_until_ms(self) -> int | None:
         """Return the time on the node's clock at which the node next has work to do, or None if it has work now."""

@@ -2,25 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ..cluster.cluster import Cluster
+from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import Limits, Profile
 from ..core.schema.events import EngineEvent
-from ..core.schema.requests import Enqueue, PauseJobs
+from ..core.schema.requests import Answer, Call, Enqueue, PauseJobs
 from ..errors import ConfigError, NotRunning
-from ..history.service import HistoryConfig
 from .clock import Clock
+from .execution.runner import Runner
 from .network.network import NetworkConfig
+from .preloader import Feed
 
 if TYPE_CHECKING:
     from .journal.journal import Journal
 
 CallWithParams = Enqueue | PauseJobs
 """The engine calls that contain task arguments. The node validates these arguments if a client has sent the call."""
+
+
+class History(Protocol):
+    """The methods of `history.service.HistoryService` that the driver calls."""
+
+    def start(self, runner: Runner) -> None: ...
+
+    def sample(self) -> None: ...
+
+    def begin_leaving(self) -> None: ...
+
+    async def close(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +47,12 @@ class DriverSetup:
         on_event: Called on the event loop with each engine event.
         on_failure: Called from another thread if the heartbeat thread stops unexpectedly. The node must then stop too.
         has_job_listeners: Returns whether any listener other than the log needs events about individual jobs.
+        open_history: Creates the node's history. The last argument is whether the node has a journal.
         open_journal: A function that takes the current time and opens the journal. None if the node has no journal.
         is_journal_optional: Whether the node keeps running without a journal if the journal fails. This is the case if
             the user did not explicitly ask for a journal.
         zone: The node's failure domain, or an empty string.
         durable_disk: Whether the journal outlives the node. It is ignored if the journal cannot be opened.
-        history: Where and how long finished jobs are kept.
         clock: The clock to use, or None for a clock that starts at the current wall time.
     """
 
@@ -52,12 +66,12 @@ class DriverSetup:
     on_event: Callable[[EngineEvent], None]
     on_failure: Callable[[], None]
     has_job_listeners: Callable[[], bool]
+    open_history: Callable[[Engine, Clock, Callable[[Call], Awaitable[Answer]], Feed, bool], History]
     open_journal: Callable[[int], Journal] | None = None
     is_journal_optional: bool = False
     zone: str = ""
     durable_disk: bool = False
     clock: Clock | None = None
-    history: HistoryConfig | None = None
 
     def not_running_error(self) -> NotRunning:
         return NotRunning(f"node {self.network_config.name} is not running")

@@ -166,9 +166,11 @@ class SteppedNode(TestNode):
     def is_working(self) -> bool:
         """Return whether the node has something to do that does not depend on time or on the test."""
         driver = self._running()
-        engine, executor = driver._engine, driver._executor
+        engine, stepper, reports = driver._engine, driver._stepper, driver._executor.reports
         is_journaling = any(log.journaled_index not in (None, log.last_index) for log in engine.shards)
-        return bool(driver._step_handle or engine.has_more or executor.started or executor.finished or is_journaling)
+        return bool(
+            stepper.is_step_scheduled or engine.has_more or reports.started or reports.finished or is_journaling
+        )
 
 
 async def until_stable(condition: Any, what: str) -> None:

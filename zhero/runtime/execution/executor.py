@@ -27,7 +27,7 @@ from ...channel import channel_of
 from ...core.limits import MIB
 from ...core.schema.ids import JobId
 from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
-from ...core.schema.values import Run, RunReport, interrupted_report
+from ...core.schema.values import Run, interrupted_report
 from ..background import BackgroundTasks
 from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RunningJob, pending_save
@@ -191,14 +191,6 @@ class Executor:
 
         channel_of(running.node).ask_soon(SaveCheckpoint(running.run.job, state)).add_done_callback(on_answer)
         return future
-
-    @property
-    def started(self) -> list[JobId]:
-        return self.reports.started
-
-    @property
-    def finished(self) -> list[RunReport]:
-        return self.reports.finished
 
     @property
     def is_busy(self) -> bool:
