@@ -11,7 +11,7 @@ import argparse
 import difflib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -88,6 +88,9 @@ _JOB_ID_HELP = "id of the job, as `zhero jobs` or `zhero failed` lists it"
 _ERROR_HELP = "the failed jobs with this error, as `zhero failed --group` prints it"
 _JSON_HELP = "print the output as one JSON document"
 
+_AddCommand = Callable[[str, str, str], argparse.ArgumentParser]
+"""Adds a command, given its name, its help text and an example."""
+
 
 def build_parser(version: str) -> Parser:
     """Build the parser for all commands. The parsed namespace has the command's name in `command`."""
@@ -113,56 +116,28 @@ def build_parser(version: str) -> Parser:
     _add_run(add("run", help_text, "zhero run --tasks tasks --workers 16"))
     _add_enqueue(add("enqueue", "enqueue a job", "zhero enqueue send_email -p to=ann@example.com --wait"))
 
+    _add_cluster_queries(add)
+    _add_job_queries(add)
+    _add_history_queries(add)
+    _add_job_actions(add)
+    _add_task_actions(add)
+    _add_backups(add)
+    _add_setup_tools(add)
+    _add_diagnostics(add)
+    return parser
+
+
+def _add_cluster_queries(add: _AddCommand) -> None:
     status = add("status", "summarize the cluster: members, jobs and problems", "zhero status --long")
     status.add_argument("--long", action="store_true", help="show each member, queue and schedule")
-    jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
-    failed = add("failed", "list permanently failed jobs (dead letters), newest first", "zhero failed --json")
-    jobs.add_argument("--stage", choices=list(STATES_BY_STAGE), help="list only jobs in this stage")
-    jobs.add_argument("--queue", metavar="NAME", help="list only jobs in this named queue")
-    grouping = failed.add_mutually_exclusive_group()
-    grouping.add_argument("--group", action="store_true", help="count the failed jobs by task and error")
-    grouping.add_argument("--error", type=_parse_text, help=f"list {_ERROR_HELP}")
-    limits = add("limits", "list the concurrency limits and rate limits with their current use", "zhero limits")
-    queues = add("queues", "list the named queues with their jobs and slots", "zhero queues")
-    job = add("job", "show the state, arguments and attempts of one job, and why it is waiting", "zhero job order-17")
-    job.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
-    job.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
-    workflow = add("workflow", "print the steps of a workflow as a tree", "zhero workflow import-17")
-    workflow.add_argument("id", metavar="ID", help="id of the workflow or of one of its steps")
-    search = add("search", "find waiting, running, failed and finished jobs", "zhero search 4711")
-    search.add_argument("text", type=_parse_text, metavar="TEXT", help="an id, a task, an error or an argument value")
-    history = add("history", "list finished jobs, newest first", "zhero history send_invoice -p customer=7 --since 1d")
-    _add_history(history)
-    for paged_command in (search, history):
-        help_text = f"maximum number of jobs, up to 1000; default: {DEFAULT_LIST_COUNT}"
-        paged_command.add_argument(
-            "--limit", type=_parse_count, default=DEFAULT_LIST_COUNT, metavar="COUNT", help=help_text
-        )
-        paged_command.add_argument("--after", metavar="CURSOR", help="continue after the previous page")
-    help_text = "show the counts, wait times and run times of tasks over time, and which tasks got slower"
-    durations = add("durations", help_text, "zhero durations --since 1d")
-    durations.add_argument("name", nargs="?", metavar="TASK", help="show each minute or hour of this task")
-    _add_time_range(durations, timedelta(hours=1), "; default: 1h")
-    help_text = "length of each period; default: minute for up to six hours, otherwise hour"
-    durations.add_argument("--step", choices=("minute", "hour"), help=help_text)
     members = add("members", "list the members of the cluster", "zhero members")
     schedules = add("schedules", "list the schedules with their last and next runs", "zhero schedules")
     stats = add(
         "stats", "show how many jobs were enqueued, succeeded or failed since the members started", "zhero stats"
     )
-    for query_command in (jobs, failed):
-        query_command.add_argument("--name", metavar="TASK", help="list only jobs of this task")
-        query_command.add_argument(
-            "--text", default="", help="list only jobs whose arguments or error contain this text"
-        )
-        help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
-        query_command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
-        _add_journal_options(query_command)
-    job_queries = (jobs, failed, job, workflow, search, history, durations)
-    for query_command in (status, schedules, members, stats, limits, queues, *job_queries):
-        query_command.add_argument("--json", action="store_true", help=_JSON_HELP)
-        _add_connection_options(query_command)
-
+    limits = add("limits", "list the concurrency limits and rate limits with their current use", "zhero limits")
+    queues = add("queues", "list the named queues with their jobs and slots", "zhero queues")
+    _add_query_options(status, members, schedules, stats, limits, queues)
     top = add("top", "show live cluster activity until Ctrl-C", "zhero top --every 5")
     top.add_argument(
         "--every", type=_parse_refresh_interval, default=1.0, metavar="DURATION", help="refresh interval; default: 1s"
@@ -170,26 +145,68 @@ def build_parser(version: str) -> Parser:
     top.add_argument("--json", action="store_true", help="print one line of JSON for each refresh")
     _add_connection_options(top)
 
+
+def _add_job_queries(add: _AddCommand) -> None:
+    jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
+    failed = add("failed", "list permanently failed jobs (dead letters), newest first", "zhero failed --json")
+    jobs.add_argument("--stage", choices=list(STATES_BY_STAGE), help="list only jobs in this stage")
+    jobs.add_argument("--queue", metavar="NAME", help="list only jobs in this named queue")
+    grouping = failed.add_mutually_exclusive_group()
+    grouping.add_argument("--group", action="store_true", help="count the failed jobs by task and error")
+    grouping.add_argument("--error", type=_parse_text, help=f"list {_ERROR_HELP}")
+    for command in (jobs, failed):
+        command.add_argument("--name", metavar="TASK", help="list only jobs of this task")
+        command.add_argument("--text", default="", help="list only jobs whose arguments or error contain this text")
+        help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
+        command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
+        _add_journal_options(command)
+    job = add("job", "show the state, arguments and attempts of one job, and why it is waiting", "zhero job order-17")
+    job.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
+    job.add_argument("--stack", action="store_true", help="show the current stack trace of a running job")
+    workflow = add("workflow", "print the steps of a workflow as a tree", "zhero workflow import-17")
+    workflow.add_argument("id", metavar="ID", help="id of the workflow or of one of its steps")
+    _add_query_options(jobs, failed, job, workflow)
+
+
+def _add_history_queries(add: _AddCommand) -> None:
+    search = add("search", "find waiting, running, failed and finished jobs", "zhero search 4711")
+    search.add_argument("text", type=_parse_text, metavar="TEXT", help="an id, a task, an error or an argument value")
+    history = add("history", "list finished jobs, newest first", "zhero history send_invoice -p customer=7 --since 1d")
+    _add_history(history)
+    for command in (search, history):
+        help_text = f"maximum number of jobs, up to 1000; default: {DEFAULT_LIST_COUNT}"
+        command.add_argument("--limit", type=_parse_count, default=DEFAULT_LIST_COUNT, metavar="COUNT", help=help_text)
+        command.add_argument("--after", metavar="CURSOR", help="continue after the previous page")
+    help_text = "show the counts, wait times and run times of tasks over time, and which tasks got slower"
+    durations = add("durations", help_text, "zhero durations --since 1d")
+    durations.add_argument("name", nargs="?", metavar="TASK", help="show each minute or hour of this task")
+    _add_time_range(durations, timedelta(hours=1), "; default: 1h")
+    help_text = "length of each period; default: minute for up to six hours, otherwise hour"
+    durations.add_argument("--step", choices=("minute", "hour"), help=help_text)
+    _add_query_options(search, history, durations)
+
+
+def _add_job_actions(add: _AddCommand) -> None:
     example_id = "0123456789abcdef0123456789abcdef"
-    for name, help_text in (
-        ("cancel", "cancel a waiting or running job"),
-        ("retry", "run a failed job again"),
-        ("discard", "delete a failed job"),
-    ):
+    cancel = add("cancel", "cancel a waiting or running job", f"zhero cancel {example_id}")
+    cancel.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
+    _add_connection_options(cancel)
+    for name, help_text in (("retry", "run a failed job again"), ("discard", "delete a failed job")):
         command = add(name, help_text, f"zhero {name} {example_id}")
-        target = command.add_mutually_exclusive_group() if name != "cancel" else command
-        count = "?" if name != "cancel" else None
-        target.add_argument("id", nargs=count, metavar="ID", help=_JOB_ID_HELP)
-        if name != "cancel":
-            target.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
-            target.add_argument("--held", action="store_true", help=f"{name} all jobs that are listed as doubtful")
-            help_text = f"{name} the failed jobs whose arguments or error contain this text"
-            command.add_argument("--text", type=_parse_text, help=help_text)
-            command.add_argument("--error", type=_parse_text, help=f"{name} {_ERROR_HELP}")
+        target = command.add_mutually_exclusive_group()
+        target.add_argument("id", nargs="?", metavar="ID", help=_JOB_ID_HELP)
+        target.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
+        target.add_argument("--held", action="store_true", help=f"{name} all jobs that are listed as doubtful")
+        help_text = f"{name} the failed jobs whose arguments or error contain this text"
+        command.add_argument("--text", type=_parse_text, help=help_text)
+        command.add_argument("--error", type=_parse_text, help=f"{name} {_ERROR_HELP}")
         _add_connection_options(command)
     run_again = add("run-again", "enqueue a new job with the arguments of a finished job", "zhero run-again order-17")
     run_again.add_argument("id", metavar="ID", help="id of the job, as `zhero history` lists it")
     _add_connection_options(run_again)
+
+
+def _add_task_actions(add: _AddCommand) -> None:
     for name, help_text in (
         ("stop-task", "stop scheduling new runs of a periodic task; also works during a run"),
         ("start-task", "restart the stopped schedule of a periodic task"),
@@ -211,6 +228,8 @@ def build_parser(version: str) -> Parser:
         _add_params(command, "select only jobs that were enqueued with this argument")
         _add_connection_options(command)
 
+
+def _add_backups(add: _AddCommand) -> None:
     export = add("export", "write all jobs, dead letters, schedules and pauses to a file", "zhero export jobs.jsonl")
     export.add_argument("file", metavar="FILE", help="file to write, readable only by you; - for standard output")
     _add_journal_options(export)
@@ -220,6 +239,8 @@ def build_parser(version: str) -> Parser:
     restore.add_argument("--paused", action="store_true", help="pause the imported tasks, so that no job starts")
     _add_connection_options(restore)
 
+
+def _add_setup_tools(add: _AddCommand) -> None:
     _add_generate(add("generate", "create the file of a new task, and a test for it", "zhero generate say_hello"))
     keygen = add("keygen", "generate a secret that all nodes of a cluster share", "zhero keygen zhero.secret")
     destination = keygen.add_mutually_exclusive_group()
@@ -234,6 +255,9 @@ def build_parser(version: str) -> Parser:
     output_format.add_argument("--schema", action="store_true", help=help_text)
     completion = add("completion", "print a shell completion script", "zhero completion bash")
     completion.add_argument("shell", choices=("bash", "zsh", "fish"), help="the shell that will load the script")
+
+
+def _add_diagnostics(add: _AddCommand) -> None:
     ui = add("ui", "serve the dashboard and open it in a browser, until Ctrl-C", "zhero ui")
     _add_web(ui, "--port", "serve the dashboard at this address; default: a free port")
     ui.add_argument("--no-browser", action="store_true", help="print the URL without opening a browser")
@@ -252,9 +276,13 @@ def build_parser(version: str) -> Parser:
     doctor.add_argument(
         "--fix", action="store_true", help="remove the registration files of dead nodes from the runtime directory"
     )
-    doctor.add_argument("--json", action="store_true", help=_JSON_HELP)
-    _add_connection_options(doctor)
-    return parser
+    _add_query_options(doctor)
+
+
+def _add_query_options(*commands: argparse.ArgumentParser) -> None:
+    for command in commands:
+        command.add_argument("--json", action="store_true", help=_JSON_HELP)
+        _add_connection_options(command)
 
 
 def _add_connection_options(command: argparse.ArgumentParser) -> None:
@@ -534,16 +562,12 @@ def _parse_param(text: str) -> tuple[str, str]:
 
 def _parse_json_params(text: str) -> dict[str, Any]:
     try:
-        params = _parse_json(text)
+        params = json.loads(text, parse_constant=_reject_constant)
     except (ValueError, RecursionError) as error:
         raise argparse.ArgumentTypeError(f"the arguments are not valid JSON: {error}") from None
     if not isinstance(params, dict):
         raise argparse.ArgumentTypeError('the arguments must be a JSON object such as {"to": "ann@example.com"}')
     return cast("dict[str, Any]", params)
-
-
-def _parse_json(text: str) -> object:
-    return json.loads(text, parse_constant=_reject_constant)
 
 
 def _reject_constant(text: str) -> NoReturn:

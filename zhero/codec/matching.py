@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, combinations, islice
-from typing import Any, cast
+from typing import Any
 
 from ..core.schema.constraints import UniqueRule
 from ..errors import ParamsInvalid
-from .values import decode, encode
+from .values import decode, decode_dict, encode
 
 EARLIER_KEYS_MAX_COUNT = 32
 _NOT_COMPARABLE = (ParamsInvalid, TypeError, RecursionError)
@@ -25,24 +25,13 @@ def matches(params: bytes, where: bytes) -> bool:
 
     Both parameters are encoded dicts. Return False if either dict cannot be decoded.
     """
-    wanted = _decode_dict(where)
-    try:
-        decoded: Any = decode(params)
-    except ParamsInvalid:
-        return False
-    if not (wanted and isinstance(decoded, dict)):
-        return False
-    values = cast("dict[str, Any]", decoded)
-    return all(item in values and values[item] == wanted[item] for item in wanted)
+    wanted, values = _decode_dict(where), decode_dict(params) or {}
+    return bool(wanted) and all(item in values and values[item] == wanted[item] for item in wanted)
 
 
 @lru_cache(maxsize=1000)
 def _decode_dict(where: bytes) -> dict[str, Any]:
-    try:
-        wanted: Any = decode(where)
-    except ParamsInvalid:
-        return {}
-    return cast("dict[str, Any]", wanted) if isinstance(wanted, dict) else {}
+    return decode_dict(where) or {}
 
 
 def read_param(params: bytes, path: str) -> bytes | None:

@@ -35,7 +35,7 @@ from decimal import Decimal
 from functools import partial
 from itertools import chain
 from operator import call
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 from msgpack import ExtType, Packer, unpackb
@@ -148,6 +148,15 @@ def decode(data: bytes) -> Any:
         return _decode_checked(data, 0)
     except Exception as error:  # Arbitrary bytes can raise many kinds of error.
         raise ParamsInvalid(f"the bytes are not a valid encoded value: {error or type(error).__name__}") from error
+
+
+def decode_dict(data: bytes) -> dict[str, Any] | None:
+    """Decode job arguments. Return None if they are no dict or are invalid, as those of a later release may be."""
+    try:
+        values = decode(data)
+    except ParamsInvalid:
+        return None
+    return cast("dict[str, Any]", values) if isinstance(values, dict) else None
 
 
 def _decode_checked(data: bytes, extension_depth: int) -> Any:

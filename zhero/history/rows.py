@@ -7,15 +7,16 @@ sensitive value behind.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from ..codec.sizes import is_larger_than
 from ..codec.texts import text_of
-from ..codec.values import decode, encode
+from ..codec.values import decode, decode_dict, encode
 from ..core.schema.ids import JobId
-from ..core.schema.payloads import ENCODED_NONE
+from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS
+from ..core.schema.records import JobRecord
 from ..core.schema.scheduled_runs import scheduled_run_of
-from ..core.schema.values import Disposition, Failure, Header, Outcome, Status
+from ..core.schema.values import Disposition, Failure, Header, Outcome, Run, Status
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 from ..errors import ParamsInvalid
 from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH
@@ -39,88 +40,92 @@ SCHEDULE_PREFIX = "plan:"
 """Distinguishes the name of a runtime schedule from the name of a periodic task."""
 
 
+class _Facts(NamedTuple):
+    """What a row describes. The fields without a default are those of an `Ending`."""
+
+    source: JobRecord | Run
+    outcome: Outcome
+    number: int
+    sensitive: tuple[str, ...]
+    at_us: int
+    duration_us: int
+    node: str
+    is_ending: bool = True
+    attempt_status: str = ""
+    lines: Sequence[str] = ()
+    children: Sequence[JobId] = ()
+
+
 def row_of(entry: Attempt | Ending, node: str) -> Row:
     """Return the row for a buffer entry. `node` is the name of this node."""
-    if isinstance(entry, Ending):
-        record = entry.record
-        job, header, params, sensitive, outcome = (
-            record.job,
-            record.header,
-            record.params,
-            entry.sensitive,
-            entry.outcome,
-        )
-        counts, enqueued_at_ms = (record.attempt, record.tries), record.enqueued_at_ms
-        number, at_us, duration_us, node, parent = (
-            entry.number,
-            entry.at_us,
-            entry.duration_us,
-            entry.node,
-            record.parent,
-        )
-        lines: Sequence[str] = ()
-        children: Sequence[JobId] = ()
-        is_ending, attempt_status = True, ""
-    else:
-        run, report, sensitive, ended_s, duration_s, lines, children = entry
-        job, header, params, outcome = run.job, run.header, run.params, report.outcome
-        counts, enqueued_at_ms = (run.attempt, run.tries), run.enqueued_at_ms
-        number, at_us, duration_us, parent = run.number, int(ended_s * 1e6), int(duration_s * 1e6), JobId(0)
-        # The primary records the jobs of a broadcast, because only it knows their parent.
-        is_ending, attempt_status = outcome.status is Status.SUCCEEDED and header.scope == "any", outcome.status_name
-        if report.disposition is Disposition.SNOOZE:
-            attempt_status = "interrupted" if outcome.status is Status.CANCELLED else "snoozed"
-    step = header.step
-    lacks_inputs = step is not None and bool(step.inputs) and not counts[0]  # A step gets them when it starts.
-    if step is not None:
-        parent = step.flow if step.flow != job else parent
-        step = StepSpec(step.flow, step.number, step.needs, (), step.each, step.is_element, step.is_cleanup)
-    shown = _Shown(params, sensitive) if is_ending or sensitive else _Shown(b"\x80", ())
-    failure, key, fields = shown.failure(outcome.failure), header.key, b""
-    error = "" if failure is None else f"{failure.kind}: {failure.message}"
-    if shown.text(key) != key:  # Redacted ids would not be unique, so the job is stored under its generated id.
-        key = ""
-    stored_params = result = b""
-    if is_ending:
-        stored_params, values, fields = shown.arguments()
-        result = shown.result(header, outcome)
-        words = words_of((header.task, key, error), values)
-    else:
-        words = words_of([error], ())
-    details = Details(
-        *counts,
-        attempt_status,
-        node,
-        enqueued_at_ms,
-        duration_us,
-        header.scope,
-        header.priority,
-        number,
-        stored_params,
-        result,
-        shown.is_cut,
-        stored_params is params and not lacks_inputs,
-        failure,
-        [shown.log_line(line) for line in lines],
-        step,
-        header.has_own_queue,
-        sensitive,
-    )
+    facts = _Facts(*entry) if isinstance(entry, Ending) else _facts_of_attempt(entry, node)
+    source, header, is_ending = facts.source, facts.source.header, facts.is_ending
+    shown = _Shown(source.params if is_ending or facts.sensitive else NO_PARAMS, facts.sensitive)
+    # Redacted ids would not be unique, so such a job is stored under its generated id.
+    key = header.key if shown.text(header.key) == header.key else ""
+    params, values, fields = shown.arguments() if is_ending else (b"", list[object](), b"")
+    details, parent = _details_of(facts, shown, params), _parent_of(source)
+    error = "" if details.failure is None else f"{details.failure.kind}: {details.failure.message}"
     return Row(
-        position_at(at_us) | hash((job, counts[0], is_ending)) % (1 << POSITION_SHIFT),
-        job.to_bytes(16),
+        position_at(facts.at_us) | hash((source.job, source.attempt, is_ending)) % (1 << POSITION_SHIFT),
+        source.job.to_bytes(16),
         key,
         header.task,
         header.queue,
-        outcome.status_name if is_ending else "",
-        parent.to_bytes(16) if parent else b"",
-        _schedule_of(header, number) if is_ending and (header.scope == "any" or not parent) else "",
-        at_us // 1000 + header.result_ttl_ms,
-        words,
+        facts.outcome.status_name if is_ending else "",
+        parent,
+        _schedule_of(header, facts.number) if is_ending and (header.scope == "any" or not parent) else "",
+        facts.at_us // 1000 + header.result_ttl_ms,
+        words_of((header.task, key, error) if is_ending else (error,), values),
         fields,
-        b"".join([child.to_bytes(16) for child in children]),
+        b"".join([child.to_bytes(16) for child in facts.children]),
         pack_details(details),
     )
+
+
+def _facts_of_attempt(attempt: Attempt, node: str) -> _Facts:
+    run, report, sensitive, ended_s, duration_s, lines, children = attempt
+    outcome, status = report.outcome, report.outcome.status_name
+    if report.disposition is Disposition.SNOOZE:
+        status = "interrupted" if outcome.status is Status.CANCELLED else "snoozed"
+    # The primary records the jobs of a broadcast, because only it knows their parent.
+    is_ending = outcome.status is Status.SUCCEEDED and run.header.scope == "any"
+    at_us, duration_us = int(ended_s * 1e6), int(duration_s * 1e6)
+    return _Facts(run, outcome, run.number, sensitive, at_us, duration_us, node, is_ending, status, lines, children)
+
+
+def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
+    source, header, step = facts.source, facts.source.header, facts.source.header.step
+    lacks_inputs = step is not None and bool(step.inputs) and not source.attempt  # A step gets them when it starts.
+    result = shown.result(header, facts.outcome) if facts.is_ending else b""
+    return Details(
+        source.attempt,
+        source.tries,
+        facts.attempt_status,
+        facts.node,
+        source.enqueued_at_ms,
+        facts.duration_us,
+        header.scope,
+        header.priority,
+        facts.number,
+        params,
+        result,
+        shown.is_cut,
+        params is source.params and not lacks_inputs,
+        shown.failure(facts.outcome.failure),
+        [shown.log_line(line) for line in facts.lines],
+        step and StepSpec(step.flow, step.number, step.needs, (), step.each, step.is_element, step.is_cleanup),
+        header.has_own_queue,
+        facts.sensitive,
+    )
+
+
+def _parent_of(source: JobRecord | Run) -> bytes:
+    """Return the id of the job's workflow or broadcast, or nothing."""
+    step = source.header.step
+    if step is not None and step.flow != source.job:
+        return step.flow.to_bytes(16)
+    return source.parent.to_bytes(16) if isinstance(source, JobRecord) and source.parent else b""
 
 
 def _schedule_of(header: Header, number: int) -> str:
@@ -143,7 +148,7 @@ class _Shown:
         self._params = params
         self._sensitive = sensitive
         if len(params) <= DECODED_MAX_BYTES:
-            self._values = _decode_arguments(params)
+            self._values = decode_dict(params)
         else:  # An outline may lack a part of a sensitive value.
             self._values = None if sensitive else outline_arguments(params, SHORTENED_MAX_COUNT)
         has_secrets = bool(sensitive) and (self._values is None or any(name in self._values for name in sensitive))
@@ -241,14 +246,6 @@ class _Shown:
 
 def _is_long(value: object) -> bool:
     return is_larger_than({"": value}, VALUE_MAX_LENGTH) or len(text_of(value)) > VALUE_MAX_LENGTH
-
-
-def _decode_arguments(params: bytes) -> dict[str, Any] | None:
-    try:
-        values = decode(params)
-    except ParamsInvalid:
-        return None
-    return cast("dict[str, Any]", values) if isinstance(values, dict) else None
 
 
 def _encode(value: object) -> bytes:

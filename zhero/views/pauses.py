@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Any, Self, cast
+from typing import Any, Self
 
-from ..codec.values import decode
+from ..codec.values import decode_dict
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.values import Pause
-from ..errors import ParamsInvalid
 from ..runtime.cron import in_zone
 from .redaction import safe_repr
 
@@ -56,15 +54,12 @@ def decode_where(where: bytes) -> dict[str, Any]:
 
     Return an empty dict if decoding fails, which can happen if another version of zhero encoded the values.
     """
-    try:
-        return cast("dict[str, Any]", decode(where))
-    except ParamsInvalid:
-        return {}
+    return decode_dict(where) or {}
 
 
 def format_where(where: bytes) -> str:
     """Format the argument filter of a `pause()` call as text. Return "" if all jobs of the task are paused."""
-    return "" if where == NO_PARAMS else _format_params(decode_where(where))
+    return _format_params(decode_where(where))
 
 
 def _format_params(where: dict[str, Any]) -> str:
