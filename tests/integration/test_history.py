@@ -404,3 +404,20 @@ async def test_jobs_whose_custom_ids_are_sensitive_stay_distinct(node: zhero.Nod
     assert len(found) == 2
     assert [(await node.job(job_id)).state for job_id in found] == ["succeeded"] * 2
     assert (await node.job("pay-first-card")).id in found
+
+
+@zhero.task(expires=7200, priority=3)
+async def remind(customer: int) -> None: ...
+
+
+async def test_view_from_the_outcome_agrees_with_the_history() -> None:
+    async with zhero.Node([remind]) as node:
+        job = await remind.options(run_in=3600).enqueue(7)
+        views = job.follow()
+        assert (await anext(views)).expires_at is not None
+        await job.cancel()
+        *_, followed = [view.to_dict() async for view in views]
+        stored = (await job.view()).to_dict()
+        assert stored == (await node.history())[0].to_dict()
+    # Only the history records these two.
+    assert {name for name in stored if stored[name] != followed[name]} <= {"ended_at", "can_run_again"}

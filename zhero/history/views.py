@@ -8,14 +8,14 @@ from dataclasses import fields
 from datetime import UTC, datetime, timedelta
 from typing import Any, cast
 
-from ..codec.values import decode
+from ..codec.values import decode, decode_dict
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.values import Failure
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
 from ..views.attempts import AttemptView, StepView
-from ..views.models import JobView, to_json_value
+from ..views.models import JobView, as_finished, error_fields, to_datetime, to_json_value
 from ..views.redaction import HIDDEN
 from . import counts
 from .records import POSITION_SHIFT, Details, Period, Row, unpack_details
@@ -162,27 +162,21 @@ class Timeline:
 def job_view(row: Row) -> JobView:
     """Return the view of the job whose ending is stored in `row`."""
     details: Details = unpack_details(row.details)
-    params, (started_at, ended_at) = _decode(details.params), _times(row, details)
+    started_at, ended_at = _times(row, details)
     is_broadcast_child = details.scope == "all" and bool(row.parent)
-    return JobView(
+    view = JobView(
         id=display_id(JobId(int.from_bytes(row.job)), row.key),
         name=row.task,
         scope=details.scope,
-        params=cast("dict[str, Any]", params) if isinstance(params, dict) else {},
-        state=row.status,
-        queue=None,
+        params=decode_dict(details.params) or {},
         priority=details.priority,
         attempt=details.attempt,
         tries=details.tries,
-        enqueued_at=_to_datetime(details.enqueued_at_ms * 1000),
-        run_at=None,
+        enqueued_at=to_datetime(details.enqueued_at_ms),
         started_at=started_at,
         node=details.node or None,
         parent=row.parent.hex() or None,
         number=details.number,
-        status=row.status,
-        error=_error_text(details.failure),
-        traceback=None if details.failure is None else details.failure.traceback or None,
         ended_at=ended_at,
         queue_name=row.queue,
         step=None if details.step is None else StepView.of(details.step),
@@ -192,6 +186,7 @@ def job_view(row: Row) -> JobView:
         and not (is_broadcast_child or row.task == WORKFLOW_TASK or (details.step is not None and details.step.each)),
         schedule=row.schedule or None,
     )
+    return as_finished(view, row.status, details.failure)
 
 
 def attempt_views(rows: Iterable[Row], last_number: int, sensitive: Set[str]) -> tuple[AttemptView, ...]:
@@ -221,9 +216,8 @@ def attempt_views(rows: Iterable[Row], last_number: int, sensitive: Set[str]) ->
                 *_times(row, details),
                 details.duration_us / 1000,
                 details.attempt_status,
-                _error_text(failure),
-                None if failure is None else failure.traceback or None,
-                tuple(details.log),
+                **error_fields(failure),
+                log=tuple(details.log),
             )
         )
     return tuple(reversed(attempts))
@@ -240,7 +234,7 @@ def timeline_view(
         cells = counts.unpack_cells(period.cells)
         for target in (by_task[period.task][period.at_s], total[period.at_s], summary[period.task]):
             target.update(cells)
-    empty = {at_s: TimelinePoint(_to_datetime(at_s * 1_000_000)) for at_s in steps_s}
+    empty = {at_s: TimelinePoint(_from_microseconds(at_s * 1_000_000)) for at_s in steps_s}
 
     def series(cells: Mapping[int, counts.Cells]) -> tuple[TimelinePoint, ...]:
         return tuple(_point(point.at, cells[at_s]) if at_s in cells else point for at_s, point in empty.items())
@@ -279,20 +273,20 @@ def _deploys(starts: Iterable[tuple[int, str]]) -> tuple[DeployView, ...]:
         if not groups or start[0] - groups[-1][-1][0] > DEPLOY_GAP_S * 1000:
             groups.append([])
         groups[-1].append(start)
-    return tuple(DeployView(_to_datetime(group[0][0] * 1000), tuple(name for _, name in group)) for group in groups)
+    return tuple(
+        DeployView(_from_microseconds(group[0][0] * 1000), tuple(name for _, name in group)) for group in groups
+    )
 
 
 def _times(row: Row, details: Details) -> tuple[datetime | None, datetime]:
     ended_us = row.position >> POSITION_SHIFT
-    return None if details.duration_us < 0 else _to_datetime(ended_us - details.duration_us), _to_datetime(ended_us)
+    return None if details.duration_us < 0 else _from_microseconds(ended_us - details.duration_us), _from_microseconds(
+        ended_us
+    )
 
 
-def _to_datetime(at_us: int) -> datetime:
+def _from_microseconds(at_us: int) -> datetime:
     return _EPOCH + timedelta(microseconds=at_us)
-
-
-def _error_text(failure: Failure | None) -> str | None:
-    return None if failure is None else f"{failure.kind}: {failure.message}"
 
 
 def _decode(data: bytes) -> Any:

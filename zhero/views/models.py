@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import field, fields
+from dataclasses import field, fields, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, Self, cast
 
-from ..codec.values import decode
+from ..codec.values import decode_dict
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NO_JOB, display_id, format_job_id
 from ..core.schema.members import Incarnation, MemberState
@@ -21,7 +21,7 @@ from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, St
 from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
 from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Scope
 from ..core.schema.workflows import is_never
-from ..errors import ParamsInvalid, TaskInvalid
+from ..errors import TaskInvalid
 from ..runtime.cron import in_zone, split_zone
 from .attempts import AttemptView, StepView
 from .limits import LimitView
@@ -85,22 +85,22 @@ class JobView:
 
     id: str
     name: str
-    scope: Scope
-    params: Mapping[str, Any]
-    state: str
-    queue: QueueName | None
-    priority: int
-    attempt: int
-    tries: int
-    enqueued_at: datetime | None
-    run_at: datetime | None
-    started_at: datetime | None
-    node: str | None
-    parent: str | None
-    number: int
-    status: str | None
-    error: str | None
-    traceback: str | None
+    scope: Scope = "any"
+    params: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    state: str = ""
+    queue: QueueName | None = None
+    priority: int = 0
+    attempt: int = 0
+    tries: int = 0
+    enqueued_at: datetime | None = None
+    run_at: datetime | None = None
+    started_at: datetime | None = None
+    node: str | None = None
+    parent: str | None = None
+    number: int = 0
+    status: str | None = None
+    error: str | None = None
+    traceback: str | None = None
     ended_at: datetime | None = None
     progress: Progress | None = None
     waits_for: tuple[str, ...] = ()
@@ -126,7 +126,7 @@ class JobView:
         """
         queue = QUEUE_BY_STATE.get(info.state)
         failure = info.outcome.failure if info.outcome is not None else None
-        params, progress = _decode_params(info.params), info.progress
+        params, progress = decode_dict(info.params) or {}, info.progress
         # The sensitive arguments of a dynamic schedule are those of the jobs that it enqueues.
         arguments = _schedule_arguments(params) if info.task == SCHEDULE_TASK else params
         if info.sensitive and (failure is not None or progress is not None):
@@ -148,22 +148,21 @@ class JobView:
             priority=info.priority,
             attempt=info.attempt,
             tries=info.tries,
-            enqueued_at=_to_datetime(info.enqueued_at_ms),
-            run_at=None if is_never(info.run_at_ms) else _to_datetime(info.run_at_ms),
-            started_at=_to_datetime(info.started_at_ms),
+            enqueued_at=to_datetime(info.enqueued_at_ms),
+            run_at=None if is_never(info.run_at_ms) else to_datetime(info.run_at_ms),
+            started_at=to_datetime(info.started_at_ms),
             node=_member_name(info.node, names or {}) if info.node is not None else None,
             parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
             number=info.number,
             status=info.outcome.status_name if info.outcome is not None else None,
-            error=f"{failure.kind}: {failure.message}" if failure is not None else None,
-            traceback=(failure.traceback or None) if failure is not None else None,
-            ended_at=_to_datetime(info.ended_at_ms),
+            **error_fields(failure),
+            ended_at=to_datetime(info.ended_at_ms),
             progress=progress,
             waits_for=info.waits_for,
             reason=reason_of(info),
             step=None if info.step is None else StepView.of(info.step),
             queue_name=info.queue,
-            expires_at=_to_datetime(info.expires_at_ms),
+            expires_at=to_datetime(info.expires_at_ms),
             omitted_params_bytes=info.omitted_params_bytes,
         )
 
@@ -174,6 +173,19 @@ class JobView:
         their `repr`.
         """
         return _fields_to_dict(self)
+
+
+def as_finished(view: JobView, status: str, failure: Failure | None) -> JobView:
+    """Return the view of a job that has ended with this outcome, without what applies only to unfinished jobs."""
+    unset: dict[str, Any] = dict.fromkeys(("queue", "run_at", "expires_at", "progress", "reason"))
+    return replace(view, state=status, status=status, waits_for=(), **unset, **error_fields(failure))
+
+
+def error_fields(failure: Failure | None) -> dict[str, Any]:
+    """Return the fields `error` and `traceback` of a job or an attempt."""
+    if failure is None:
+        return {"error": None, "traceback": None}
+    return {"error": f"{failure.kind}: {failure.message}", "traceback": failure.traceback or None}
 
 
 class JobViews(dict[str, JobView]):
@@ -513,16 +525,7 @@ def _schedule_arguments(params: dict[str, Any]) -> dict[str, Any]:
             return {}
 
 
-def _decode_params(data: bytes) -> dict[str, Any]:
-    """Decode job arguments, or return an empty dict if they cannot be decoded."""
-    try:
-        params = decode(data)
-    except ParamsInvalid:  # Another zhero version may have encoded the arguments. Job lists must still show the job.
-        return {}
-    return cast("dict[str, Any]", params) if isinstance(params, dict) else {}
-
-
-def _to_datetime(at_ms: int) -> datetime | None:
+def to_datetime(at_ms: int) -> datetime | None:
     return _EPOCH + timedelta(milliseconds=at_ms) if at_ms else None
 
 
