@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import cast
 
-from ..admin.bulk_actions import for_each_held_job
 from ..client import Client
 from ..core.schema.ids import NodeId
+from ..queries.failures import CONCURRENT_COUNT, count_successes
 from ..runtime.journal.data_dir import unlocked_slots
 from ..settings import resolve as settings
 from ..settings.fields import AUTO
@@ -23,11 +23,9 @@ from ..views.internal_tasks import fold_internal_tasks, is_internal_task
 from ..views.models import ClusterView
 from ..views.outcomes import Outcomes
 from .durations import durations
-from .history import history, search
 from .job_details import job, run_again
-from .job_lists import failed, jobs
+from .job_lists import failed, history, jobs, search
 from .job_text import return_value
-from .limits import limits, show_limits
 from .output import (
     format_duration,
     format_time,
@@ -38,11 +36,9 @@ from .output import (
     show_table,
     warn_unresponsive,
 )
-from .pauses import format_pause as shown_pause
-from .pauses import pause, resume
-from .plans import plan
-from .queues import QUEUE_COLUMNS, queue_rows, queues, uses_queues
-from .schedules import schedules, show_periodic_tasks
+from .queues import QUEUE_COLUMNS, limits, pause, queue_rows, queues, resume, show_limits, uses_queues
+from .queues import format_pause as shown_pause
+from .schedules import plan, schedules, show_periodic_tasks
 from .top import top
 from .ui import ui
 from .workflows import workflow
@@ -256,7 +252,7 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
 
 async def retry(client: Client, args: argparse.Namespace) -> bool:
     if args.held:
-        print(f"{pluralize(await for_each_held_job(client, client.retry), 'held job')} will run")
+        print(f"{pluralize(await _for_each_held_job(client, client.retry), 'held job')} will run")
         return True
     if args.id is None:
         count = await client.retry_failed(args.all, text=args.text, error=args.error)
@@ -268,13 +264,24 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:
     if args.held:
-        print(f"{pluralize(await for_each_held_job(client, client.discard), 'held job')} discarded")
+        print(f"{pluralize(await _for_each_held_job(client, client.discard), 'held job')} discarded")
         return True
     if args.id is None:
         count = await client.discard_failed(args.all, text=args.text, error=args.error)
         print(f"{_count_of(count, args.all)} discarded")
         return True
     return report_if_failed(await client.discard(args.id), f"job {args.id} is not in the list of failed jobs")
+
+
+async def _for_each_held_job(client: Client, action: Callable[[str], Awaitable[bool]]) -> int:
+    """Apply an action to each job that waits for an operator's decision, and return how often it succeeded."""
+    count, cursor = 0, None
+    while True:
+        page = await client.all_jobs(limit=CONCURRENT_COUNT, after=cursor)
+        count += await count_successes(action, [job_id for job_id, view in page.items() if view.state == "doubtful"])
+        cursor = page.more
+        if cursor is None:
+            return count
 
 
 def _count_of(count: int, task: str | None) -> str:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 from collections import Counter
 
+from ..diagnostics.logger import printable
 from ..errors import ConfigError
 from ..settings.resolve import Settings, resolve
-from ..views.log import printable
 from .checks import Finding, Observations, SetupState, evaluate, stale_entries, worst_level
 from .output import show_json
 from .probes import observe

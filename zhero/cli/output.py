@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 
-from ..views.log import printable
+from ..diagnostics.logger import printable
 from ..views.models import to_json_value
 from ..views.redaction import redact_keys
 

@@ -20,8 +20,8 @@ from typing import Any, NoReturn, cast
 from ..cluster.directory import PORT_MAX
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
 from ..core.schema.search import STATES_BY_STAGE
+from ..diagnostics.logger import printable
 from ..settings.units import number_or_text, parse_duration
-from ..views.log import printable
 from ..views.redaction import redact_keys
 
 DEFAULT_LIST_COUNT = 50

@@ -1,14 +1,27 @@
-"""`zhero queues`: list the named queues. `zhero status --long` and `zhero top` print the same table."""
+"""The commands about what holds jobs back: `zhero queues`, `limits`, `pause` and `resume`."""
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator, Sequence
+from datetime import timedelta
 
 from ..client import Client
 from ..core.schema.queues import DEFAULT_QUEUE
+from ..hub import set_pause
+from ..tasks.shell_values import guess_value
+from ..views.limits import LimitView
 from ..views.models import ClusterView
-from .output import format_duration, show_json, show_table, warn_unresponsive
+from ..views.pauses import PauseView
+from .output import (
+    format_duration,
+    format_time,
+    print_notice,
+    report_if_failed,
+    show_json,
+    show_table,
+    warn_unresponsive,
+)
 
 QUEUE_COLUMNS = ("QUEUE", "STATE", "WAITING", "RUNNING", "SLOTS", "LONGEST WAIT", "NODES")
 
@@ -34,3 +47,75 @@ def queue_rows(status: ClusterView) -> Iterator[Sequence[object]]:
         state = "paused" if queue.is_paused else "not served" if queue.is_unserved or not queue.slots else "active"
         waits = format_duration(queue.waits_ms) if queue.waits_ms else None
         yield queue.name, state, queue.waiting, queue.running, queue.slots, waits, ", ".join(queue.nodes) or None
+
+
+async def limits(client: Client, args: argparse.Namespace) -> bool:
+    status = await client.status()
+    if args.json:
+        show_json(status.limits)
+    elif status.limits:
+        show_limits(status.limits)
+    else:
+        print_notice("the elected leader reports no limits")
+    warn_unresponsive(status.silent)
+    return True
+
+
+def show_limits(views: Sequence[LimitView]) -> None:
+    """Print a table of limits."""
+    show_table(
+        ("LIMIT", "ALLOWS", "RUNNING", "WAITING", "NEXT START", "TASKS"),
+        (
+            (limit.name, _format_rule(limit), limit.running, limit.waiting, limit.opens_at, ", ".join(limit.tasks))
+            for limit in sorted(views, key=lambda limit: limit.name)
+        ),
+    )
+
+
+def _format_rule(limit: LimitView) -> str:
+    parts = [
+        "in order" if limit.in_order else limit.max_running and f"{limit.max_running} at once",
+        limit.rate,
+        limit.by and f"for each {limit.by}",
+        limit.per != "cluster" and f"per {limit.per}",
+    ]
+    return ", ".join(part for part in parts if isinstance(part, str))
+
+
+async def pause(client: Client, args: argparse.Namespace) -> bool:
+    for_ms = 0 if args.for_s is None else max(1, round(args.for_s * 1000))
+    if args.queue is not None:
+        await _check_queue(client, args.queue)
+        silent = await client.pause(queue=args.queue, until=timedelta(milliseconds=for_ms) if for_ms else None)
+    else:
+        texts = dict(args.params)
+        silent = (await set_pause(client, args.name, _guess_values(texts), texts, for_ms=for_ms)).unreachable
+    if silent:
+        print_notice(f"no reply from {', '.join(silent)}: these members may still start jobs that are paused")
+    return True
+
+
+async def resume(client: Client, args: argparse.Namespace) -> bool:
+    if args.queue is not None:
+        is_resumed, problem = await client.resume(queue=args.queue), f"queue {args.queue} is not paused"
+    else:
+        texts = dict(args.params)
+        is_resumed = (await set_pause(client, args.name, _guess_values(texts), texts, is_resume=True)).done
+        problem = f"task {args.name} is not paused with these arguments"
+    return report_if_failed(is_resumed, f"nothing was resumed, because {problem}. `zhero status` lists the pauses")
+
+
+async def _check_queue(client: Client, name: str) -> None:
+    """Warn about an unknown queue. It can still be paused, because any enqueue call can start to use it."""
+    known = (await client.status()).named_queues
+    if name not in known:
+        print_notice(f"no task, node or waiting job uses the queue {name}; the queues are: {', '.join(known)}")
+
+
+def _guess_values(texts: dict[str, str]) -> dict[str, object]:
+    return {name: guess_value(text) for name, text in texts.items()}
+
+
+def format_pause(pause: PauseView) -> str:
+    """Describe a pause rule: which jobs it applies to, and when it ends."""
+    return f"{pause} until {'resumed' if pause.until is None else format_time(pause.until)}"

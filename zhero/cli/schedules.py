@@ -1,4 +1,4 @@
-"""`zhero schedules`: list the schedules. `zhero status --long` prints the same table of periodic tasks."""
+"""`zhero schedules` and `zhero plan`. `zhero status --long` prints the same table of periodic tasks."""
 
 from __future__ import annotations
 
@@ -7,24 +7,25 @@ from collections.abc import Mapping, Sequence
 
 from ..client import Client
 from ..runtime.cron import describe
+from ..tasks.schedules import Plan
+from ..tasks.shell_values import guess_value
 from ..views.models import JobView, PlanView
 from .job_text import format_last_run
-from .output import format_duration, print_notice, show_json, show_table, warn_unresponsive
-from .plans import show_runtime_schedules
+from .output import format_duration, format_time, print_notice, show_json, show_table, warn_unresponsive
 
 
 async def schedules(client: Client, args: argparse.Namespace) -> bool:
-    status, runtime_schedules, last_runs = await client.status(), await client.plans(), await client.last_runs()
+    status, dynamic_schedules, last_runs = await client.status(), await client.plans(), await client.last_runs()
     if args.json:
         periodic = [{**plan.to_dict(), "last_run": last_runs.get(plan.name)} for plan in status.plans]
-        dynamic = [{**plan.to_dict(), "last_run": last_runs.get(f"plan:{plan.name}")} for plan in runtime_schedules]
+        dynamic = [{**plan.to_dict(), "last_run": last_runs.get(f"plan:{plan.name}")} for plan in dynamic_schedules]
         show_json([*periodic, *dynamic])
     else:
         if status.plans:
             show_periodic_tasks(status.plans, last_runs)
-        if runtime_schedules:
-            show_runtime_schedules(runtime_schedules, last_runs)
-        if not (status.plans or runtime_schedules):
+        if dynamic_schedules:
+            _show_dynamic_schedules(dynamic_schedules, last_runs)
+        if not (status.plans or dynamic_schedules):
             print_notice("there are no schedules")
     warn_unresponsive(last_runs.silent)
     return True
@@ -57,3 +58,48 @@ def _format_next_run(plan: PlanView) -> str:
         return "waiting: the elected leader does not support cron" if plan.cron == "" else "running"
     at = "" if plan.next_at is None else f": {plan.next_at:%a %Y-%m-%d %H:%M %Z}"
     return f"in {format_duration(plan.due_in_ms)}{at}"
+
+
+async def plan(client: Client, args: argparse.Namespace) -> bool:
+    if args.act == "run_now":
+        print((await client.run_plan(args.name)).id)
+        return True
+    if args.act is not None:
+        actions = {"pause": client.pause_plan, "resume": client.resume_plan, "remove": client.remove_plan}
+        await actions[args.act](args.name)
+        return True
+    schedule = await client.plan(
+        args.name,
+        args.task,
+        {name: guess_value(text) for name, text in args.params},
+        cron=args.cron,
+        tz=args.tz,
+        frequency=round((args.every_s or 0) * 1000),
+        until=args.until,
+        times=args.times,
+    )
+    print_notice(f"next run of {schedule.name}: {_format_next_job(schedule)}")
+    return True
+
+
+def _show_dynamic_schedules(plans: Sequence[Plan], last_runs: Mapping[str, JobView]) -> None:
+    """Print a table of the schedules that were created at runtime."""
+    show_table(
+        ("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT", "LAST"),
+        [(*_row(schedule), format_last_run(last_runs.get(f"plan:{schedule.name}"))) for schedule in plans],
+    )
+
+
+def _row(schedule: Plan) -> Sequence[object]:
+    when = (
+        f"every {format_duration(schedule.frequency)}"
+        if schedule.cron is None
+        else describe(f"{schedule.cron} {schedule.tz}")
+    )
+    return schedule.name, schedule.task, schedule.params or None, when, schedule.tz, _format_next_job(schedule)
+
+
+def _format_next_job(schedule: Plan) -> str:
+    if schedule.next_at is None:
+        return "paused"
+    return format_time(schedule.next_at) if schedule.cron is None else f"{schedule.next_at:%a %Y-%m-%d %H:%M %Z}"

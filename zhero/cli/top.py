@@ -15,9 +15,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from ..client import Client
+from ..diagnostics.logger import printable
 from ..errors import NotReached
 from ..views.internal_tasks import fold_internal_tasks
-from ..views.log import printable
 from ..views.models import ClusterView, StatsView
 from .output import format_duration, format_table, print_notice, show_json
 from .queues import QUEUE_COLUMNS, queue_rows, uses_queues

@@ -8,13 +8,15 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from functools import lru_cache
-from typing import Any
+from typing import Any, TypeVar
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId
 from ..core.schema.values import JobInfo
 from ..errors import JobNotFound
 from ..views.models import JobView, JobViews, to_json_value
+
+T = TypeVar("T")
 
 PATTERN_LENGTH = 200
 """The number of characters at the start of an error that determine its group."""
@@ -106,16 +108,21 @@ def has_error(job: JobInfo, error: str | None) -> bool:
 
 async def apply_to_all(jobs: Sequence[JobInfo], error: str | None, action: Callable[[JobId], Awaitable[bool]]) -> int:
     """Apply an action to the dead letters that have `error`, and return the number of times that it succeeded."""
+    count = 0
+    for begin in range(0, len(jobs), CONCURRENT_COUNT):
+        batch = [info.job for info in jobs[begin : begin + CONCURRENT_COUNT] if has_error(info, error)]
+        count += await count_successes(action, batch)
+        await asyncio.sleep(0)
+    return count
 
-    async def apply(job: JobId) -> bool:
+
+async def count_successes(action: Callable[[T], Awaitable[bool]], jobs: Iterable[T]) -> int:
+    """Apply an action to the jobs concurrently, and return the number of times that it succeeded."""
+
+    async def apply(job: T) -> bool:
         try:
             return await action(job)
         except JobNotFound:  # Another caller has already retried or discarded it.
             return False
 
-    count = 0
-    for begin in range(0, len(jobs), CONCURRENT_COUNT):
-        batch = [info.job for info in jobs[begin : begin + CONCURRENT_COUNT] if has_error(info, error)]
-        count += sum(await asyncio.gather(*map(apply, batch)))
-        await asyncio.sleep(0)
-    return count
+    return sum(await asyncio.gather(*map(apply, jobs)))

@@ -16,7 +16,7 @@ from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.releases import UNSUPPORTED_RELEASE
 from ..core.schema.values import Outcome, Status
 from ..runtime.cron import format_timestamp, split_zone
-from .losses import LossView
+from .models import LossView
 from .pauses import format_where
 
 SEEDS_SHOWN_COUNT = 5

@@ -15,6 +15,7 @@ from typing import Any, Literal, Self, cast
 from ..codec.values import decode_dict
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NO_JOB, display_id, format_job_id
+from ..core.schema.losses import ShardLoss
 from ..core.schema.members import Incarnation, MemberState
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
@@ -25,7 +26,6 @@ from ..errors import TaskInvalid
 from ..runtime.cron import in_zone, split_zone
 from .attempts import AttemptView, StepView
 from .limits import LimitView
-from .losses import LossView
 from .pauses import PauseView
 from .queues import QueueView, queue_views
 from .reasons import WaitReason, reason_of
@@ -345,6 +345,48 @@ class PlanView:
     def to_dict(self) -> dict[str, Any]:
         """Return the schedule as a JSON-compatible dict."""
         return _fields_to_dict(self)
+
+
+@dataclass(frozen=True, slots=True)
+class LossView:
+    """The jobs that a dead node stored, and of which no live node has a replica.
+
+    Attributes:
+        node: The name of the dead node.
+        shard: "own" for the jobs that the node had accepted, or "delayed" for the cluster's delayed queue.
+        jobs: The number of unfinished jobs, failed jobs and dynamic schedules at the node's last heartbeat. None if the
+            number is unknown.
+        at: The time at which the loss was detected.
+        awaits_journal: Whether the jobs are on a durable disk, and continue when a node starts with that disk.
+    """
+
+    node: str
+    shard: Literal["own", "delayed"]
+    jobs: int | None
+    at: datetime
+    awaits_journal: bool
+
+    @classmethod
+    def of(cls, loss: ShardLoss) -> LossView:
+        """Create a `LossView` from the engine's internal record of a lost shard."""
+        at = _EPOCH + timedelta(milliseconds=loss.at_ms)
+        return cls(loss.name, loss.shard_id.name, loss.jobs, at, loss.awaits_journal)
+
+    @property
+    def explanation(self) -> str:
+        """What has happened, and what an operator can expect."""
+        if self.shard == "own":
+            what = "no live node has a replica of its jobs"
+        else:
+            what = (
+                "no live node has a replica of the delayed queue (delayed, limited and unique jobs, workflows and "
+                "dynamic schedules), so that queue starts empty"
+            )
+        if self.jobs == 0:
+            what += "; the shard was empty at the last heartbeat, so this affects only jobs that were accepted since"
+        if self.awaits_journal:
+            return f"{what}; the jobs continue if a dead node returns with its durable disk, and are lost otherwise"
+        return f"{what}; the jobs are lost unless the node returns with its memory or its journal"
 
 
 @dataclass(frozen=True, slots=True)

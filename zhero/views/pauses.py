@@ -41,7 +41,7 @@ class PauseView:
         until = in_zone(pause.until_ms, "UTC") if pause.until_ms else None
         queue = pause.task.removeprefix(QUEUE_PAUSE_PREFIX) if pause.task.startswith(QUEUE_PAUSE_PREFIX) else None
         return cls(
-            pause.task, decode_where(pause.where), in_zone(pause.at_ms, "UTC"), until, pause.limit or None, queue
+            pause.task, decode_dict(pause.where) or {}, in_zone(pause.at_ms, "UTC"), until, pause.limit or None, queue
         )
 
     def __str__(self) -> str:
@@ -49,17 +49,9 @@ class PauseView:
         return jobs if self.limit is None else f"{jobs} [TooMany, limit {self.limit}]"
 
 
-def decode_where(where: bytes) -> dict[str, Any]:
-    """Decode the argument filter of a `pause()` call, such as `{"customer": 7}`.
-
-    Return an empty dict if decoding fails, which can happen if another version of zhero encoded the values.
-    """
-    return decode_dict(where) or {}
-
-
 def format_where(where: bytes) -> str:
     """Format the argument filter of a `pause()` call as text. Return "" if all jobs of the task are paused."""
-    return _format_params(decode_where(where))
+    return _format_params(decode_dict(where) or {})
 
 
 def _format_params(where: dict[str, Any]) -> str:

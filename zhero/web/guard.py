@@ -9,16 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import hmac
 import inspect
 import ipaddress
+import os
+import re
 from base64 import b64decode
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from hmac import compare_digest
 from urllib.parse import urlsplit
 
+from ..client import Client
+from ..cluster.secrets import keys_of
+from ..errors import ConfigError
+from ..hub import Hub
+from ..node import Node
 from .messages import Request, Response, text_response
-from .tokens import bearer_token, matches
 
 Allow = Callable[[Request], bool | str | Awaitable[bool | str | None] | None]
 """A function that decides whether a request is allowed to view the dashboard.
@@ -27,6 +33,8 @@ The function can return a user name instead of True to grant access.
 """
 ReadOnly = bool | Callable[[Request], bool | Awaitable[bool]]
 
+TOKEN_MIN_LENGTH = 16
+_TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]+")  # valid in a bearer header, a cookie and a URL fragment
 WRONG_PASSWORD_DELAY_S = 0.5
 """How long the server waits before it replies to a wrong password, in order to slow down password guessing."""
 HOW_TO_GET_TOKEN = (
@@ -73,7 +81,7 @@ def password_check(password: str) -> Allow:
             name, _, presented = b64decode(credentials, validate=True).decode().partition(":")
         except ValueError:
             return None
-        if compare_digest(presented.encode(), password.encode()):
+        if hmac.compare_digest(presented.encode(), password.encode()):
             return name or "somebody"
         await asyncio.sleep(WRONG_PASSWORD_DELAY_S)
         return None
@@ -171,3 +179,49 @@ def _is_loopback(address: str) -> bool:
         return False
     mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
     return (mapped or ip).is_loopback
+
+
+def configured_token(given: str | None, argument: str, variable: str) -> str | None:
+    """Return the token that the user has configured, or None if there is no such token.
+
+    `given` takes precedence. If `given` is None, the token is read from the environment variable named `variable`.
+
+    Raises:
+        ConfigError: The token is too short or has unsupported characters.
+    """
+    token = (os.environ.get(variable) or None) if given is None else given
+    if token is not None and (len(token) < TOKEN_MIN_LENGTH or not _TOKEN.fullmatch(token)):
+        raise ConfigError(
+            f"{variable if given is None else argument} must be at least {TOKEN_MIN_LENGTH} characters long, and may "
+            "contain only A-Z a-z 0-9 . _ ~ + / = -; create a token with `openssl rand -hex 24`"
+        )
+    return token
+
+
+def cluster_tokens(hub: Hub) -> list[str]:
+    """Return the default dashboard tokens, which are derived from the cluster's secrets.
+
+    A token is a keyed hash, so it is the same in all processes and after a restart, and does not reveal the secret.
+    A cluster can have several secrets while its secret is being rotated. The token of the current secret comes first.
+    """
+    if not isinstance(hub, Node | Client):
+        return []
+    cluster = hub.settings.as_cluster()
+    # A cluster with per-node keys, or an insecure one, has no shared secret: use this user's key on this host.
+    secret = cluster.secret or cluster.local_discovery().own_secret()
+    label = f"zhero dashboard token of {cluster.name}".encode()
+    return [
+        hmac.digest(keys_of(secret_text, cluster.name).server_secret, label, "sha256")[:24].hex()
+        for secret_text in secret.texts
+    ]
+
+
+def bearer_token(request: Request) -> str:
+    """Return the token in the `Authorization` header, or an empty string."""
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def matches(presented: str, tokens: Iterable[str]) -> bool:
+    """Return whether the token from a request is one of the valid tokens. Each comparison takes constant time."""
+    return presented.isascii() and any(hmac.compare_digest(presented, token) for token in tokens)

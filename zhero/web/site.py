@@ -19,10 +19,20 @@ from ..node import Node
 from ..runtime.blocking import in_thread
 from ..tasks.running_nodes import running_nodes
 from . import actions, screens
-from .guard import Allow, Guard, ReadOnly, Visitor, csrf_error, password_check
+from .guard import (
+    Allow,
+    Guard,
+    ReadOnly,
+    Visitor,
+    bearer_token,
+    cluster_tokens,
+    configured_token,
+    csrf_error,
+    matches,
+    password_check,
+)
 from .messages import Request, Response, json_response, text_response
 from .metrics import CONTENT_TYPE, render_metrics
-from .tokens import bearer_token, cluster_tokens, configured_token, matches
 
 STATIC = Path(__file__).parent / "static"
 CONTENT_TYPES = {
