@@ -121,7 +121,7 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
     for task in view.mixed:
         print_notice(
             f"members have different definitions of {task}: the highest version is used; if the versions are equal, "
-            "the elected leader's definition is used"
+            "the owner's definition is used"
         )
     return True
 
@@ -170,7 +170,7 @@ async def _show_details(client: Client, view: ClusterView) -> None:
     owner = view.owner.name if view.owner is not None else "no member"
     for pause_view in view.pauses:
         print("PAUSED", shown_pause(pause_view))
-    print(f"cluster {client.cluster}, elected leader: {owner}, up {format_duration(view.uptime_ms)}")
+    print(f"cluster {client.cluster}, owner: {owner}, up {format_duration(view.uptime_ms)}")
     print("queues  ", "  ".join(f"{queue} {count}" for queue, count in view.queues.items()), f" failed {view.dead}")
     print()
     _show_members(view)

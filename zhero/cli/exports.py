@@ -123,5 +123,5 @@ def _import(args: argparse.Namespace) -> None:
 
 
 def _describe(summary: ExportSummary) -> str:
-    jobs, dead = pluralize(summary.jobs, "job"), pluralize(summary.dead_letters, "dead letter")
+    jobs, dead = pluralize(summary.jobs, "job"), pluralize(summary.dead_letters, "failed job")
     return f"{jobs}, {dead}, {pluralize(summary.schedules, 'schedule')} and {pluralize(summary.pauses, 'pause')}"

@@ -63,7 +63,7 @@ async def failed(client: Client, args: argparse.Namespace) -> bool:
 
 
 def show_failed(page: JobViews, args: argparse.Namespace) -> None:
-    """Print a list of dead letters."""
+    """Print a list of failed jobs."""
     if args.json:
         show_json(list(page.values()))
     else:

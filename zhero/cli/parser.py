@@ -148,7 +148,7 @@ def _add_cluster_queries(add: _AddCommand) -> None:
 
 def _add_job_queries(add: _AddCommand) -> None:
     jobs = add("jobs", "list unfinished jobs, in the order in which they are due", "zhero jobs --name send_email")
-    failed = add("failed", "list permanently failed jobs (dead letters), newest first", "zhero failed --json")
+    failed = add("failed", "list permanently failed jobs, newest first", "zhero failed --json")
     jobs.add_argument("--stage", choices=list(STATES_BY_STAGE), help="list only jobs in this stage")
     jobs.add_argument("--queue", metavar="NAME", help="list only jobs in this named queue")
     grouping = failed.add_mutually_exclusive_group()
@@ -230,7 +230,7 @@ def _add_task_actions(add: _AddCommand) -> None:
 
 
 def _add_backups(add: _AddCommand) -> None:
-    export = add("export", "write all jobs, dead letters, schedules and pauses to a file", "zhero export jobs.jsonl")
+    export = add("export", "write all jobs, failed jobs, schedules and pauses to a file", "zhero export jobs.jsonl")
     export.add_argument("file", metavar="FILE", help="file to write, readable only by you; - for standard output")
     _add_journal_options(export)
     _add_connection_options(export)

@@ -56,7 +56,7 @@ async def limits(client: Client, args: argparse.Namespace) -> bool:
     elif status.limits:
         show_limits(status.limits)
     else:
-        print_notice("the elected leader reports no limits")
+        print_notice("the owner reports no limits")
     warn_unresponsive(status.silent)
     return True
 

@@ -55,7 +55,7 @@ def _format_next_run(plan: PlanView) -> str:
     if plan.stopped:
         return "stopped"
     if plan.due_in_ms is None:
-        return "waiting: the elected leader does not support cron" if plan.cron == "" else "running"
+        return "waiting: the owner does not support cron" if plan.cron == "" else "running"
     at = "" if plan.next_at is None else f": {plan.next_at:%a %Y-%m-%d %H:%M %Z}"
     return f"in {format_duration(plan.due_in_ms)}{at}"
 
@@ -83,7 +83,7 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
 
 
 def _show_dynamic_schedules(plans: Sequence[Plan], last_runs: Mapping[str, JobView]) -> None:
-    """Print a table of the schedules that were created at runtime."""
+    """Print a table of the dynamic schedules."""
     show_table(
         ("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT", "LAST"),
         [(*_row(schedule), format_last_run(last_runs.get(f"plan:{schedule.name}"))) for schedule in plans],

@@ -63,7 +63,7 @@ def render_screen(cluster: str, sample: Sample, previous: Sample | None) -> Iter
     """Yield the lines of one screen of `zhero top`. Job rates are measured since the `previous` sample."""
     status = sample.status
     owner = status.owner.name if status.owner is not None else "no member"
-    yield printable(f"cluster {cluster}, elected leader: {owner}, at {time.strftime('%H:%M:%S %Z')}")
+    yield printable(f"cluster {cluster}, owner: {owner}, at {time.strftime('%H:%M:%S %Z')}")
     queues = "  ".join(f"{queue} {count}" for queue, count in status.queues.items())
     yield f"queues   {queues}  failed {status.dead}  under-replicated {status.degraded}"
     if status.silent:

@@ -1,4 +1,4 @@
-"""The encoding of runtime schedules, as the arguments of a job of `SCHEDULE_TASK`.
+"""The encoding of dynamic schedules, as the arguments of a job of `SCHEDULE_TASK`.
 
 An active schedule is stored in the argument `order`, and an ended or removed schedule in the argument `ended`.
 Fields that have their default value are left out.
@@ -142,4 +142,4 @@ def _zone_of(cron: str) -> tzinfo:
 
 
 SCHEDULES = ScheduleCodec(encode_record, decode_request, run_key)
-"""The functions with which the engine reads and writes runtime schedules."""
+"""The functions with which the engine reads and writes dynamic schedules."""

@@ -38,7 +38,7 @@ def is_dynamic_schedule(record: JobRecord) -> bool:
 
 
 class ExportedJob(NamedTuple):
-    """An unassigned job, a dead letter or the row of a dynamic schedule. Timestamps are on the wall clock.
+    """An unassigned job, a failed job or the row of a dynamic schedule. Timestamps are on the wall clock.
 
     Attributes:
         origin: The log entry that enqueued the job. The cluster that had the job can tell from it that it has finished.
@@ -49,7 +49,7 @@ class ExportedJob(NamedTuple):
 
     @property
     def order(self) -> tuple[int, int, int, JobId]:
-        """A key that sorts jobs in the order in which they become ready, and dead letters from oldest to newest."""
+        """A key that sorts jobs in the order in which they become ready, and failed jobs from oldest to newest."""
         record, step = self.record, self.record.header.step
         at_ms = record.ended_at_ms or record.due_at_ms or record.enqueued_at_ms
         return at_ms, self.origin[1] if self.origin else 0, step.number if step else 0, record.job

@@ -257,7 +257,7 @@ class _Reader:
 
     def _record(self, line: _JobLine) -> JobRecord:
         state, header = JobState(line.state), line.options
-        _require(line.member is None or state is JobState.DEAD, "only a dead letter can have a member")
+        _require(line.member is None or state is JobState.DEAD, "only a failed job can have a member")
         return JobRecord(
             line.id,
             header if header.is_unshared else self._headers.setdefault(header, header),

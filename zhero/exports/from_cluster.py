@@ -26,7 +26,7 @@ class _JobsMoved(Exception):
 
 
 async def contents_of_cluster(ask: Ask, progress: Progress, *, salvage: bool = False) -> Contents:
-    """Return the jobs, dead letters, schedules and pauses of a running cluster.
+    """Return the jobs, failed jobs, schedules and pauses of a running cluster.
 
     Args:
         salvage: Whether to continue although some jobs are only on the durable disk of a dead node.

@@ -17,7 +17,7 @@ from .from_journals import StoppedCluster
 
 
 def list_jobs(cluster: StoppedCluster, task: str | None, text: str, limit: int | None, *, dead: bool) -> JobViews:
-    """List the unfinished jobs or the dead letters, like `Hub.all_jobs` and `Hub.failed_jobs`."""
+    """List the unfinished jobs or the failed jobs, like `Hub.all_jobs` and `Hub.failed_jobs`."""
     infos: list[JobInfo] = []
     sensitive: dict[str, set[str]] = {}  # Without the task's code, only its other jobs show a mark that came later.
     for shard in cluster.shards:

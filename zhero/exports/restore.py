@@ -136,7 +136,7 @@ class _Upload:
         dead = [record for record in (*cluster.delayed_dead, *records) if record.state is JobState.DEAD]
         excess_count = sum(_group_of(record) == record.job for record in dead) - Limits().dead_max_count
         if excess_count > 0:
-            text = f"the delayed queue keeps {Limits().dead_max_count} dead letters"
+            text = f"the delayed queue keeps {Limits().dead_max_count} failed jobs"
             new.warnings.append(f"{text}, so it has dropped the oldest {excess_count}")
         self.id = random_id()
         self._export = contents.id

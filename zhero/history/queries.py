@@ -213,7 +213,7 @@ async def timeline(ask: Ask, series: Series) -> Timeline:
 
 
 async def with_attempts(ask: Ask, view: JobView) -> JobView:
-    """Return the view of an unfinished job or a dead letter, with what the history has recorded of it."""
+    """Return the view of an unfinished job or a failed job, with what the history has recorded of it."""
     if view.status is None and view.attempt <= 1:  # No attempt has finished yet, so the history is not needed.
         return view
     found = await _find(await Stores.of_cluster(ask), parse_job_id(view.id), view.id, view.name)

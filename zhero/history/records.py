@@ -35,7 +35,7 @@ class Row:
         key: The id that the application chose.
         status: The job's final status. Empty if the row describes only an attempt.
         parent: The id of the job's workflow or broadcast.
-        schedule: The name of the periodic task, or "plan:" and the name of the runtime schedule.
+        schedule: The name of the periodic task, or "plan:" and the name of the dynamic schedule.
         expires_at_ms: In a store in memory, when the row is deleted.
         words: The case-folded task, id, error and argument values. An attempt has only its error.
         fields: For each argument, 8 bytes of a hash of its name and value.

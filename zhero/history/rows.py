@@ -37,7 +37,7 @@ VALUE_MAX_LENGTH = 500
 SHORTENED_MAX_COUNT = 30
 """The number of arguments that are kept if a job's arguments are too large, and of the items of a large container."""
 SCHEDULE_PREFIX = "plan:"
-"""Distinguishes the name of a runtime schedule from the name of a periodic task."""
+"""Distinguishes the name of a dynamic schedule from the name of a periodic task."""
 
 
 class _Facts(NamedTuple):

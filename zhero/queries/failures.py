@@ -1,4 +1,4 @@
-"""Groups of dead letters that have the same task and a similar error, and actions on many dead letters."""
+"""Groups of failed jobs that have the same task and a similar error, and actions on many failed jobs."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ T = TypeVar("T")
 PATTERN_LENGTH = 200
 """The number of characters at the start of an error that determine its group."""
 JOBS_PER_ITERATION = 500
-"""The number of dead letters that are grouped before other coroutines run."""
+"""The number of failed jobs that are grouped before other coroutines run."""
 CONCURRENT_COUNT = 100
-"""The number of dead letters that are retried or discarded concurrently."""
+"""The number of failed jobs that are retried or discarded concurrently."""
 
 _STATUS_CODE = r"(?i:^|\b(?:http|status|code|error|errno|signal)\b)[ :=('\"]{0,3}-?\d{1,3}\b(?![.:-]\d)"
 _VARYING_WORD = r"(?<![\w.@/+:-])[\w.@/+:-]*?[\d@](?:[\w.@/+:-]*\w)?"
@@ -32,17 +32,17 @@ _PART = re.compile(f"({_STATUS_CODE})|{_VARYING_WORD}")
 
 @dataclass(frozen=True, slots=True)
 class FailureGroup:
-    """The dead letters of one task that have a similar error.
+    """The failed jobs of one task that have a similar error.
 
     Attributes:
         name: The name of the task.
         error: The type and the message of the error, with `*` in place of numbers, ids and addresses. Pass it as
             `error=` to `failed_jobs`, `retry_failed` or `discard_failed`.
-        count: The number of dead letters.
+        count: The number of failed jobs.
         first_at: The time at which the oldest of them failed.
         last_at: The time at which the newest of them failed.
-        example: The id of the newest dead letter.
-        example_error: The full error of that dead letter.
+        example: The id of the newest failed job.
+        example_error: The full error of that failed job.
     """
 
     name: str
@@ -62,7 +62,7 @@ class FailureGroups(list[FailureGroup]):
     """A list of `FailureGroup` objects, largest first.
 
     Attributes:
-        silent: The names of members that did not reply. Their dead letters are not counted.
+        silent: The names of members that did not reply. Their failed jobs are not counted.
     """
 
     def __init__(self, groups: Iterable[FailureGroup] = (), silent: Iterable[str] = ()) -> None:
@@ -71,7 +71,7 @@ class FailureGroups(list[FailureGroup]):
 
 
 def error_pattern(job: JobView) -> str:
-    """Return the `FailureGroup.error` of a dead letter."""
+    """Return the `FailureGroup.error` of a failed job."""
     return _pattern((job.error or job.status or "").partition("\n")[0][:PATTERN_LENGTH])
 
 
@@ -83,7 +83,7 @@ def _pattern(error: str) -> str:
 
 
 async def group_failures(dead_letters: JobViews) -> FailureGroups:
-    """Group dead letters by task and error."""
+    """Group failed jobs by task and error."""
     members: dict[tuple[str, str], list[JobView]] = {}
     for count, job in enumerate(dead_letters.values(), 1):
         members.setdefault((job.name, error_pattern(job)), []).append(job)
@@ -102,12 +102,12 @@ async def group_failures(dead_letters: JobViews) -> FailureGroups:
 
 
 def has_error(job: JobInfo, error: str | None) -> bool:
-    """Return whether a dead letter belongs to a group with this `FailureGroup.error`. None matches every error."""
+    """Return whether a failed job belongs to a group with this `FailureGroup.error`. None matches every error."""
     return error is None or error_pattern(JobView.of(job)) == error.rstrip()
 
 
 async def apply_to_all(jobs: Sequence[JobInfo], error: str | None, action: Callable[[JobId], Awaitable[bool]]) -> int:
-    """Apply an action to the dead letters that have `error`, and return the number of times that it succeeded."""
+    """Apply an action to the failed jobs that have `error`, and return the number of times that it succeeded."""
     count = 0
     for begin in range(0, len(jobs), CONCURRENT_COUNT):
         batch = [info.job for info in jobs[begin : begin + CONCURRENT_COUNT] if has_error(info, error)]

@@ -1,4 +1,4 @@
-"""One search over unfinished jobs, dead letters and the history.
+"""One search over unfinished jobs, failed jobs and the history.
 
 The three sources are read in that order. A cursor consists of the name of a source and that source's own cursor.
 """
@@ -67,10 +67,10 @@ async def _without_repeats(
 ) -> list[JobView]:
     """Return the records of `finished` that describe other jobs than `listed`, and only the newest one of each job.
 
-    The history also contains dead letters, and has one record for each time that a retried job has finished.
+    The history also contains failed jobs, and has one record for each time that a retried job has finished.
 
     Args:
-        listed: All unfinished jobs and dead letters that match, or None if some of them were on earlier pages.
+        listed: All unfinished jobs and failed jobs that match, or None if some of them were on earlier pages.
     """
     if listed is None:
         call = ListJobs(dead=True, text=text, searches_names=True, is_brief=True)

@@ -90,7 +90,7 @@ class MemberEvent:
             - "unresponsive": The member sends heartbeats but answers no requests.
             - "responsive": The member answers requests again.
             - "outdated": A node was refused because its zhero version is too old. `detail` is that version.
-            - "owner_changed": The member became the elected leader (the owner), which manages the delayed queue.
+            - "owner_changed": The member became the owner, which manages the delayed queue.
         name: The member's name.
         id: The member's node id, as 32 hexadecimal digits. It changes each time the node starts.
         endpoint: The member's network address.

@@ -35,7 +35,7 @@ class ImportSummary:
     Attributes:
         added: What the import has added to the cluster.
         is_repeated: Whether the cluster had already imported this export, so that nothing was added.
-        skipped: The number of jobs and dead letters that the cluster already has, or has finished.
+        skipped: The number of jobs and failed jobs that the cluster already has, or has finished.
         paused: The names of the tasks that `paused=True` has paused.
     """
 

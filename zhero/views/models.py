@@ -231,7 +231,7 @@ class MemberView:
         endpoint: The network address at which other members reach the node.
         pid: The id of the node's process.
         version: The version of zhero that the node runs.
-        owner: Whether the member is the elected leader, which manages the delayed queue.
+        owner: Whether the member is the owner, which manages the delayed queue.
         slots: The number of jobs that the member can run concurrently.
         busy: The number of jobs that are currently assigned to the member.
         tasks: The names of the tasks that the member can run.
@@ -396,7 +396,7 @@ class ClusterView:
     Attributes:
         members: The members of the cluster.
         queues: The number of jobs in each of the four built-in queues.
-        dead: The number of dead letters, which are jobs that failed permanently.
+        dead: The number of jobs that failed permanently.
         plans: The schedules of the periodic tasks.
         missing: The tasks that have waiting jobs but that no member defines.
         uptime_ms: The uptime of the node that served the query.
@@ -460,7 +460,7 @@ class ClusterView:
 
     @property
     def owner(self) -> MemberView | None:
-        """The elected leader, which manages the delayed queue, or None while the leader is unknown."""
+        """The owner, which manages the delayed queue, or None while the owner is unknown."""
         return next((member for member in self.members if member.owner), None)
 
     def to_dict(self) -> dict[str, Any]:

@@ -40,7 +40,7 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "no_slot": ("no_slot", "no node that can run it has a free slot"),
     "doubtful": ("held", "it may already have run on an unreachable node: retry or discard it"),
     "crashed": ("held", "its node died while it ran, so it waits for a node on which it can run safely"),
-    "moving": ("starting", "it is moving to the elected leader, which applies its limits"),
+    "moving": ("starting", "it is moving to the owner, which applies its limits"),
     "takeover": ("starting", "the node that stored it has died, and another node is taking it over"),
     "assigned": ("starting", "it is assigned to a node, which has not reported its start yet"),
 }

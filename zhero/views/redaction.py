@@ -4,7 +4,7 @@
 occur in errors, tracing spans and Sentry events. `redact_keys` hides secret keys in error messages.
 
 When a task raises an exception, the worker converts the exception to text and redacts that text once. Logs, events,
-dead letters and waiting callers all receive the redacted text, so they need no redaction of their own.
+failed jobs and waiting callers all receive the redacted text, so they need no redaction of their own.
 
 Redaction affects only what is displayed. The job itself still contains the real argument values. The names of the
 arguments are never hidden.

@@ -80,7 +80,7 @@ async def _apply_to_dead_letters(
     if payload.get("all") is not True:
         return await _apply_to_ids(payload, by_id)
     for field in payload.keys() - {"all", *_FILTERS}:
-        # A mistyped filter would select every dead letter. Other fields stay allowed, as in zhero 0.2.0.
+        # A mistyped filter would select every failed job. Other fields stay allowed, as in zhero 0.2.0.
         if similar := get_close_matches(field.lower(), _FILTERS):
             raise ParamsInvalid(f"unknown field {field!r}: did you mean {similar[0]!r}?")
     task, text, error = (None if payload.get(name) is None else _string_field(payload, name) for name in _FILTERS)

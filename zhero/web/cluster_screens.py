@@ -88,7 +88,7 @@ async def fetch_minutes(hub: Hub, query: Query, task: str | None = None) -> list
 
 
 async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the periodic tasks, and the schedules that were created at runtime."""
+    """Return the periodic tasks, and the dynamic schedules."""
     status, runtime_schedules, last_runs = await asyncio.gather(hub.status(), hub.plans(), hub.last_runs())
     return {
         "tasks": [

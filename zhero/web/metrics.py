@@ -100,7 +100,7 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     )
     yield gauge_by_member(
         "zhero_owner",
-        "1 if the member is the elected leader, which manages the delayed queue, otherwise 0",
+        "1 if the member is the owner, which manages the delayed queue, otherwise 0",
         {entry.member.incarnation: int(entry.owner) for entry in active},
     )
     yield gauge_by_member(

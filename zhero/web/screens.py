@@ -46,7 +46,7 @@ async def jobs(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 async def failed(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return one page of dead letters, newest first."""
+    """Return one page of failed jobs, newest first."""
     page = await hub.failed_jobs(
         query.get("task") or None,
         text=query.get("text", ""),
@@ -58,7 +58,7 @@ async def failed(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 async def failure_groups(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the largest groups of dead letters that have the same task and error."""
+    """Return the largest groups of failed jobs that have the same task and error."""
     found = await hub.failure_groups(query.get("task") or None, text=query.get("text", ""))
     groups = [group for group in found if query.get("error", "") in ("", group.error)]
     return {

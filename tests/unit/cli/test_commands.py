@@ -154,7 +154,7 @@ def test_schedules_command_lists_the_timing_and_next_run_of_each_schedule(capsys
         ["rest", "every 1.5m", "-", "stopped"],
         ["report", "at 09:00 on Monday through Friday", "Europe/Berlin", "in 2h: Fri 2027-01-15 09:00 CET"],
         ["nightly", "at 00:00 every day", "UTC", "stopped"],
-        ["digest", "by cron", "-", "waiting: the elected leader does not support cron"],
+        ["digest", "by cron", "-", "waiting: the owner does not support cron"],
     ]
     run_command(node_with_status(STATUS), "schedules", "--json")
     assert [schedule["name"] for schedule in json.loads(capsys.readouterr().out)] == ["tick", "tock", "rest"]

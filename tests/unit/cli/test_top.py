@@ -22,7 +22,7 @@ def sample(at_s: float, silent: tuple[str, ...] = (), **succeeded: int) -> Sampl
 
 def test_screen_shows_queues_members_and_tasks() -> None:
     title, queues, _, *rows = render_screen("shop", sample(0.0, add=7), None)
-    assert title.startswith("cluster shop, elected leader: web-1, at ")
+    assert title.startswith("cluster shop, owner: web-1, at ")
     assert " ".join(queues.split()) == "queues global 5 local 0 delayed 1 processing 3 failed 4 under-replicated 2"
     assert [row.split() for row in rows] == [
         ["MEMBER", "STATE", "OWNER", "BUSY", "UNDER-REPLICATED", "LAST", "SEEN"],

@@ -178,7 +178,7 @@ class TaskMixed:
 
 @dataclass(slots=True)
 class DeadLetterDropped:
-    """The oldest dead letter was dropped because the node has too many dead letters or has reached `max_bytes`."""
+    """The oldest failed job was dropped because the node has too many failed jobs or has reached `max_bytes`."""
 
     job: JobId
     task: str
@@ -360,7 +360,7 @@ class IdentityTaken:
 
 @dataclass(slots=True)
 class OwnerChanged:
-    """An event: a new leader was elected to manage the delayed jobs. `is_self` is true if the leader is this node."""
+    """An event: a new owner was elected to manage the delayed jobs. `is_self` is true if the owner is this node."""
 
     owner: MemberInfo
     epoch: int

@@ -1,4 +1,4 @@
-// The Failed screen: dead letters, grouped by task and error. They can be retried or discarded singly or in bulk.
+// The Failed screen: failed jobs, grouped by task and error. They can be retried or discarded singly or in bulk.
 
 import { actionHandler, runAction } from "./actions.js";
 import { get } from "./api.js";

@@ -1,4 +1,4 @@
-// The Schedules screen: periodic tasks, and schedules that were created at runtime.
+// The Schedules screen: periodic tasks, and dynamic schedules.
 
 import { actionHandler, runAction } from "./actions.js";
 import { get } from "./api.js";
