@@ -222,7 +222,7 @@ UNLISTED_BOUNDS = {
     "runtime.journal.database.ROWS_MAX_COUNT",
     "runtime.journal.migrations.CHUNK_JOBS_MAX_COUNT",
     "runtime.network.connection._BATCH_MAX_COUNT",
-    "tasks.job.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
+    "tasks.enqueue.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
     "tasks.schedule_requests.RETRY_MAX_COUNT",
     # thresholds at which internal indexes are pruned
     "core.jobs.queue.STALE_MAX_COUNT",
