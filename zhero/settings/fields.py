@@ -7,12 +7,13 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import UnionType
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 from ..cluster.addresses import is_ip
 from ..cluster.directory import ANY_HOST, PORT_MAX, parse_endpoint
 from ..cluster.identity import PUBLIC_PREFIX
 from ..cluster.secrets import SECRETS_MAX_COUNT, Secret, unmet_requirement
+from ..core.lazy_dataclass import dataclass
 from ..core.limits import CLUSTER_PATTERN, NAME_MAX_LENGTH
 from ..core.schema.queues import QUEUES_MAX_COUNT
 from .queues import parse_queues
@@ -39,7 +40,8 @@ class InvalidSetting(Exception):
     """
 
 
-class Kind(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Kind:
     """The values that a setting accepts.
 
     Attributes:
@@ -50,7 +52,7 @@ class Kind(NamedTuple):
     """
 
     parse: Callable[[object, Path], object]
-    schema: Mapping[str, Any] = _STRING
+    schema: Mapping[str, Any]
     from_text: Callable[[str], object] = str
 
 
@@ -213,17 +215,17 @@ def _split_commas(text: str) -> list[str]:
     return [part.strip() for part in text.split(",")]
 
 
-LABEL = Kind(_label)
+LABEL = Kind(_label, _STRING)
 CLUSTER = Kind(_cluster, {**_STRING, "pattern": f"^{CLUSTER_PATTERN}$"})
 FLAG = Kind(_flag, {"type": "boolean"}, lambda text: _FLAGS.get(text.lower(), text))
 QUEUES = Kind(
     _queues, {"anyOf": [_STRING, {"type": "object", "additionalProperties": {"type": "integer", "minimum": 1}}]}
 )
-BIND = Kind(_bind)
-ADVERTISE = Kind(_advertise)
+BIND = Kind(_bind, _STRING)
+ADVERTISE = Kind(_advertise, _STRING)
 ENDPOINTS = Kind(_endpoints, _STRINGS, _split_commas)
 SECRET = Kind(_secret, _STRINGS, _split_commas)
 PUBLIC_KEYS = Kind(_allow, _STRINGS, _split_commas)
-PATH = Kind(_path)
+PATH = Kind(_path, _STRING)
 PATHS = Kind(_paths, _STRINGS, lambda text: text.split(os.pathsep))
-DATA_DIR = Kind(_data_dir)
+DATA_DIR = Kind(_data_dir, _STRING)
