@@ -71,7 +71,11 @@ def scalars(values: Iterable[object], skipped_keys: Collection[str] = ()) -> Ite
 
 def read_arguments(printed: str) -> list[tuple[str, set[str]]]:
     """Return the name and the possible texts of each argument in a line such as `order=7 to='ann'`, if it is one."""
-    pairs = re.findall(_ARGUMENT, printed, re.VERBOSE | re.DOTALL) if re.match(r"[^\s=]+=", printed) else []
+    if not re.match(r"[^\s=]+=", printed):
+        return []
+    # The dashboard separates arguments by two spaces, and its strings may contain unpaired quotes.
+    pieces = re.split(r" {2,}(?=\w+=)", printed)
+    pairs = [pair for piece in pieces for pair in re.findall(_ARGUMENT, piece, re.VERBOSE | re.DOTALL)]
     return [(name, read_value(value)) for name, value in pairs]
 
 

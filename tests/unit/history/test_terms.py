@@ -10,7 +10,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.support.conversations import Node
@@ -90,16 +90,20 @@ def printed(params: dict[str, Any]) -> list[str]:
     ]
 
 
-@given(PARAMS, st.data())
-def test_job_matches_the_same_texts_before_and_after_it_finishes(params: dict[str, Any], data: st.DataObject) -> None:
+@pytest.mark.slow
+@given(PARAMS, st.integers(0, 200))
+def test_job_matches_the_same_texts_before_and_after_it_finishes(params: dict[str, Any], offset: int) -> None:
     job = Job(params)
     for line in (*printed(params), *filter(None, map(text_of, params.values()))):
-        start = data.draw(st.integers(0, len(line) - 1))
+        start = offset % len(line)
         for text in (line, line[start:].upper(), line[start : start + 2], line[: start + 1]):
             job.matches(text)
 
 
+@pytest.mark.slow
 @given(PARAMS)
+@example({"order": ",", "to": None})
+@example({"order": "'", "to": "'"})
 def test_job_is_found_by_what_lists_print(params: dict[str, Any]) -> None:
     for line in printed(params):
         assert Job(params).matches(line), line
