@@ -99,8 +99,8 @@ LINES: dict[str, LineMutation] = {
     "a job starts before it is replicated": LineMutation(
         "P1",
         "replication.log",
-        "self.shard.release_committed(self.commit_index)",
-        "self.shard.release_committed(lambda replica_count: self.shard.last_index)",
+        "queue.release_committed(self.commit_index)",
+        "queue.release_committed(lambda replica_count: self.shard.last_index)",
         "far",
     ),
     "a dead primary triggers no takeover": LineMutation(

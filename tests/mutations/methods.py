@@ -19,6 +19,7 @@ from zhero.core.dispatch.dispatcher import Dispatcher
 from zhero.core.dispatch.fanout import FanOut
 from zhero.core.dispatch.scheduler import Scheduler
 from zhero.core.dispatch.waiters import Waiters
+from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
 from zhero.core.jobs.result_store import ResultStore
 from zhero.core.jobs.schedules import ScheduleTable
@@ -64,7 +65,7 @@ def corrupt_params(original: Any, assignments: Assignments, shard_id: Any, runs:
 def skip_attempt_count(assign: Any, shard: Shard, entry: Assigned) -> None:
     assign(shard, entry)
     for job in entry.jobs:
-        shard.records[job].attempt -= 1
+        shard.jobs.records[job].attempt -= 1
 
 
 def skip_schedule_delay(original: Any, schedules: ScheduleTable, job: Any, at_ms: int) -> None:
@@ -109,7 +110,7 @@ def starve_lower_priorities(order: Any, queue: ReadyQueue) -> Any:
 
 def report_running_as_cancelled(cancel: Any, calls: JobCalls, caller: Any, call: Any, now_ms: int) -> None:
     log = calls._shards.find_job(call.job)
-    if log is not None and call.job in log.shard.records:
+    if log is not None and call.job in log.shard.jobs.records:
         calls._context.outbox.reply(caller, ActionResult(True))
     else:
         cancel(calls, caller, call, now_ms)
@@ -182,7 +183,7 @@ ENGINE_MUTATIONS: dict[str, Patch] = {
     "a completion entry is dropped": wrap(ShardLog, "append", drop_done_entries),
     "the last job of a batch is lost": wrap(Shard, "_apply_put", lose_the_last_of_a_batch),
     "jobs start early": wrap(
-        Shard, "take_due", lambda original, shard, now_ms, max_count: original(shard, now_ms + 3, max_count)
+        JobQueue, "take_due", lambda original, queue, now_ms, max_count: original(queue, now_ms + 3, max_count)
     ),
     "arguments are changed": wrap(Assignments, "accept_local", corrupt_params),
     "attempts are not counted": wrap(Shard, "_apply_assigned", skip_attempt_count),
@@ -209,7 +210,7 @@ ENGINE_MUTATIONS: dict[str, Patch] = {
     "assignments exceed the capacity": wrap(Dispatcher, "_free_capacity", assign_one_too_many),
     "a broadcast never finishes": wrap(FanOut, "handle_job_finished", lambda original, *args: None),
     "a replica misses an entry": wrap(ShardLog, "append", hide_entry_from_replica),
-    "delayed jobs never become due": wrap(Shard, "take_due", lambda original, shard, now_ms, max_count: []),
+    "delayed jobs never become due": wrap(JobQueue, "take_due", lambda original, queue, now_ms, max_count: []),
     "a ready job is never assigned": wrap(Dispatcher, "process_pending", lambda original, dispatcher, now_ms: None),
 }
 

@@ -69,7 +69,7 @@ class JournaledShard:
         rebuilt = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
         chunk, schedules = merge_chunks(reversed(self.chunks.values()), shard.dead), export_schedules(shard)
         chunk.headers, chunk.schedules, chunk.occurrences = (
-            shard.headers.from_number(0),
+            shard.jobs.headers.from_number(0),
             schedules.schedules,
             schedules.occurrences,
         )

@@ -43,7 +43,7 @@ def changed(name: str, base: ShardLog, steps: list[tuple[str, JobId, bytes]]) ->
     for number, (kind, job, value) in enumerate(steps):
         if kind == "enqueue":
             log.append(Put(HEADER, [(JobId(int.from_bytes(name.encode()) << 8 | number), value)], 1_000, DUE_MS))
-        elif log.shard.state(job) is not JobState.DELAYED or log.shard.is_transferring(job):
+        elif log.shard.jobs.state(job) is not JobState.DELAYED or log.shard.jobs.is_transferring(job):
             continue
         elif kind == "transfer":
             log.append(TransferStarted([job]))
@@ -72,12 +72,12 @@ def changed(name: str, base: ShardLog, steps: list[tuple[str, JobId, bytes]]) ->
 def contents(log: ShardLog) -> dict[JobId, tuple[object, ...]]:
     """Return the state, arguments, options, progress, successor, aliases and transfer of each live job."""
     shard, found = log.shard, {}
-    for job in list(shard.live()):
-        info, record = shard.info(job), shard.record(job)
+    for job in list(shard.jobs.live()):
+        info, record = shard.info(job), shard.jobs.record(job)
         extra = (b"", 0, b"") if record is None else (record.checkpoint, record.superseded_by, record.aliases)
         options = info.priority, info.carried
         found[job] = (info.state, info.params, options, info.tries, *extra[:2], set(unpack_aliases(extra[2])))
-        found[job] += (shard.is_transferring(job),)
+        found[job] += (shard.jobs.is_transferring(job),)
     return found
 
 

@@ -34,8 +34,8 @@ def log_with(name: str, items: list[LimitHistory]) -> ShardLog:
 @search_settings(100)
 def test_merge_is_commutative_associative_and_idempotent(items: tuple[list[LimitHistory], ...]) -> None:
     a, b, c = map(log_with, "abc", items)
-    expected = log_with("all", [item for group in items for item in group]).shard.limiter_states.histories
+    expected = log_with("all", [item for group in items for item in group]).shard.queue.limiter_states.histories
     for first, second, third in permutations((a, b, c)):
-        assert merged("in order", first, second, third).shard.limiter_states.histories == expected
-        assert merged("grouped", first, merged("pair", second, third)).shard.limiter_states.histories == expected
-    assert merged("repeated", a, b, a, c, b).shard.limiter_states.histories == expected
+        assert merged("in order", first, second, third).shard.queue.limiter_states.histories == expected
+        assert merged("grouped", first, merged("pair", second, third)).shard.queue.limiter_states.histories == expected
+    assert merged("repeated", a, b, a, c, b).shard.queue.limiter_states.histories == expected

@@ -58,10 +58,10 @@ def merged(name: str, *sources: ShardLog) -> ShardLog:
 
 
 def allowed_entries(log: ShardLog) -> list[type]:
-    record = log.shard.record(JOB)
+    record = log.shard.jobs.record(JOB)
     if record is not None and record.cancel_requested:  # A primary never requeues such a job.
         return [e.Done, e.DeadLettered, e.CheckpointSaved]
-    return [kind for kind in JOB_ENTRIES if TRANSITIONS.get((log.shard.state(JOB), kind))]
+    return [kind for kind in JOB_ENTRIES if TRANSITIONS.get((log.shard.jobs.state(JOB), kind))]
 
 
 def changed(name: str, base: ShardLog, history: list[tuple[int, bytes]]) -> ShardLog:
@@ -82,9 +82,9 @@ def original() -> ShardLog:
 
 def contents(log: ShardLog) -> tuple[object, ...]:
     """Return the arguments, checkpoint and used retries of the job, or nothing if the job has finished."""
-    if not log.shard.is_live(JOB):
+    if not log.shard.jobs.is_live(JOB):
         return ()
-    info, record = log.shard.info(JOB), log.shard.record(JOB)
+    info, record = log.shard.info(JOB), log.shard.jobs.record(JOB)
     return info.params, b"" if record is None else record.checkpoint, info.tries
 
 
@@ -124,7 +124,7 @@ def test_older_copy_that_shows_a_run_does_not_cut_short_the_wait_for_a_retry() -
     ShardMerge(newer, older.id, ()).add(next(export_all(older.shard)), 1_000)
     newer.append(e.RetryAt(JOB, FAILED, DUE_MS, uses_retry=True))
     ShardMerge(newer, older.id, ()).add(next(export_all(older.shard)), 1_000)
-    assert newer.shard.state(JOB) is JobState.DELAYED
+    assert newer.shard.jobs.state(JOB) is JobState.DELAYED
 
 
 def test_every_kind_of_entry_is_covered() -> None:
@@ -150,4 +150,4 @@ def test_job_from_a_damaged_journal_that_has_finished_does_not_return_with_an_in
     successor.append(e.Done([JOB], [SUCCEEDED], 1_000))
     successor.shard.results.expire(10**8)
     for sources in permutations((successor, intact)):
-        assert list(merged("all", *sources).shard.live()) == [lost_in_damage]
+        assert list(merged("all", *sources).shard.jobs.live()) == [lost_in_damage]

@@ -70,7 +70,7 @@ steps = st.lists(st.tuples(st.integers(0, 11), st.integers(0, 11), st.booleans()
 
 def possible_entries(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: int) -> list[Entry]:
     """Return the entries that the job's current state allows."""
-    state, info = shard.state(job), shard.info(job)
+    state, info = shard.jobs.state(job), shard.info(job)
     if info is None:
         if job in shard.results or job not in IDS:
             return []
@@ -107,7 +107,7 @@ def apply_choices(log: ShardLog, choices: Choices, at_ms: int) -> None:
         entries = possible_entries(shard, jobs[job_index % len(jobs)], choice, flag, at_ms + number)
         if entries:
             log.append(entries[choice % len(entries)])
-    shard.finished.clear()
+    shard.endings.finished.clear()
     shard.check()
 
 
@@ -119,7 +119,7 @@ def copy_of(shard: Shard, primary: Incarnation) -> ShardLog:
 
 
 def job_states(shard: Shard) -> dict[JobId, tuple[object, ...]]:
-    live = {job: shard.info(job) for job in (*shard.live(), *shard.dead)}
+    live = {job: shard.info(job) for job in (*shard.jobs.live(), *shard.dead)}
     return {
         job: (item.state, item.task, item.params, item.attempt, item.tries, item.node, item.run_at_ms, item.parent)
         for job, item in live.items()
@@ -135,10 +135,10 @@ def test_shard_can_be_rebuilt_from_its_exported_chunks(choices: Choices) -> None
     copy = copy_of(log.shard, A).shard
     copy.check()
     assert job_states(copy) == job_states(log.shard)
-    assert (copy.keyed, copy.bytes, copy.assigned_counts) == (
-        log.shard.keyed,
-        log.shard.bytes,
-        log.shard.assigned_counts,
+    assert (copy.jobs.keyed, copy.jobs.bytes, copy.jobs.assigned_counts) == (
+        log.shard.jobs.keyed,
+        log.shard.jobs.bytes,
+        log.shard.jobs.assigned_counts,
     )
     for job in IDS:
         assert copy.results.outcome(job) == log.shard.results.outcome(job)
@@ -223,7 +223,7 @@ def test_merge_drops_a_scheduled_run_that_is_pending_when_a_later_run_exists(
         assert shard.schedules["tick"].number == number
         if behind[1] == "waiting" and behind[0] < number:
             live_jobs = [] if state == "finished" else [occurrence_id("tick", number)]
-            assert list(shard.live()) == live_jobs
+            assert list(shard.jobs.live()) == live_jobs
             assert shard.schedules["tick"].running == (live_jobs or [NO_JOB])[0]
 
 
@@ -232,11 +232,11 @@ def test_outdated_scheduled_job_is_dropped_if_its_worker_never_started_it() -> N
     for chunk in (*export_all(ahead.shard), export_schedules(ahead.shard)):
         merge(log, chunk, ShardId("delayed", B, 1), 3_000)
     job = occurrence_id("tick", 2)
-    assert list(log.shard.live()) == [job]  # The job may have started.
+    assert list(log.shard.jobs.live()) == [job]  # The job may have started.
     log.append(Unassigned([job]))
     drop_superseded(log, [job])
     log.shard.check()
-    assert list(log.shard.live()) == []
+    assert list(log.shard.jobs.live()) == []
     assert log.shard.schedules["tick"].number == 4
 
 
@@ -252,7 +252,7 @@ def test_outdated_scheduled_run_is_not_repeated_if_it_may_have_started(case: str
         member_list = MemberList(MemberInfo(A, "a", "tcp://a:1", 1, "0"))
         Dispositions(member_list, cast("Waiters", None), None, Outbox()).handle_missing(log, A, [job], 3_000)
     log.shard.check()
-    assert list(log.shard.live()) == []
+    assert list(log.shard.jobs.live()) == []
     outcome = log.shard.results.outcome(job)
     assert outcome is not None
     assert outcome.status is Status.LOST
@@ -274,7 +274,7 @@ def test_merge_drops_a_waiting_job_that_already_finished_on_another_node(keyed: 
     for chunk in (*export_all(one.shard), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), now_ms)
     other.shard.check()
-    assert list(other.shard.live()) == ([] if waits else IDS[:1])  # A running job stays until its report arrives.
+    assert list(other.shard.jobs.live()) == ([] if waits else IDS[:1])  # A running job stays until its report arrives.
     assert other.shard.moved_jobs == (IDS[:1] if waits else [])
 
 
@@ -287,7 +287,7 @@ def test_job_retried_in_one_copy_of_a_shard_stays_unfinished_after_a_merge(keyed
         one.append(entry)
     for chunk in (*export_all(one.shard), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 1_002)
-    assert list(other.shard.live()) == IDS[:1]
+    assert list(other.shard.jobs.live()) == IDS[:1]
 
 
 @pytest.mark.parametrize("retried", ["one", "other"])
@@ -304,7 +304,7 @@ def test_dead_letter_retried_in_either_copy_of_a_shard_runs_after_a_merge(retrie
     for chunk in (*export_jobs(one.shard, [job]), *export_results(one.shard, [job]), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
-    assert other.shard.state(job) is (JobState.ASSIGNED if is_assigned else JobState.READY)
+    assert other.shard.jobs.state(job) is (JobState.ASSIGNED if is_assigned else JobState.READY)
     assert other.shard.results.outcome(job) is None  # Otherwise waiting callers would get the old outcome.
 
 
@@ -319,7 +319,7 @@ def test_failed_job_stays_failed_after_merging_with_an_outdated_copy_of_the_shar
         for chunk in (*export_all(source.shard), export_schedules(source.shard)):
             merge(into, chunk, ShardId("own", A, 1), 3_000)
         into.shard.check()
-        assert into.shard.state(IDS[0]) is JobState.DEAD
+        assert into.shard.jobs.state(IDS[0]) is JobState.DEAD
 
 
 def test_merge_keeps_the_child_jobs_of_a_broadcast_that_started_in_another_copy() -> None:
@@ -332,5 +332,5 @@ def test_merge_keeps_the_child_jobs_of_a_broadcast_that_started_in_another_copy(
     for chunk in (*export_all(one.shard), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 3_000)
     other.shard.check()
-    assert other.shard.state(IDS[0]) is JobState.BROADCAST
-    assert other.shard.state(child) is JobState.ASSIGNED  # The child job is already assigned.
+    assert other.shard.jobs.state(IDS[0]) is JobState.BROADCAST
+    assert other.shard.jobs.state(child) is JobState.ASSIGNED  # The child job is already assigned.

@@ -99,7 +99,7 @@ def sorted_state(shard: Shard) -> dict[str, Any]:
     """Return the comparable state of a shard, with the records sorted by id because a replica may reorder them."""
     state = comparable_state(shard)
     queued = {
-        queue: [(job, shard.headers.header_of(packed), packed[4:]) for job, packed in state.pop(queue).items()]
+        queue: [(job, shard.jobs.headers.header_of(packed), packed[4:]) for job, packed in state.pop(queue).items()]
         for queue in ("ready", "delayed")
     }
     results = {job: (shard.results.outcome(job), shard.results.child_outcomes(job)) for job in shard.results.jobs()}

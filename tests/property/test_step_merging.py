@@ -50,8 +50,8 @@ def test_the_most_advanced_copy_of_a_step_wins(states: tuple[JobState, ...]) -> 
             merged("flat", first, second, third, first),
             merged("nested", first, merged("inner", second, third)),
         ):
-            assert log.shard.state(JOB) is states[2]
-            assert (log.shard.bytes, log.shard.step_outcome(JOB)) == (
-                copies[2].shard.bytes,
-                copies[2].shard.step_outcome(JOB),
+            assert log.shard.jobs.state(JOB) is states[2]
+            assert (log.shard.jobs.bytes, log.shard.jobs.step_outcome(JOB)) == (
+                copies[2].shard.jobs.bytes,
+                copies[2].shard.jobs.step_outcome(JOB),
             )

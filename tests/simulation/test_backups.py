@@ -82,7 +82,7 @@ class Operator:
 
 
 def exportable_jobs(shard: Shard) -> list[JobId]:
-    records = {job: shard.peek_record(job) for job in (*shard.live(), *shard.dead)}
+    records = {job: shard.jobs.peek_record(job) for job in (*shard.jobs.live(), *shard.dead)}
     return [job for job, record in records.items() if record is None or not (record.parent or record.cancel_requested)]
 
 

@@ -147,7 +147,7 @@ def change_period(simulation: Simulation, break_backups: Callable[[], None]) -> 
 
 
 def skip_cancellation(shard: Shard, entry: Entry) -> Entry:
-    return Due([]) if isinstance(entry, Done) and shard.state(entry.jobs[0]) is JobState.DELAYED else entry
+    return Due([]) if isinstance(entry, Done) and shard.jobs.state(entry.jobs[0]) is JobState.DELAYED else entry
 
 
 CHANGES: dict[str, tuple[Callable[[Simulation, Callable[[], None]], None], Patch]] = {

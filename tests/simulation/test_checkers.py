@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from zhero.core.jobs.shard import Shard
+from zhero.core.jobs.queue import JobQueue
 from zhero.sim.simulation import Simulation
 from zhero.sim.trace import InvariantViolation
 
@@ -53,7 +53,7 @@ def test_simulation_detects_each_bug_injected_into_the_membership_protocol(name:
 
 def test_injecting_a_bug_raises_an_error_if_the_patch_is_outdated(monkeypatch) -> None:
     for table in (ENGINE_MUTATIONS, METHODS):
-        monkeypatch.setitem(table, "outdated", wrap(Shard, "take_due", lambda original, shard: []))
+        monkeypatch.setitem(table, "outdated", wrap(JobQueue, "take_due", lambda original, queue: []))
     with pytest.raises(OutdatedMutation, match="TypeError"):
         is_detected("outdated", 0)
 

@@ -43,7 +43,10 @@ def test_checker_detects_primaries_that_wait_for_each_other(monkeypatch: pytest.
 def test_two_nodes_recover_all_jobs_when_their_replicas_are_newer_than_their_primaries() -> None:
     simulation = start_with_newer_replicas()
     simulation.run_until(30_000_000)
-    assert [sorted(node.engine.shards.own.shard.live()) for node in simulation.live_nodes] == [[1, 2, 3], [11, 12, 13]]
+    assert [sorted(node.engine.shards.own.shard.jobs.live()) for node in simulation.live_nodes] == [
+        [1, 2, 3],
+        [11, 12, 13],
+    ]
 
 
 def test_job_with_two_primaries_is_detected() -> None:

@@ -263,7 +263,7 @@ class JobMachine(RuleBasedStateMachine):
     @invariant()
     def replica_equals_its_shard(self) -> None:
         for shard, replica in self.replicas:
-            replica.finished.clear()
+            replica.endings.finished.clear()
             replica.check()
             assert comparable_state(shard) == comparable_state(replica)
 
@@ -283,11 +283,9 @@ def replica_from_entries(log: ShardLog) -> Shard:
 
 def comparable_state(shard: Shard) -> dict[str, Any]:
     """Return the comparable state of a shard. Starts are left out, because no entry records them."""
-    state_by_name = {
-        name: getattr(shard, name)
-        for name in ("ready", "delayed", "broadcasts", "schedules", "occurrences", "keyed", "bytes")
-    }
-    for name, records in (("records", shard.peek_records()), ("dead", shard.dead)):
+    state_by_name = {name: getattr(shard.jobs, name) for name in ("ready", "delayed", "broadcasts", "keyed", "bytes")}
+    state_by_name.update(schedules=shard.schedules, occurrences=shard.occurrences)
+    for name, records in (("records", shard.jobs.peek_records()), ("dead", shard.dead)):
         state_by_name[name] = [
             replace(
                 record, started_at_ms=0, state=JobState.ASSIGNED if record.state is JobState.RUNNING else record.state

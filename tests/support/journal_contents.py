@@ -46,8 +46,8 @@ def writes_of(primary: Incarnation, own: Shard, replica: Shard) -> list[Persist]
     journal = JournalWriter(
         MemberList(MemberInfo(primary, "", "", 1, "0")), shards, replicas, outbox, lambda shard_id: (), is_enabled=True
     )
-    for job, packed in own.ready.items():
-        shards.own.append(Put(own.headers.header_of(packed), [(job, NO_PARAMS)], 1_000 + job))
+    for job, packed in own.jobs.ready.items():
+        shards.own.append(Put(own.jobs.headers.header_of(packed), [(job, NO_PARAMS)], 1_000 + job))
     shard_id = ShardId("own", replica.primary, 1)
     replicas.handle_start_replica(replica.primary, StartReplica(shard_id, replica.last_index, 1_000), 1_000)
     replicas.handle_snapshot_chunk(replica.primary, SnapshotChunk(shard_id, next(export_all(replica)), True), 1_000)

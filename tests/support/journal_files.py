@@ -95,7 +95,7 @@ class JournaledPrimary:
     def apply(self, *entries: Entry) -> Persist | None:
         for entry in entries:
             self.log.append(entry)
-        self.log.shard.finished.clear()
+        self.log.shard.endings.finished.clear()
         self.journal.flush(None, NOW_MS)
         found = [item for item in self.outbox.drain() if isinstance(item, Persist)]
         assert len(found) <= 1

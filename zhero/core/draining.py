@@ -75,6 +75,9 @@ class Draining:
 
     def __init__(self, context: Context, calls: Calls, inspection: Inspection) -> None:
         self._context = context
+        self._outbox = context.outbox
+        self._journal = context.journal
+        self._handoffs = context.placement.handoffs
         self._member_list = context.members
         self._shards = context.shards
         self._lifecycle = context.members.lifecycle
@@ -116,8 +119,8 @@ class Draining:
                 self._expects_successor_until_ms = now_ms + limits.successor_wait_ms
         if self._lifecycle.stage is Stage.RUNNING:
             self._lifecycle.enter(Stage.DRAINING)
-            self._context.placement.handoffs.refused_by.clear()
-        self._context.placement.skips_graceful_leavers = self._context.journal.is_current
+            self._handoffs.refused_by.clear()
+        self._context.placement.skips_graceful_leavers = self._journal.is_current
         self._calls.resume_deferred(now_ms)
         self._context.replicas.leave()
         for incarnation, active_at_ms in self._clients.items():
@@ -141,21 +144,17 @@ class Draining:
     @property
     def _has_vanishing_journal(self) -> bool:
         """Whether this node has a working journal, on a disk that may vanish together with the node."""
-        return self._context.journal.is_current and not (
-            self._member_list.local.info.durable_disk or self.is_recovery_node
-        )
+        return self._journal.is_current and not (self._member_list.local.info.durable_disk or self.is_recovery_node)
 
     def announce_leaving(self, member: Member) -> None:
         """Notify a member that this node is leaving. The message is a `ReplicaAck` with `is_leaving` set."""
-        self._context.outbox.send_reliable(
+        self._outbox.send_reliable(
             member.incarnation,
             ReplicaAck(ShardId("own", self._member_list.local.incarnation, 0), NO_REPLICA, is_leaving=True),
         )
 
     def _notify_client(self, client: Incarnation, now_ms: int) -> None:
-        self._context.outbox.send(
-            client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping"))
-        )
+        self._outbox.send(client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping")))
         self._lingers_until_ms = now_ms + LINGER_MS
 
     @property
@@ -175,7 +174,7 @@ class Draining:
         until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._shards.has_role(Role.VERIFYING) else self._until_ms
         if self._stop_by_ms is not None:
             until_ms = max(until_ms, self._stop_by_ms)
-        last_start_ms = self._last_start_ms if self._context.journal.is_current or self._member_list.others else None
+        last_start_ms = self._last_start_ms if self._journal.is_current or self._member_list.others else None
         return earliest(until_ms, last_start_ms, self._lingers_until_ms, self._expects_successor_until_ms)
 
     def process_pending(self, now_ms: int) -> None:
@@ -201,7 +200,7 @@ class Draining:
                 # After the deadline a backup takes over, and a handoff as well would create two primaries.
                 if now_ms < self._until_ms or not self._has_staying_replica(log):
                     target = self._caught_up_backup(log) or successor.incarnation
-                    self._context.placement.handoffs.hand_off(log, target, now_ms)
+                    self._handoffs.hand_off(log, target, now_ms)
         else:  # Other draining members may need a job from this node.
             self._context.dispatcher.check_often(now_ms)
         if self._lingers_until_ms is not None and now_ms >= self._lingers_until_ms:
@@ -239,36 +238,36 @@ class Draining:
             return
         if jobs := self._inspection.count_lost_on_leave(has_journal=True):
             self._has_reported_wait = True
-            self._context.outbox.emit(AwaitingSuccessor(jobs, min(until_ms, self._until_ms) - now_ms))
+            self._outbox.emit(AwaitingSuccessor(jobs, min(until_ms, self._until_ms) - now_ms))
 
     def _starts_jobs(self, successor: Member | None) -> bool:
         """Return whether this node may still start new jobs at this stage of its graceful shutdown."""
         if self._stop_by_ms is not None:
             return False
-        if self._last_start_ms is None and (successor is not None or self._context.journal.is_current):
+        if self._last_start_ms is None and (successor is not None or self._journal.is_current):
             return False
         if self.has_waiting_jobs and not any(
             member.has_workers and not member.is_leaving for member in self._member_list.others
         ):
             return True  # Otherwise no member would run the job that a running job waits for.
-        return successor is None and not self._context.journal.can_keep_ready_jobs
+        return successor is None and not self._journal.can_keep_ready_jobs
 
     def _leave(self, now_ms: int) -> None:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
         self._context.placement.imports.finish(now_ms)
-        self._context.placement.handoffs.flush()
+        self._handoffs.flush()
         self._lifecycle.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)
-        self._context.journal.finish()
-        lost = 0 if self._context.journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
+        self._journal.finish()
+        lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
         if self._has_vanishing_journal and (left_behind := self._inspection.count_lost_on_leave(has_journal=True)):
-            self._context.outbox.emit(JobsLeftBehind(left_behind))
+            self._outbox.emit(JobsLeftBehind(left_behind))
         for log in self._shards:
-            if self._context.journal.is_current and log.role is Role.SERVING:
+            if self._journal.is_current and log.role is Role.SERVING:
                 self._requeue_own_runs(log)
             # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last
             # entries.
-            if _is_empty(log) and not self._context.journal.has_failed:
+            if _is_empty(log) and not self._journal.has_failed:
                 self._context.replication.retire(log)
             else:
                 self._context.replication.flush(log, now_ms)
@@ -279,7 +278,7 @@ class Draining:
                 log.become(Role.RETIRED)
         self._context.membership.leave(self._assignments.rejected_jobs)
         for caller in self._callers:
-            self._context.outbox.reply(caller, LeaveResult(lost))
+            self._outbox.reply(caller, LeaveResult(lost))
         self._callers = []
 
     def _requeue_own_runs(self, log: ShardLog) -> None:
@@ -288,7 +287,7 @@ class Draining:
         Otherwise the node would count these jobs as crashed when it restarts from its journal.
         """
         local = self._member_list.local.incarnation
-        runs = [item for item in log.shard.records.values() if item.worker == local]
+        runs = [item for item in log.shard.jobs.records.values() if item.worker == local]
         # The restart finishes the others as lost or cancelled, without counting a crash.
         jobs = [item.job for item in runs if not (item.header.once or item.target or item.cancel_requested)]
         if jobs:
@@ -307,11 +306,7 @@ class Draining:
         This is normally the oldest member that is not leaving, and preferably one that has a durable disk.
         """
         local = self._member_list.local
-        members = [
-            member
-            for member in self._member_list.peers
-            if member.incarnation not in self._context.placement.handoffs.refused_by
-        ]
+        members = [member for member in self._member_list.peers if member.incarnation not in self._handoffs.refused_by]
         successor = min(
             members,
             key=lambda member: (
@@ -330,12 +325,10 @@ class Draining:
         if local.info.durable_disk and not successor.info.durable_disk:
             return None
         if successor.info.durable_disk and not (local.info.durable_disk or self.is_recovery_node):
-            runs_jobs = (
-                self._last_start_ms is not None and not self._context.journal.can_keep_ready_jobs and self._has_work()
-            )
+            runs_jobs = self._last_start_ms is not None and not self._journal.can_keep_ready_jobs and self._has_work()
             return None if runs_jobs else successor
         is_last = (local.join_number, local.incarnation) < (successor.join_number, successor.incarnation)
-        return None if is_last or self._context.journal.is_current or self._has_work() else successor
+        return None if is_last or self._journal.is_current or self._has_work() else successor
 
     def _caught_up_backup(self, log: ShardLog) -> Incarnation | None:
         """Return a backup to which the shard can be handed off, or None.
@@ -348,11 +341,7 @@ class Draining:
         candidates = [
             member
             for member in self._member_list.peers
-            if not (
-                member.is_leaving
-                or member.is_lagging
-                or member.incarnation in self._context.placement.handoffs.refused_by
-            )
+            if not (member.is_leaving or member.is_lagging or member.incarnation in self._handoffs.refused_by)
         ]
         return next(
             (
@@ -369,13 +358,13 @@ class Draining:
         Waiting is useful if a job can still finish, or if another member might still take over this node's shards.
         """
         if self._assignments.is_busy or any(
-            incarnation in self._member_list for log in self._shards for incarnation in log.shard.assigned_counts
+            incarnation in self._member_list for log in self._shards for incarnation in log.shard.jobs.assigned_counts
         ):
             return True  # The results of assigned jobs must be recorded here.
         are_others_leaving = any(member.is_leaving for member in self._member_list.peers)
         if are_others_leaving and self._context.ownership.is_local:
             return True  # The owner leaves last: jobs on other members may still enqueue delayed jobs or workflows.
-        if self._context.journal.is_current:
+        if self._journal.is_current:
             return (self._has_work() and self._assignments.accepts_jobs) or self._expects_handoff()
         successor_may_come = are_others_leaving or self._expects_successor_until_ms is not None
         return self._has_work() or (successor_may_come and self._shards.jobs_count > 0)
@@ -394,7 +383,7 @@ class Draining:
         return local.has_workers and any(
             work[0] in local.specs and local.serves(work[2]) and not self._member_list.pauses.is_paused(work)
             for log in self._shards
-            for work in log.shard.work_that_may_start(self._until_ms)
+            for work in log.shard.queue.work_that_may_start(self._until_ms)
         )
 
 

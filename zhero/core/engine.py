@@ -180,7 +180,7 @@ class Engine:
 
     def is_coordinated(self, task: str) -> bool:
         """Return whether all jobs of a task are stored in the delayed shard."""
-        return task in self._context.shards.own.shard.coordinated_tasks
+        return task in self._context.shards.own.shard.queue.coordinated_tasks
 
     def backups_of(self, name: ShardName) -> list[Incarnation] | None:
         """Return the backups of one of this node's shards, or None if another node is the primary."""
@@ -474,7 +474,7 @@ class Engine:
     def _is_due(self, now_ms: int) -> bool:
         """Return whether `tick` has any work to do. The timers of the membership protocol are not considered."""
         # Ready jobs count as work, because `tick` must report jobs whose task no member defines.
-        if self._pending_work.cluster or any(log.shard.has_ready for log in self._context.shards.logs):
+        if self._pending_work.cluster or any(log.shard.jobs.has_ready for log in self._context.shards.logs):
             return True
         deadline_ms = self._job_deadline_ms()
         return deadline_ms is not None and deadline_ms <= now_ms
@@ -707,10 +707,10 @@ class JobPipeline:
         if pending_work.cluster and self._context.members.others:
             return False  # While the cluster changes, it is not known yet which backups count.
         is_single, is_busy = False, pending_work.dispatch or pending_work.cluster or self._pacing.has_postponed
-        if shards.own.shard.uncommitted.queues and not is_busy:
+        if shards.own.shard.queue.uncommitted.queues and not is_busy:
             is_single = self._context.dispatcher.dispatch_single(now_ms)
         for log in shards.logs:
-            if log.commit_waiters or log.shard.uncommitted.queues:
+            if log.commit_waiters or log.shard.queue.uncommitted.queues:
                 log.release_committed()
         return is_single
 
@@ -718,7 +718,7 @@ class JobPipeline:
         """Report local runs to the new primaries of their shards, and transfer misplaced jobs to the owner."""
         if self._pending_work.cluster:
             self._context.reports.repeat_local_reports(now_ms)
-        elif not self._context.shards.own.shard.misplaced:
+        elif not self._context.shards.own.shard.queue.misplaced:
             return False
         return self._transfers.process_pending(now_ms)
 
@@ -731,7 +731,7 @@ class JobPipeline:
                 must_repeat |= self._eviction.process_pending(now_ms)
             if shard.unique.is_dirty:
                 self._context.unique.process_pending(log, now_ms)
-            if shard.has_deadlines and not self._context.dispatcher.is_unconfirmed:
+            if shard.queue.has_deadlines and not self._context.dispatcher.is_unconfirmed:
                 self.expiry.process_pending(log, now_ms)
             if shard.steps.changed or shard.steps.deferred:
                 self.flows.process_pending(log, now_ms)
@@ -741,9 +741,9 @@ class JobPipeline:
         """Assign the ready jobs to workers."""
         for log in self._context.shards.logs:
             shard = log.shard
-            has_work = shard.has_queued or (shard.uncommitted.queues and not is_single)
+            has_work = shard.queue.has_queued or (shard.queue.uncommitted.queues and not is_single)
             # A finished job has freed a slot, which the backlog gets at once, even under steady load.
-            if has_work and (may_dispatch or (shard.finished and self._pacing.has_backlog)):
+            if has_work and (may_dispatch or (shard.endings.finished and self._pacing.has_backlog)):
                 self._pending_work.dispatch = True
         if self._pending_work.dispatch and not self._context.dispatcher.is_unconfirmed:
             self._context.fanout.process_pending(now_ms)
@@ -754,7 +754,7 @@ class JobPipeline:
         """Notify the callers, broadcasts and schedules that wait for jobs that have finished or moved."""
         must_repeat = False
         for log in self._context.shards.logs:
-            if log.shard.finished or log.shard.moved_jobs:
+            if log.shard.endings.finished or log.shard.moved_jobs:
                 must_repeat |= self._context.reports.process_pending(log, now_ms)
         return must_repeat
 
@@ -762,7 +762,7 @@ class JobPipeline:
         """Send the new log entries to the backups and the journal, and queue the jobs that are committed already."""
         pending_work, logs = self._pending_work, self._context.shards.logs
         for log in logs:
-            if log.shard.requested_replica_counts != log.chosen_replica_counts:
+            if log.shard.queue.requested_replica_counts != log.chosen_replica_counts:
                 pending_work.cluster = True  # A job requests a new number of backups.
         if pending_work.cluster:
             return self._context.replication.process_pending(now_ms)
@@ -773,7 +773,7 @@ class JobPipeline:
                     self._context.replication.flush(log, now_ms)
                 if log.unjournaled_entries:
                     pending_work.journal = True
-            if log.shard.uncommitted.queues:
+            if log.shard.queue.uncommitted.queues:
                 must_repeat |= log.release_committed()
         return must_repeat
 

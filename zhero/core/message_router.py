@@ -52,6 +52,7 @@ class MessageRouter:
 
     def __init__(self, components: Components) -> None:
         self._context = components.context
+        self._outbox = components.context.outbox
         self._calls = components.calls
         self._draining = components.draining
         self.handlers = self._build_handlers(components.context, components.calls)
@@ -107,25 +108,23 @@ class MessageRouter:
         Also set the flag that makes every engine component check for pending work.
         """
         # Because all components run, the handler does not need to know which components the message affects.
-        self._context.outbox.pending_work.cluster = True
+        self._outbox.pending_work.cluster = True
         handler(sender, message, now_ms)
 
     def handle_unexpected(self, sender: Incarnation, message: Message, now_ms: int) -> None:
-        self._context.outbox.emit(
-            PeerMisbehaved(sender, f"the peer sent an unexpected {type(message).__name__} message")
-        )
+        self._outbox.emit(PeerMisbehaved(sender, f"the peer sent an unexpected {type(message).__name__} message"))
 
     def handle_client_message(self, sender: Incarnation, message: Message, now_ms: int) -> None:
         """Handle a message from a process that is not a member."""
         if isinstance(message, ClientRequest):
             if isinstance(message.call, Leave):
-                self._context.outbox.emit(PeerMisbehaved(sender, "a client is not allowed to send a Leave request"))
+                self._outbox.emit(PeerMisbehaved(sender, "a client is not allowed to send a Leave request"))
             else:
                 self._draining.handle_client_activity(sender, now_ms)
                 self._calls.handle_call((sender, message.ref), message.call, now_ms)
         elif isinstance(message, Hello):
             welcome = Welcome(self._context.members.local.info, self._context.limits.payload_max_bytes, now_ms)
-            self._context.outbox.send(sender, welcome)
+            self._outbox.send(sender, welcome)
             self._draining.handle_client_activity(sender, now_ms)
         elif isinstance(message, AbandonRequest):
             self._calls.abandon((sender, message.ref))

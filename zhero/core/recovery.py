@@ -52,6 +52,9 @@ class Recovery:
 
     def __init__(self, context: Context, routing: Routing) -> None:
         self._context = context
+        self._founding = context.membership.founding
+        self._rejoin = context.placement.rejoin
+        self._moves = context.assignments.moves
         self._member_list = context.members
         self._shards = context.shards
         self._routing = routing
@@ -78,13 +81,7 @@ class Recovery:
                     for source in imported_sources(segment):
                         # Seed 900411: without this record, the source was taken over again and a job had two primaries.
                         # Mark the move as partial, because data may be lost here and other replicas are still needed.
-                        (
-                            self._context.assignments.moves.destinations[source],
-                            self._context.assignments.moves.partial[source],
-                        ) = (
-                            segment.shard_id,
-                            None,
-                        )
+                        self._moves.destinations[source], self._moves.partial[source] = segment.shard_id, None
                 else:
                     self._context.journal.attach(replica, segment)
                 self._waiting_replicas.append(segment.shard_id)
@@ -93,7 +90,7 @@ class Recovery:
             log.primary = segment.shard_id.primary
             self._shards.activate(log)
             self._context.journal.attach(log, segment)
-            self._context.placement.rejoin.expect(log, shard.last_index - _count_restarts(segment))
+            self._rejoin.expect(log, shard.last_index - _count_restarts(segment))
             job_count += len(shard)
         self._former_peers = self._context.placement.responder.former_peers = contents.metadata.nodes
         self._context.journal.previous_metadata = contents.metadata
@@ -104,13 +101,9 @@ class Recovery:
             self._context.ownership.awaits_previous_owner = True
         for source, into in self._context.journal.imported_shards():
             is_own = into not in self._context.replicas
-            self._context.assignments.moves.destinations[source] = (
-                self._context.placement.rejoin.next_shard_id(into) if is_own else into
-            )
+            self._moves.destinations[source] = self._rejoin.next_shard_id(into) if is_own else into
             if self._context.replicas.get(source) is not None:
-                self._context.assignments.moves.partial[source] = (
-                    None  # The node stopped before the import was complete.
-                )
+                self._moves.partial[source] = None  # The node stopped before the import was complete.
         if contents.segments:
             self._context.outbox.emit(Recovered(job_count, len(self._waiting_replicas)))
 
@@ -133,22 +126,14 @@ class Recovery:
         if nodes and self._met_member_at_ms is None:
             self._met_member_at_ms = now_ms
         has_timed_out = now_ms >= self._wait_end_ms(self._joined_at_ms)
-        if (
-            has_timed_out
-            or self._context.placement.rejoin.is_takeover_imminent
-            or all(node in nodes for node in self._former_peers)
-        ):
+        if has_timed_out or self._rejoin.is_takeover_imminent or all(node in nodes for node in self._former_peers):
             absent = [node for node in self._former_peers if node not in nodes]
             self._context.placement.isolation.absent.update(absent)
             # In a minority, wait: the majority may have taken the shards over.
             if self._shards.has_role(Role.RECOVERED) and self._context.majority.has_lease:
                 endpoints = {member.info.endpoint for member in self._member_list.others}
-                may_have_missed_starts = bool(absent) and self._context.membership.founding.may_have_hidden_peer(
-                    endpoints
-                )
-                self._context.placement.rejoin.start_after_restart(
-                    now_ms, may_have_missed_starts=may_have_missed_starts
-                )
+                may_have_missed_starts = bool(absent) and self._founding.may_have_hidden_peer(endpoints)
+                self._rejoin.start_after_restart(now_ms, may_have_missed_starts=may_have_missed_starts)
             if has_timed_out or not self._former_peers:
                 self._context.ownership.awaits_previous_owner = False
         for shard_id in list(self._waiting_replicas):
@@ -160,7 +145,7 @@ class Recovery:
     def _wait_end_ms(self, joined_at_ms: int) -> int:
         """Return when the wait for the former peers ends."""
         wait_ms = self._context.limits.solo_after_ms
-        search_end_ms = self._context.membership.founding.timeout_at_ms
+        search_end_ms = self._founding.timeout_at_ms
         if self._met_member_at_ms is not None:
             search_end_ms = min(search_end_ms, self._met_member_at_ms + wait_ms)
         return max(joined_at_ms + wait_ms, search_end_ms)
@@ -197,13 +182,11 @@ class Recovery:
 
         Call this after `log` has been handed off to another primary.
         """
-        into = self._context.assignments.moves.destinations.get(log.id)
+        into = self._moves.destinations.get(log.id)
         if into is not None and log.primary != self._member_list.local.incarnation:
-            name = self._context.placement.rejoin.next_shard_id(log.id)
-            for source in [
-                source for source, item in self._context.assignments.moves.destinations.items() if item == name
-            ]:
-                self._context.assignments.moves.destinations[source] = into
+            name = self._rejoin.next_shard_id(log.id)
+            for source in [source for source, item in self._moves.destinations.items() if item == name]:
+                self._moves.destinations[source] = into
 
     def deadline_ms(self) -> int | None:
         """Return when the wait for the former peers ends, or None if the node is not waiting."""
@@ -232,7 +215,7 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     shard.import_chunk(segment.contents)
     shard.epoch = segment.epoch
     shard.last_index = max(0, segment.last_index)
-    shard.requested_replica_counts.update(segment.backup_counts)
+    shard.queue.requested_replica_counts.update(segment.backup_counts)
     for entry in segment.entries:
         if segment.is_damaged and isinstance(entry, Put | Revived | ScheduleAdvanced) and 0 < entry.index <= INDEX_MASK:
             # Earlier entries may be missing. With too low an index, a copy that never had the job would claim it.
@@ -246,6 +229,6 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
         shard.last_index = 0
         # A job may be missing because of the damage, and not because it has finished. So the shard claims no entry.
         shard.lineage.known = dict.fromkeys([*map(log_id_of, imported_sources(segment)), *shard.lineage.known], 0)
-    shard.finished.clear()
+    shard.endings.finished.clear()
     shard.moved_jobs.clear()
     return shard

@@ -9,10 +9,10 @@ from zhero.core.api import admission, policies, tasks, unique
 from zhero.core.dispatch import dispositions, failure_handlers, limit_pauses, step_results
 from zhero.core.dispatch.host_limits import HostLimits
 from zhero.core.dispatch.unique import UniqueUpkeep
+from zhero.core.jobs import job_info
 from zhero.core.jobs.fifo import FifoOrder
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
-from zhero.core.jobs.store import JobStore
 from zhero.runtime.execution.handlers import Handler
 
 from .reference import Definition, Limit, Unique
@@ -95,7 +95,7 @@ REGRESSIONS = {
         [TOGGLE_PAUSE, OLD, ("deploy", "a", REPLACE), NEW],
     ),
     "a deploy does not hide sensitive values": Regression(
-        (JobStore, "sensitive_names", lambda self, header, data: header.sensitive),
+        (job_info, "sensitive_names", lambda header, data, policies: header.sensitive),
         WRONG_JOBS,
         (PLAIN, PLAIN),
         [TOGGLE_PAUSE, OLD, ("deploy", "a", Definition(is_sensitive=True))],

@@ -130,7 +130,7 @@ def test_job_can_save_a_checkpoint_on_a_worker_that_has_just_joined():
     worker.define(T)
     cluster.until(lambda: job in worker.executing)
     assert worker.ask_and_wait(SaveCheckpoint(job, b"\x01")) == ActionResult(True)
-    assert cluster.peers["web"].engine.shards.own.shard.record(job).checkpoint == b"\x01"
+    assert cluster.peers["web"].engine.shards.own.shard.jobs.record(job).checkpoint == b"\x01"
 
 
 def test_handoff_keeps_the_order_of_jobs_that_have_different_metadata():

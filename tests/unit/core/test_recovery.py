@@ -495,7 +495,7 @@ def test_backup_does_not_write_log_entries_twice_after_receiving_a_snapshot(more
 
 def test_backup_stores_the_result_of_a_job_that_finishes_during_a_snapshot_transfer() -> None:
     backup = JournaledBackup()
-    for chunk in export_jobs(backup.shard, backup.shard.live()):
+    for chunk in export_jobs(backup.shard, backup.shard.jobs.live()):
         backup.replicas.handle_snapshot_chunk(
             backup.shard.primary, SnapshotChunk(backup.shard_id, chunk, True, True), 1_000
         )

@@ -20,13 +20,7 @@ from ..dispatch.unique import append_successors
 from ..jobs.batches import split_batch
 from ..jobs.result_store import TOMBSTONE_MIN_MS
 from ..jobs.shard import Shard
-from ..limits import (
-    CARRIED_MAX_BYTES,
-    DURATION_MAX_MS,
-    FULL_PERCENT,
-    KEY_MAX_LENGTH,
-    PRIORITY_MAX,
-)
+from ..limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, FULL_PERCENT, KEY_MAX_LENGTH, PRIORITY_MAX
 from ..membership.lifecycle import Stage
 from ..replication.log import ShardLog
 from ..schema.constraints import UniqueRule
@@ -55,6 +49,7 @@ class Admission:
 
     def __init__(self, context: Context) -> None:
         self._context = context
+        self._signatures = context.members.signatures
         self._name = context.members.local.info.name
         self._shards = context.shards
         self._specs = context.members.specs
@@ -217,7 +212,7 @@ class Admission:
         entries = list(flow_entries(call, self._specs, partial(self._header, now_ms=now_ms), now_ms))
         # An earlier workflow with this id may have been removed before its steps. Their ids would collide.
         remaining = [job for entry in entries for job, _ in entry.jobs if job in log.shard]
-        if any(log.shard.is_live(job) for job in remaining):
+        if any(log.shard.jobs.is_live(job) for job in remaining):
             return Accepted([call.jobs[0][0]], call.keyed), 0
         for job in remaining:
             log.append(DeadLetterRemoved(job))
@@ -280,7 +275,7 @@ class Admission:
         # Fast path: no shard is moving.
         if len(jobs) == 1 and not (self._handed_off or self._outbox.pending_work.cluster):
             for log in self._shards.logs:
-                if jobs[0][0] in log.shard or jobs[0][0] in log.shard.results:
+                if jobs[0][0] in log.shard.jobs or jobs[0][0] in log.shard.results:
                     return []
             return jobs[:]
         new = dict(jobs)
@@ -302,9 +297,7 @@ class Admission:
         return [job for shard in shards for job in shard.known_jobs(jobs)]
 
     def _header(self, call: Enqueue, now_ms: int) -> Header:
-        definition = (
-            self._definition_in_deploy(call) if call.task in self._context.members.signatures else call.definition
-        )
+        definition = self._definition_in_deploy(call) if call.task in self._signatures else call.definition
         cache_key = (call.task, call.priority, call.announce, call.function, definition)
         header = self._headers.get(cache_key)
         if header is None:
@@ -340,9 +333,7 @@ class Admission:
         # A job is assigned only to members whose task accepts the stored parameters. Leaving out the unused parameters
         # lets members with old code run the job too. At other times, jobs store the task's whole signature, which costs
         # nothing per job and keeps all jobs of a task in one queue.
-        definition = (
-            parse_definition(call.definition) if call.definition else self._context.members.signatures[call.task]
-        )
+        definition = parse_definition(call.definition) if call.definition else self._signatures[call.task]
         return definition.called_with(b"".join([params for _, params in call.jobs])).text
 
 

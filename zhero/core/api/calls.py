@@ -216,7 +216,7 @@ class Calls:
             log = self._shards.find_job(job)
             is_known = log is not None or any(item.shard.results.outcome(job) is not None for item in self._shards)
             # The owner may already have started a job that is being transferred, so only the owner can cancel it.
-            if isinstance(call, CancelJob) and log is not None and log.shard.is_transferring(job):
+            if isinstance(call, CancelJob) and log is not None and log.shard.jobs.is_transferring(job):
                 return False
             # A reply would confirm a change to a job that may have finished or been reassigned elsewhere.
             if log is not None and not isinstance(call, AwaitResult) and self._context.may_be_outdated:

@@ -65,7 +65,7 @@ class EnqueueCalls:
             or call.steps
             or call.task == WORKFLOW_TASK
             or (spec is not None and spec.is_periodic and not call.is_extra)
-            or (spec is not None and call.task in self._shards.own.shard.coordinated_tasks)
+            or (spec is not None and call.task in self._shards.own.shard.queue.coordinated_tasks)
         ):
             size = _relayed_bytes(call) - self._chunked_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
@@ -99,7 +99,7 @@ class EnqueueCalls:
         if refused is None or refused.reason is Refusal.NO_MAJORITY:
             return refused
         # The owner may have the capacity that this node lacks, and a duplicate of a unique job needs none.
-        needs_owner = call.delay_ms or call.unique or call.steps or call.task in own.shard.coordinated_tasks
+        needs_owner = call.delay_ms or call.unique or call.steps or call.task in own.shard.queue.coordinated_tasks
         return None if needs_owner or self._admission.is_draining else refused
 
     def _chunked_bytes(self, call: Enqueue) -> int:

@@ -20,14 +20,7 @@ from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.entries import Entry, Imported
-from ..schema.exports import (
-    BeginExport,
-    CheckExport,
-    ExportPage,
-    ExportState,
-    MemberSnapshot,
-    ReadExport,
-)
+from ..schema.exports import BeginExport, CheckExport, ExportPage, ExportState, MemberSnapshot, ReadExport
 from ..schema.ids import JobId
 from ..schema.members import ShardName
 from ..schema.records import Chunk

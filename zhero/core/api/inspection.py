@@ -79,7 +79,7 @@ class Inspection:
         """Return the shards of dead primaries. They get the task policies, so that they redact the same arguments."""
         shards = list(self._context.placement.takeover.shards_without_primary())
         for shard in shards:
-            shard.policies = self._shards.own.shard.policies
+            shard.queue.policies = self._shards.own.shard.queue.policies
         return shards
 
     # --- lists ----------------------------------------------------------------------------------------------------
@@ -114,7 +114,7 @@ class Inspection:
         shards = [log.shard for log in self._shards]
         for task in {
             *self._member_list.specs,
-            *[header.task for shard in shards for header in shard.headers.from_number(0)],
+            *[header.task for shard in shards for header in shard.jobs.headers.from_number(0)],
         }:
             job = keyed_id(task, key)
             info = self._find(job)
@@ -159,7 +159,7 @@ class Inspection:
         queues = {queue.value: 0 for queue in Queue}
         for shard in self._all_shards():
             for state, queue in QUEUE_BY_STATE.items():
-                queues[queue.value] += shard.count(state)
+                queues[queue.value] += shard.jobs.count(state)
             queues[Queue.DELAYED.value] -= len(shard.hidden_rows())
         queues[Queue.DELAYED.value] += len(self._context.scheduler.next_occurrences())
         return queues
@@ -189,8 +189,9 @@ class Inspection:
 
     def _backlog(self, now_ms: int) -> dict[str, list[int]]:
         backlog: dict[str, list[int]] = {}
+        is_paused = self._member_list.pauses.is_paused
         for log in self._shards:
-            for work, (ready, paused, limited, age_ms) in log.shard.backlog(self._member_list.pauses.is_paused, now_ms):
+            for work, (ready, paused, limited, age_ms) in log.shard.queue.backlog(is_paused, now_ms):
                 totals = backlog.setdefault(work[0], [0, 0, 0, 0])
                 totals[:] = totals[0] + ready, totals[1] + paused, totals[2] + limited, max(totals[3], age_ms)
         return backlog
@@ -204,7 +205,7 @@ class Inspection:
         return ClusterStatus(
             members=self.members(now_ms),
             queues=self._count_by_queue(),
-            dead=sum(shard.count(JobState.DEAD) for shard in self._all_shards()),
+            dead=sum(shard.jobs.count(JobState.DEAD) for shard in self._all_shards()),
             schedules=context.scheduler.schedule_infos(now_ms),
             missing=sorted(self.missing()),
             uptime_ms=now_ms - self._since_ms,
@@ -213,11 +214,11 @@ class Inspection:
                 *[redact_filter(pause, self._shards.policies) for pause in self._member_list.pauses.active],
                 *context.limit_pauses.as_rules(now_ms),
             ],
-            waits_ms=max((shard.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
+            waits_ms=max((shard.jobs.oldest_wait_ms(now_ms) for shard in self._all_shards()), default=0),
             limited={name: count for log in self._shards for name, count in waits.count_by_limit(log.shard).items()},
             losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
             unreachable_nodes=self._context.membership.reachability.unreachable_nodes(now_ms),
-            held=sum(log.shard.count(JobState.DOUBTFUL) for log in self._shards),
+            held=sum(log.shard.jobs.count(JobState.DOUBTFUL) for log in self._shards),
             full_disks=[self._member_list.local.info.name] if context.replicas.disk_is_full else [],
             limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
             named_queues=self._queues.statuses(now_ms),
@@ -255,7 +256,7 @@ class Inspection:
         # The counts can include cancelled jobs.
         missing: dict[str, int] = {}
         for log in self._shards:
-            waiting = [(task, count) for (task, _, _), count in log.shard.waiting_work().items()]
+            waiting = [(task, count) for (task, _, _), count in log.shard.queue.waiting_work().items()]
             for task, count in (*waiting, *[(task, 1) for task in log.shard.dynamic_schedules.blocked.values()]):
                 if count and task not in self._member_list.specs:
                     missing[task] = missing.get(task, 0) + count
@@ -311,7 +312,7 @@ class NamedQueues:
         ):
             queues[name or DEFAULT_QUEUE].add(QueueStatus())
         for log in self._context.shards:
-            for work, (ready, paused, limited, age_ms) in log.shard.backlog(members.pauses.is_paused, now_ms):
+            for work, (ready, paused, limited, age_ms) in log.shard.queue.backlog(members.pauses.is_paused, now_ms):
                 is_unserved = ready > 0 and self._is_unserved(work)
                 queues[work[2] or DEFAULT_QUEUE].add(QueueStatus(ready, paused, limited, 0, age_ms, is_unserved))
         for run in self._context.assignments.runs():
@@ -335,7 +336,7 @@ class NamedQueues:
             return
         counts = defaultdict[tuple[str, str], int](int)
         for log in self._context.shards:
-            for work, count in log.shard.waiting_work().items():
+            for work, count in log.shard.queue.waiting_work().items():
                 if self._is_unserved(work):
                     counts[work[2], work[0]] += count
         for key, count in counts.items():

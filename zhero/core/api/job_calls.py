@@ -51,7 +51,7 @@ class JobCalls:
         """Handle a call that waits for a job's result, and forward the call if another node is the job's primary."""
         job, own = call.job, self._shards.own
         shard = own.shard
-        is_fresh = (job in shard.ready or job in shard.in_flight_batches) and job not in shard.results
+        is_fresh = (job in shard.jobs.ready or job in shard.jobs.in_flight_batches) and job not in shard.results
         if is_fresh and type(caller) is int and own.role is Role.SERVING:
             self._waiters.wait(caller, job, cancel=False)
         else:
@@ -96,7 +96,7 @@ class JobCalls:
         stop the job and return False. The worker's result then determines the job's final status.
         """
         shard = log.shard
-        state = shard.state(job)
+        state = shard.jobs.state(job)
         if state in (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.DOUBTFUL):
             log.append(Done([job], [_CANCELLED], now_ms))
             return True
@@ -106,7 +106,7 @@ class JobCalls:
             for child in list(shard.broadcasts[job].pending):
                 self.cancel_now(log, child, now_ms)
             return False
-        worker = shard.records[job].worker
+        worker = shard.jobs.records[job].worker
         if worker == self._context.members.local.incarnation:
             self._context.assignments.start_gate.stop(job)
         elif worker is not None:
@@ -116,9 +116,9 @@ class JobCalls:
     def await_result(self, caller: Caller, call: AwaitResult, now_ms: int) -> None:
         """Send the job's result to the caller, either now or as soon as the job finishes."""
         for log in self._shards.logs:
-            if log.shard.steps.jobs and log.shard.step_outcome(call.job) is not None:
+            if log.shard.steps.jobs and log.shard.jobs.step_outcome(call.job) is not None:
                 break
-            if log.shard.is_live(call.job) and call.job not in log.shard.results:  # The common case.
+            if log.shard.jobs.is_live(call.job) and call.job not in log.shard.results:  # The common case.
                 self._waiters.wait(caller, call.job, cancel=False)
                 return
         is_next_occurrence = self._context.scheduler.next_occurrence(call.job) is not None
@@ -134,7 +134,7 @@ class JobCalls:
     def save(self, caller: Caller, call: SaveCheckpoint, now_ms: int) -> None:
         """Store a running job's checkpoint (its saved progress), but only if the caller is the job's current worker."""
         log = self._shards.find_job(call.job)
-        record = None if log is None else log.shard.record(call.job)
+        record = None if log is None else log.shard.jobs.record(call.job)
         worker = self._context.members.local.incarnation if isinstance(caller, int) else caller[0]
         if len(call.state) > CHECKPOINT_MAX_BYTES:
             self._replies.send(
@@ -163,7 +163,7 @@ class JobCalls:
     def discard(self, caller: Caller, call: DiscardDeadLetter, now_ms: int) -> None:
         """Delete a dead letter, or cancel a job that waits for an operator's decision."""
         log = self._shards.find_job(call.job)
-        if log is not None and log.shard.state(call.job) is JobState.DOUBTFUL:
+        if log is not None and log.shard.jobs.state(call.job) is JobState.DOUBTFUL:
             self.cancel(caller, CancelJob(call.job), now_ms)
         else:
             self._change_dead_letter(caller, call.job, DeadLetterRemoved)

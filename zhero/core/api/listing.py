@@ -16,9 +16,10 @@ from ..limits import INLINE_MAX_BYTES
 from ..schema.effects import Caller
 from ..schema.ids import JobId
 from ..schema.payloads import NO_PARAMS
+from ..schema.records import PREFIX_BYTES
 from ..schema.requests import JobList, ListJobs, estimate_job_bytes
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import Failure, JobInfo
+from ..schema.values import Failure, JobInfo, JobState, SortKey
 from ..schema.waits import Wait
 from .selection import Selection
 
@@ -43,6 +44,8 @@ SendPage = Callable[[JobList, bool, int], None]
 """A callback that sends a page. Its arguments are the page, whether more pages follow, and the time in ms."""
 ExplainWait = Callable[[Shard, JobId], Wait | None]
 """A function that returns why a job of a shard is waiting."""
+_NOT_DELAYED, _LATEST = bytes(6), b"\xff" * 6
+"""The smallest and the largest timestamp, each encoded as six bytes, as in the stored form of a queued job."""
 
 
 class PagedAnswers:
@@ -140,7 +143,7 @@ def _list_workflow(flow: JobId, shards: Sequence[Shard], page_bytes: int, explai
         for job in list(shard.steps.jobs.get(flow, ())):
             info = shard.info(job, explain(shard, job))
             if info is not None:
-                step = (shard.dead.get(job) or shard.record_of(job)).header.step
+                step = (shard.dead.get(job) or shard.jobs.record_of(job)).header.step
                 page.append(replace(info if job == flow else _brief(shard, info), step=step))
                 total += 1
                 size += estimate_job_bytes(page[-1])
@@ -152,7 +155,7 @@ def _list_workflow(flow: JobId, shards: Sequence[Shard], page_bytes: int, explai
 
 def _brief(shard: Shard, info: JobInfo) -> JobInfo:
     """Return a job without its arguments and its traceback."""
-    outcome, record = info.outcome, shard.dead.get(info.job) or shard.peek_record(info.job)
+    outcome, record = info.outcome, shard.dead.get(info.job) or shard.jobs.peek_record(info.job)
     if outcome is None or outcome.failure is None:
         return replace(info, params=NO_PARAMS)
     # The caller needs the arguments to redact a value that was marked as sensitive after the error was reported.
@@ -170,7 +173,7 @@ def _describe(selection: Selection, shard: Shard, job: JobId, explain: ExplainWa
         return _brief(shard, info)
     # A listing of many jobs with large arguments would otherwise transfer and decode gigabytes.
     if len(info.params) > INLINE_MAX_BYTES and info.task != SCHEDULE_TASK:
-        record = shard.dead.get(job) or shard.peek_record(job)
+        record = shard.dead.get(job) or shard.jobs.peek_record(job)
         if record is not None and record.header.sensitive == info.sensitive:  # see `_brief`
             return replace(info, params=NO_PARAMS, omitted_params_bytes=len(info.params))
     return info
@@ -201,7 +204,7 @@ def _list_all(
                 page, size, scanned_count = [], 0, 0
             scanned_count += len(batch)
             if call.task is not None:  # Filtering first takes a tenth of the time if most jobs belong to other tasks.
-                batch = [job for _, job in shard.sort_keys(batch, call.task)[1]]
+                batch = [job for _, job in _sort_keys(shard, batch, call.task)[1]]
             for job in (yield from _narrow(selection, shard, batch)):
                 info = _describe(selection, shard, job, explain)
                 if info is not None:
@@ -241,7 +244,7 @@ def _list_first(
             if moved:
                 first = [item for item in first if item[1] not in moved]
             last = first[-1][:2] if len(first) == limit else None
-            count, keys = shard.sort_keys(batch, call.task, last)
+            count, keys = _sort_keys(shard, batch, call.task, last)
             total += count
             candidates = [(*item, number) for item in keys if after is None or item > after]
             if candidates:  # This is rare, because jobs are stored roughly in sort order.
@@ -253,3 +256,39 @@ def _list_first(
             found.append(info)
     for page, more in paginate(found, page_bytes):
         yield JobList(page, 0 if more else total), more
+
+
+def _sort_keys(
+    shard: Shard, jobs: Sequence[JobId], task: str | None, last: SortKey | None = None
+) -> tuple[int, list[SortKey]]:
+    """Select the jobs to show in a job listing, and return their number and their sort keys.
+
+    The parent job of a broadcast is not selected, because the listing shows the per-member jobs instead.
+
+    Args:
+        task: The name of the task whose jobs to select, or None for all tasks.
+        last: The highest sort key that the caller needs. Jobs with higher keys are counted, but their keys may be
+            missing from the result.
+    """
+    ready, delayed = shard.jobs.ready, shard.jobs.delayed
+    prefixes = None if task is None else shard.jobs.headers.prefixes_of(task)
+    until = _LATEST if last is None or last[0] < 0 else last[0].to_bytes(6)
+    keys: list[SortKey] = []
+    count = 0
+    # Skipping a waiting job that sorts after `last` takes about 0.2 microseconds, so this can scan a million jobs.
+    for job in jobs:
+        packed = ready.get(job) or delayed.get(job)
+        if packed is not None:
+            if prefixes is None or packed[:4] in prefixes:
+                count += 1
+                time_bytes = packed[10:PREFIX_BYTES]
+                if time_bytes == _NOT_DELAYED:
+                    time_bytes = packed[4:10]
+                if time_bytes <= until:  # big-endian bytes of equal length compare like their numbers
+                    keys.append((int.from_bytes(time_bytes), job))
+            continue
+        info = shard.info(job)
+        if info is not None and info.state is not JobState.BROADCAST and task in (None, info.task):
+            count += 1
+            keys.append(info.sort_key)
+    return count, keys

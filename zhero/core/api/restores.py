@@ -124,7 +124,7 @@ class Restores:
 
     def _apply_row(self, log: ShardLog, row: JobId, now_ms: int) -> None:
         pauses = self._context.members.pauses
-        part = self._context.codec.decode_part(log.shard.record_of(row).params)
+        part = self._context.codec.decode_part(log.shard.jobs.record_of(row).params)
         if part is None or not is_valid_restore_part(part):  # Only a faulty peer can have stored such a row.
             part = RestorePart([])
         if part.pauses or part.paused_tasks:
@@ -154,7 +154,9 @@ class Restores:
 
 def _expired_rows(shard: Shard, now_ms: int) -> list[JobId]:
     rows = shard.restores.rows()
-    active = {key.upload for job, key in rows.items() if now_ms < shard.record_of(job).enqueued_at_ms + STAGED_TTL_MS}
+    active = {
+        key.upload for job, key in rows.items() if now_ms < shard.jobs.record_of(job).enqueued_at_ms + STAGED_TTL_MS
+    }
     return [job for job, key in rows.items() if key.upload not in active]
 
 

@@ -66,7 +66,7 @@ class RuntimeScheduleCalls:
         A worker runs a row if an owner could not evaluate its cron expression, or if a journal of zhero 0.2.0 has
         it as assigned.
         """
-        row = log.shard.record(call.follows)
+        row = log.shard.jobs.record(call.follows)
         if row is None or row.cancel_requested or (row.header.task, row.header.key) != (SCHEDULE_TASK, call.key):
             return Refused(Refusal.ALREADY_QUEUED, call.key)  # the schedule has changed in the meantime
         log.shard.dynamic_schedules.add(row)  # a row that was a dead letter is not in the index

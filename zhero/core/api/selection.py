@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
+from ..jobs.job_info import sensitive_names
 from ..jobs.shard import Shard
 from ..schema.ids import JobId
 from ..schema.policies import work_of
@@ -43,10 +44,10 @@ class Selection:
         """Return the ids of the jobs to pass to `narrow`. This only copies ids, which is fast even for a million."""
         self._hidden = shard.hidden_rows()
         if self.call.dead or not self._is_by_state:
-            return shard.all_jobs(dead=self.call.dead)
-        ready = shard.ready if JobState.READY in self._states else ()
-        delayed = shard.delayed if JobState.DELAYED in self._states else ()
-        return [*ready, *delayed, *shard.recorded_jobs()]
+            return shard.jobs.all_jobs(dead=self.call.dead)
+        ready = shard.jobs.ready if JobState.READY in self._states else ()
+        delayed = shard.jobs.delayed if JobState.DELAYED in self._states else ()
+        return [*ready, *delayed, *shard.jobs.recorded_jobs()]
 
     def narrow(self, shard: Shard, jobs: Sequence[JobId], found: list[JobId]) -> Iterator[None]:
         """Add the `jobs` that pass all filters but the task to `found`. Yield whenever the event loop must run."""
@@ -56,7 +57,7 @@ class Selection:
         if self.call.stage or self.call.queue_name:
             jobs = [job for job in jobs if self._is_in_stage_and_queue(shard, job)]
         elif self._is_by_state and not self.call.dead:
-            jobs = [job for job in jobs if shard.state(job) in self._states]
+            jobs = [job for job in jobs if shard.jobs.state(job) in self._states]
         if self._search is None:
             found += jobs
             return
@@ -81,30 +82,30 @@ class Selection:
         return self.includes(info) and (self._search is None or self._search.matches(info, is_error_redacted=True))
 
     def _is_in_stage_and_queue(self, shard: Shard, job: JobId) -> bool:
-        packed = shard.ready.get(job) or shard.delayed.get(job)
+        packed = shard.jobs.ready.get(job) or shard.jobs.delayed.get(job)
         if packed is not None:
-            header, state, attempt = shard.headers.header_of(packed), shard.state(job), 0
-        elif (record := shard.peek_record(job)) is not None:
+            header, state, attempt = shard.jobs.headers.header_of(packed), shard.jobs.state(job), 0
+        elif (record := shard.jobs.peek_record(job)) is not None:
             header, state, attempt = record.header, record.state, record.attempt
         else:
             return False
-        queue = (work_of(header, shard.policies)[2] or header.queue) if self.call.queue_name else ""
+        queue = (work_of(header, shard.queue.policies)[2] or header.queue) if self.call.queue_name else ""
         return state in self._states and is_selected(self.call, header.task, queue, state, attempt)
 
     def _has_text(self, shard: Shard, job: JobId, search: TextSearch) -> bool:
-        packed = shard.ready.get(job) or shard.delayed.get(job)
+        packed = shard.jobs.ready.get(job) or shard.jobs.delayed.get(job)
         if packed is not None:
-            header, params = shard.headers.header_of(packed), packed[PREFIX_BYTES:]
+            header, params = shard.jobs.headers.header_of(packed), packed[PREFIX_BYTES:]
             self._cost += 2 + len(params) // _SCANNED_BYTES_PER_COST
             if search.is_in_names(job, header.task, header.key):
                 return True
             if not search.params.may_match(params):
                 return False
             self._cost += 5 + len(params) // _DECODED_BYTES_PER_COST
-            return search.params.matches(params, shard.sensitive_names(header, params))
+            return search.params.matches(params, sensitive_names(header, params, shard.queue.policies))
         info = shard.info(job)
         if info is None:
             return False
         self._cost += _INFO_COST + len(info.params) // _DECODED_BYTES_PER_COST
-        header = (shard.dead.get(job) or shard.record_of(job)).header
+        header = (shard.dead.get(job) or shard.jobs.record_of(job)).header
         return search.matches(info, is_error_redacted=info.sensitive == header.sensitive)

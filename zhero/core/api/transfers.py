@@ -103,17 +103,21 @@ class Transfers:
             self._send(batch, now_ms)
         if self._shards.delayed is not None:
             is_sending = self._batch is not None and self._batch.is_ordered
-            self._shards.delayed.shard.expects_older_jobs = is_sending or self._context.awaited_journals.is_waiting
+            self._shards.delayed.shard.queue.expects_older_jobs = (
+                is_sending or self._context.awaited_journals.is_waiting
+            )
         return is_due or log.last_index != last_index
 
     def _start_batch(self, log: ShardLog, send_at_ms: int) -> _Batch | None:
         shard = log.shard
-        jobs = shard.misplaced_jobs(BATCH_COUNT, BATCH_BYTES)
+        jobs = shard.queue.misplaced_jobs(BATCH_COUNT, BATCH_BYTES)
         if not jobs:
             return None
-        if unmarked := [job for job in jobs if not shard.is_transferring(job)]:
+        if unmarked := [job for job in jobs if not shard.jobs.is_transferring(job)]:
             log.append(TransferStarted(unmarked))
-        is_ordered = any(limit.in_order for job in jobs for limit in limits_of(shard.header_of(job), shard.policies))
+        is_ordered = any(
+            limit.in_order for job in jobs for limit in limits_of(shard.jobs.header_of(job), shard.queue.policies)
+        )
         batch = self._batch = _Batch(log, jobs, is_ordered)
         log.when_committed(shard.limits.backups, partial(self._allow_sending, batch, send_at_ms))
         return batch
@@ -124,7 +128,7 @@ class Transfers:
     def _send(self, batch: _Batch, now_ms: int) -> None:
         shard, owner, local = batch.log.shard, self._context.ownership.owner, self._context.members.local.incarnation
         batch.send_at_ms = now_ms + RESEND_MS
-        records = [replace(shard.records[job]) for job in batch.jobs if shard.is_transferring(job)]
+        records = [replace(shard.jobs.records[job]) for job in batch.jobs if shard.jobs.is_transferring(job)]
         chunk = Chunk(records=records, epoch=shard.epoch)
         if not records:  # a merge has finished the jobs
             self._batch = self._start_batch(batch.log, now_ms + 1)
@@ -137,7 +141,7 @@ class Transfers:
     def handle_transferred(self, sender: Incarnation, message: JobsTransferred, now_ms: int) -> None:
         """Remove the jobs that the owner has stored, and start the next batch."""
         log, batch = self._shards.own, self._batch
-        moved = [job for job in dict.fromkeys(message.jobs) if log.shard.is_transferring(job)]
+        moved = [job for job in dict.fromkeys(message.jobs) if log.shard.jobs.is_transferring(job)]
         if log.role is not Role.SERVING or not moved:
             return
         waiters = self._context.waiters.take_waiters_of(moved)
@@ -145,7 +149,7 @@ class Transfers:
         self._recent.append((now_ms + RECENT_MS, set(moved)))
         for caller, job, cancel in waiters:
             self._reroute(caller, job, cancel, now_ms)
-        if batch is not None and not any(map(log.shard.is_transferring, batch.jobs)):
+        if batch is not None and not any(map(log.shard.jobs.is_transferring, batch.jobs)):
             # The application gets the event loop between two batches.
             self._batch = self._start_batch(log, now_ms + 1)
         self._context.outbox.pending_work.cluster = True

@@ -95,7 +95,7 @@ def deduplicate(
             else:
                 due_at_ms = _due_at_ms(shard, rule, existing, now_ms, call.delay_ms)
                 if own_header.expires_ms:  # The job keeps the time at which it was enqueued.
-                    due_after_ms = (due_at_ms or now_ms) - shard.record_of(existing).enqueued_at_ms
+                    due_after_ms = (due_at_ms or now_ms) - shard.jobs.record_of(existing).enqueued_at_ms
                     own_header = replace(own_header, due_after_ms=due_after_ms)
                 result.replaced[existing] = Replaced(existing, params, due_at_ms, header=own_header)
         if rule.replaces and key not in by_key:
@@ -137,7 +137,7 @@ def _due_at_ms(shard: Shard, rule: UniqueRule, job: JobId, now_ms: int, delay_ms
     The existing job is postponed to the duplicate's due time, but by no more than `rule.max_wait_ms` after the existing
     job was enqueued.
     """
-    record = shard.record_of(job)
+    record = shard.jobs.record_of(job)
     due_at_ms = deadline_after(now_ms, delay_ms) if delay_ms else 0
     if rule.max_wait_ms:
         latest_ms = deadline_after(record.enqueued_at_ms, rule.max_wait_ms)

@@ -31,15 +31,15 @@ class WaitExplainer:
 
     def explain(self, shard: Shard, job: JobId) -> Wait | None:
         """Return why a job is waiting, or None if it is not, or if its state and due time show the reason."""
-        state = shard.state(job)
+        state = shard.jobs.state(job)
         if state is JobState.WAITING:
             return Wait("step", job=_awaited_step(shard, job))
-        found = shard.lookup(job) if state is JobState.READY else None
+        found = shard.jobs.lookup(job) if state is JobState.READY else None
         if found is None:
             return None
         if shard.primary != self._member_list.local.incarnation:
             return Wait("takeover")
-        work = work_of(found[0], shard.policies)
+        work = work_of(found[0], shard.queue.policies)
         # The causes that only an operator can remove come first.
         pause = self._pause("paused", work[0], found[1]) or self._pause("queue_paused", QUEUE_PAUSE_PREFIX + work[2])
         if pause is not None:
@@ -50,7 +50,7 @@ class WaitExplainer:
         return (
             missing_worker
             or _earlier_duplicate(shard, job)
-            or (None if shard.limiter is None else shard.limiter.wait_of(job))
+            or (None if shard.queue.limiter is None else shard.queue.limiter.wait_of(job))
             or _hold(shard, job)
             or full_hosts
             or _NO_SLOT
@@ -58,9 +58,9 @@ class WaitExplainer:
 
     def count_by_limit(self, shard: Shard) -> dict[str, int]:
         """Count the blocked jobs for each limit name. The counts can include cancelled jobs."""
-        counts = shard.waiting_by_limit()
+        counts = shard.queue.waiting_by_limit()
         # The jobs that a limit per host or per node blocks are in the ready queues.
-        for work, count in shard.waiting_work().items() if shard.host_limits else ():
+        for work, count in shard.queue.waiting_work().items() if shard.queue.host_limits else ():
             wait = self._full_hosts(shard, work)
             if count and wait is not None and wait.limit is not None:
                 counts[wait.limit.name] = counts.get(wait.limit.name, 0) + count
@@ -90,7 +90,7 @@ class WaitExplainer:
 
     def _full_hosts(self, shard: Shard, work: WorkKey) -> Wait | None:
         """Return the limit per host or per node that blocks these jobs, if such limits block them on all workers."""
-        limits = shard.host_limits.get(work[0], [])
+        limits = shard.queue.host_limits.get(work[0], [])
         workers = self._workers(work) if limits else []
         names = {self._host_limits.blocked_tasks(member.incarnation).get(work[0]) for member in workers}
         limit = None if None in names else next((limit for limit in limits if limit.name in names), None)
@@ -99,13 +99,13 @@ class WaitExplainer:
 
 def _awaited_step(shard: Shard, job: JobId) -> JobId:
     """Return the first dependency of a workflow step that has not succeeded, or `NO_JOB`."""
-    step = shard.record_of(job).header.step
+    step = shard.jobs.record_of(job).header.step
     needs = () if step is None else (step_id(step.flow, number) for number in step.needs[:SCANNED_STEPS_MAX_COUNT])
     return next((other for other in needs if other in shard and other not in shard.steps.completed), NO_JOB)
 
 
 def _earlier_duplicate(shard: Shard, job: JobId) -> Wait | None:
-    record = shard.peek_record(job)
+    record = shard.jobs.peek_record(job)
     if record is None or not shard.unique.is_blocked(record):
         return None
     if record.superseded_by:
@@ -114,17 +114,17 @@ def _earlier_duplicate(shard: Shard, job: JobId) -> Wait | None:
 
 
 def _hold(shard: Shard, job: JobId) -> Wait | None:
-    if job in shard.held:
+    if job in shard.queue.held:
         return Wait("crashed")
-    return Wait("moving") if job in shard.misplaced or shard.is_transferring(job) else None
+    return Wait("moving") if job in shard.queue.misplaced or shard.jobs.is_transferring(job) else None
 
 
 def limit_usage(shard: Shard, now_ms: int) -> list[LimitUsage]:
     """Return the use of every limit that a task has. `shard` must be the delayed shard, which enforces the limits."""
     usage: dict[str, LimitUsage] = {}
-    for task, policy in shard.policies.items():
+    for task, policy in shard.queue.policies.items():
         for limit in policy.limits:
             usage.setdefault(limit.name, LimitUsage(limit, [])).tasks.append(task)
-    if shard.limiter is not None:
-        shard.limiter.measure(usage, now_ms)
+    if shard.queue.limiter is not None:
+        shard.queue.limiter.measure(usage, now_ms)
     return list(usage.values())

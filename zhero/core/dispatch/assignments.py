@@ -315,7 +315,7 @@ class Assignments:
     def _restore_params(self, shard_id: ShardId, run: Run) -> bool:
         """Read a run's omitted arguments from the replica. Return False if this node has dropped that replica."""
         if not run.params and (replica := self._replicas.get(shard_id)) is not None:
-            record = replica.shard.peek_record(run.job)
+            record = replica.shard.jobs.peek_record(run.job)
             run.params = b"" if record is None else record.params
         return bool(run.params)
 

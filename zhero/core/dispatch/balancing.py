@@ -124,9 +124,9 @@ class PoolUsage:
         known = self._pool_by_job.setdefault(worker, {})
         known.update(dict.fromkeys(jobs, pool.name))
         # `counts` also drops the finished jobs, but the dispatcher calls it only for a busy, remote worker.
-        if len(known) > 2 * sum([shard.assigned_counts.get(worker, 0) for shard in shards]):
+        if len(known) > 2 * sum([shard.jobs.assigned_counts.get(worker, 0) for shard in shards]):
             self._pool_by_job[worker] = {
-                job: known[job] for shard in shards for job in shard.assigned_to(worker, known)
+                job: known[job] for shard in shards for job in shard.jobs.assigned_to(worker, known)
             }
 
     def forget_member(self, incarnation: Incarnation) -> None:
@@ -138,12 +138,12 @@ class PoolUsage:
         current: dict[JobId, str] = {}
         for log in self._shards.logs:
             shard = log.shard
-            if worker not in shard.assigned_counts:
+            if worker not in shard.jobs.assigned_counts:
                 continue
-            jobs = shard.assigned_to(worker, known)
-            if len(jobs) < shard.assigned_counts[worker]:
-                jobs = shard.assigned_to(worker, shard.recorded_jobs())
+            jobs = shard.jobs.assigned_to(worker, known)
+            if len(jobs) < shard.jobs.assigned_counts[worker]:
+                jobs = shard.jobs.assigned_to(worker, shard.jobs.recorded_jobs())
             for job in jobs:
-                current[job] = known[job] if job in known else member.pool_for(shard.queue_of(job)).name
+                current[job] = known[job] if job in known else member.pool_for(shard.queue.queue_of(job)).name
         self._pool_by_job[worker] = current
         return Counter(current.values())

@@ -172,11 +172,11 @@ class Dispatcher:
             Whether the normal dispatch can be skipped: either the job was assigned, or it cannot be assigned yet.
         """
         member_list, log, delayed = self._member_list, self._shards.own, self._shards.delayed
-        single = log.shard.single_ready_job()
-        if single is None or (delayed is not None and delayed.shard.has_ready):
+        single = log.shard.queue.single_ready_job()
+        if single is None or (delayed is not None and delayed.shard.jobs.has_ready):
             return False
         replica_count, group = single
-        work = work_of(group.header, log.shard.policies)
+        work = work_of(group.header, log.shard.queue.policies)
         if work not in member_list.matched_work:
             return False
         is_committed = log.commit_index(replica_count) >= group.index
@@ -184,7 +184,7 @@ class Dispatcher:
         pool = self._next_worker(work, now_ms) if is_committed or backup is not None else None
         if pool is None or not (is_committed or pool.incarnation == backup):
             return self._fairness_wait_until_ms is None
-        del log.shard.uncommitted.queues[replica_count]
+        del log.shard.queue.uncommitted.queues[replica_count]
         self._assign_single(log, pool, group.jobs[0], now_ms, 0 if is_committed else group.index)
         return True
 
@@ -208,7 +208,7 @@ class Dispatcher:
         if self._member_list.members[worker].has_several_pools:
             self._pool_usage.add(pool, [job])
         self.wait_times.observe(shard, (job,), now_ms)
-        in_flight, params = shard.in_flight_batches[job], shard.in_flight_jobs[job][PREFIX_BYTES:]
+        in_flight, params = shard.jobs.in_flight_batches[job], shard.jobs.in_flight_jobs[job][PREFIX_BYTES:]
         worker_state.virtual_time += STRIDE // (pool.slots or 1)
         worker_state.responsive_until_ms = now_ms + RESPONSIVE_MS
         if worker == self._member_list.local.incarnation:
@@ -256,16 +256,18 @@ class Dispatcher:
         for log in self._shards.logs:
             if log.role is Role.SERVING:
                 shard = log.shard
-                shard.served_since_ms = shard.served_since_ms or now_ms
-                if shard.has_queued:
-                    has_admitted |= shard.admit_limited(self._read_param, now_ms)
+                shard.queue.served_since_ms = shard.queue.served_since_ms or now_ms
+                if shard.queue.has_queued:
+                    has_admitted |= shard.queue.admit_limited(self._read_param, now_ms)
         return has_admitted
 
     def _grant_permits(self, now_ms: int) -> None:
         """Finish the permit requests (`Limit.take`) that their limits allow now, without sending them to a worker."""
         log = self._shards.delayed
-        if log is not None and log.shard.has_queued and log.role is Role.SERVING and (jobs := log.shard.take_granted()):
-            states = log.shard.limiter_states_of(jobs)
+        if log is None or log.role is not Role.SERVING or not log.shard.queue.has_queued:
+            return
+        if jobs := log.shard.queue.take_granted():
+            states = log.shard.queue.limiter_states_of(jobs)
             log.append(Assigned(jobs, self._member_list.local.incarnation, states, now_ms if states else 0))
             log.append(Done(jobs, [SUCCEEDED] * len(jobs), now_ms))
 
@@ -284,8 +286,8 @@ class Dispatcher:
         """Return the kinds of ready jobs that are waiting for a worker."""
         waiting: set[WorkKey] = set()
         for log in self._shards.logs:
-            if log.shard.has_queued and log.role is Role.SERVING:
-                waiting.update(log.shard.waiting_work())
+            if log.shard.queue.has_queued and log.role is Role.SERVING:
+                waiting.update(log.shard.queue.waiting_work())
         if waiting:
             self._member_list.match_workers(waiting)
         return waiting
@@ -316,8 +318,8 @@ class Dispatcher:
     def _assigned_count(self, member: Member, pool: str) -> int:
         count, incarnation = 0, member.incarnation
         for log in self._shards.logs:
-            if incarnation in log.shard.assigned_counts:
-                count += log.shard.assigned_counts[incarnation]
+            if incarnation in log.shard.jobs.assigned_counts:
+                count += log.shard.jobs.assigned_counts[incarnation]
         return self._pool_usage.counts(member)[pool] if count and member.has_several_pools else count
 
     def _assign_ready(self, waiting: set[WorkKey], now_ms: int) -> None:
@@ -336,7 +338,7 @@ class Dispatcher:
             self._charge(pool, count, capacities)
             if self._has_placed_reruns:
                 self._has_placed_reruns, capacities = False, self._free_capacities(waiting)
-            if not any(log.shard.has_ready for log in logs):
+            if not any(log.shard.jobs.has_ready for log in logs):
                 break
 
     def _assign_to_backups(self, now_ms: int) -> None:
@@ -348,13 +350,13 @@ class Dispatcher:
         # The assignment follows the log entry on the same ordered connection, so the backup stores each job before
         # running it.
         for log in self._shards.logs:
-            for replica_count in log.shard.uncommitted.replica_counts() if log.role is Role.SERVING else ():
+            for replica_count in log.shard.queue.uncommitted.replica_counts() if log.role is Role.SERVING else ():
                 backup = log.only_backup(replica_count)
                 if backup is not None and self._assign_to_backup(log, replica_count, backup, now_ms):
                     self._flush_entries(log, now_ms)
 
     def _assign_to_backup(self, log: ShardLog, replica_count: int, backup: Incarnation, now_ms: int) -> bool:
-        wanted = log.shard.uncommitted.work(replica_count, log.shard.policies)
+        wanted = log.shard.queue.uncommitted.work(replica_count, log.shard.queue.policies)
         self._member_list.match_workers(wanted)
         members, capacities = self._member_list.members, self._free_capacities(wanted)
         has_assigned = False
@@ -364,7 +366,7 @@ class Dispatcher:
             and not self._must_wait(key, capacities, now_ms)
         ):
             pool, count = members[backup].pools[key[1]], self._batch_size(key, capacities)
-            jobs = log.shard.take_uncommitted(count, replica_count, pool.eligible_work)
+            jobs = log.shard.queue.take_uncommitted(count, replica_count, pool.eligible_work)
             if not jobs:
                 break
             has_assigned = True
@@ -437,15 +439,15 @@ class Dispatcher:
         return assigned_count
 
     def _assign_from_shard(self, log: ShardLog, pool: SlotPool, count: int, now_ms: int) -> int:
-        shard, runnable = log.shard, pool.eligible_work
-        if shard.host_limits and (limited := {work for work in shard.waiting_work() if work[0] in shard.host_limits}):
+        shard, host_limits, runnable = log.shard, log.shard.queue.host_limits, pool.eligible_work
+        if host_limits and (limited := {work for work in shard.queue.waiting_work() if work[0] in host_limits}):
             runnable = self.host_limits.runnable_work(pool)
             if not limited.isdisjoint(runnable):
                 count = min(count, 1)  # Each job can use up a limit.
-        jobs = shard.take(count, pool.incarnation, runnable)
+        jobs = shard.queue.take(count, pool.incarnation, runnable)
         if not jobs:
             return 0
-        if crashed := shard.crashed_among(jobs):
+        if crashed := shard.jobs.crashed_among(jobs):
             self._assign_with_reruns(log, pool, jobs, crashed, now_ms)
         else:
             self._assign_jobs(log, pool, jobs, now_ms)
@@ -464,18 +466,18 @@ class Dispatcher:
 
     def _assign_jobs(self, log: ShardLog, pool: SlotPool, jobs: list[JobId], now_ms: int) -> None:
         shard, key = log.shard, pool.key
-        limiter_states = shard.limiter_states_of(jobs)
+        limiter_states = shard.queue.limiter_states_of(jobs)
         log.append(Assigned(jobs, pool.incarnation, limiter_states, now_ms if limiter_states else 0))
         if self._member_list.members[pool.incarnation].has_several_pools:
             self._pool_usage.add(pool, jobs)
         self.wait_times.observe(shard, jobs, now_ms)
-        in_flight_batches = shard.in_flight_batches
+        in_flight_batches = shard.jobs.in_flight_batches
         immediate: list[JobId] = []
         previous: InFlightBatch | None = None
         for job in jobs:
             in_flight = in_flight_batches.get(job)
             if in_flight is None:
-                record = shard.record_of(job)
+                record = shard.jobs.record_of(job)
                 header, attempt, params = record.header, record.attempt, record.params
             elif in_flight is previous:
                 immediate.append(job)
@@ -484,8 +486,8 @@ class Dispatcher:
                 header, attempt, params = in_flight.header, 1, b""
             needs_preload = params and len(params) > LARGE_BYTES and key[0] != self._member_list.local.incarnation
             if attempt > 1 or header.once or needs_preload or limiter_states or self._majority.is_enabled:
-                replica_count = shard.replica_count_of(header)
-                if replica_count or shard.is_journaled or needs_preload:
+                replica_count = shard.queue.replica_count_of(header)
+                if replica_count or shard.queue.is_journaled or needs_preload:
                     self._start(log, key, immediate)
                     immediate = []
                     self._uncommitted_counts[key] = self._uncommitted_counts.get(key, 0) + 1
@@ -514,7 +516,7 @@ class Dispatcher:
             self._postponed.append((log, job, key, index))
             return
         del self._unsent[job]
-        record = log.shard.records.get(job)
+        record = log.shard.jobs.records.get(job)
         if record is None or record.worker is None or record.worker[:2] != key[0][:2]:
             return
         worker = record.worker  # the worker may have rejoined with a new incarnation
@@ -537,7 +539,7 @@ class Dispatcher:
             worker: If given, take back only the assignments to this worker.
         """
         for job in [*reversed(self._unsent)]:  # in reverse, because each job goes to the front of the queue
-            record = log.shard.records.get(job)
+            record = log.shard.jobs.records.get(job)
             if record is None or record.worker is None or worker not in (None, record.worker):
                 continue
             del self._unsent[job]
@@ -629,10 +631,10 @@ class Dispatcher:
         previous, self._checked = self._checked, {}
         lost: list[tuple[ShardLog, list[JobId]]] = []
         for log in self._shards.logs:
-            if log.role is not Role.SERVING or not log.shard.assigned_counts:
+            if log.role is not Role.SERVING or not log.shard.jobs.assigned_counts:
                 continue
             overdue: dict[Incarnation, list[JobId]] = {}
-            for record in log.shard.records.values():
+            for record in log.shard.jobs.records.values():
                 # Links are ordered, so a worker that lacks a job never received it. Skip unsent assignments: they would
                 # look lost too, but could still be sent afterwards.
                 if record.worker is not None and record.job not in self._unsent:
@@ -660,7 +662,7 @@ class Dispatcher:
         # primary handed its shard to this node before that message arrived.
         local = self._member_list.local.incarnation
         for log in self._shards.logs:
-            assigned = [record.job for record in log.shard.records.values() if record.worker == local]
+            assigned = [record.job for record in log.shard.jobs.records.values() if record.worker == local]
             lost = [job for job in assigned if job not in self._unsent and not self._assignments.holds(job, log.id)]
             rejected = [] if log.role is not Role.SERVING else self._assignments.take_rejected(lost)
             if rejected:
@@ -674,11 +676,11 @@ class Dispatcher:
         """
         wake_at_ms = None if self.is_unconfirmed else self._fairness_wait_until_ms
         if self._lifecycle.stage in SERVING_STAGES and not self.is_unconfirmed:
-            opens = [log.shard.opens_at_ms() for log in self._shards if log.role is Role.SERVING]
+            opens = [log.shard.queue.opens_at_ms() for log in self._shards if log.role is Role.SERVING]
             wake_at_ms = earliest(wake_at_ms, self.reruns.poll_at_ms, *opens)
         if self._member_list.others or self._has_missing_assignments:
             for log in self._shards.logs:
-                if log.shard.assigned_counts and log.role is Role.SERVING:
+                if log.shard.jobs.assigned_counts and log.role is Role.SERVING:
                     return earliest(wake_at_ms, self._check_at_ms)
         return wake_at_ms
 
@@ -689,7 +691,8 @@ class Dispatcher:
         # before it received the refusal.
         local = self._member_list.local.incarnation
         return (
-            sum([log.shard.assigned_counts.get(local, 0) for log in self._shards]) > self._assignments.in_flight_count
+            sum([log.shard.jobs.assigned_counts.get(local, 0) for log in self._shards])
+            > self._assignments.in_flight_count
         )
 
     def check(self) -> None:

@@ -48,10 +48,10 @@ class Dispositions:
         """Mark `jobs` as running. Ignore any job that is not assigned to `worker`."""
         started: list[JobRecord] = []
         for job in jobs:
-            assigned = log.shard.record(job)
+            assigned = log.shard.jobs.record(job)
             if assigned is None or assigned.worker != worker:
                 continue
-            record = log.shard.mark_started(job, now_ms)
+            record = log.shard.jobs.mark_started(job, now_ms)
             if record is not None:
                 started.append(record)
         self._count_started(started)
@@ -70,7 +70,7 @@ class Dispositions:
         """
         shard = log.shard
         # listeners need a start event for each job, so skip the fast path
-        in_flight_batches = {} if self._outbox.listening else shard.in_flight_batches
+        in_flight_batches = {} if self._outbox.listening else shard.jobs.in_flight_batches
         done: dict[JobId, Outcome] = {}
         uncounted: list[JobRecord] = []
         by_task, succeeded = self._waiters.by_task, Disposition.DONE
@@ -88,7 +88,7 @@ class Dispositions:
                 done[job] = report.outcome
                 by_task[in_flight.header.task]["started"] += 1  # fast path: no record is created
                 continue
-            record = shard.record(job)
+            record = shard.jobs.record(job)
             if (
                 record is None
                 or (record.worker is not worker and record.worker != worker)
@@ -126,7 +126,7 @@ class Dispositions:
         """Requeue jobs that `worker` returned without starting them, or finish them if they were cancelled."""
         returned: list[JobId] = []
         for job in jobs:
-            record = log.shard.record(job)
+            record = log.shard.jobs.record(job)
             if record is None or record.worker != worker or record.state is not JobState.ASSIGNED:
                 continue
             if record.cancel_requested:
@@ -145,7 +145,7 @@ class Dispositions:
         """
         requeued: list[JobId] = []
         for job in jobs:
-            record = log.shard.record(job)
+            record = log.shard.jobs.record(job)
             if record is None or record.worker != worker:
                 continue
             if record.cancel_requested or record.header.once or is_superseded(log.shard, job):

@@ -126,7 +126,7 @@ class DynamicScheduler:
     def _withdraw_trigger(self, log: ShardLog, record: ScheduleRecord) -> ScheduleRecord:
         """Remove the schedule's trigger if it is waiting. Return the record, in which that run no longer counts."""
         cursor, trigger = record.cursor, _trigger_id(record.cursor.last)
-        if log.shard.state(trigger) not in _WAITING or not (record.is_active or record.is_removed):
+        if log.shard.jobs.state(trigger) not in _WAITING or not (record.is_active or record.is_removed):
             return record
         drop_silently(log, [trigger])
         if log.shard.known_jobs([keyed_id(record.definition.task, cursor.last)]):
@@ -207,7 +207,7 @@ class DynamicScheduler:
         task, last = record.definition.task, record.cursor.last
         if self._specs[task].is_periodic:
             return "the task has its own `frequency` or `cron` option, so it cannot be enqueued"
-        if log.shard.is_live(_trigger_id(last)) or log.shard.is_live(keyed_id(task, last)):
+        if log.shard.jobs.is_live(_trigger_id(last)) or log.shard.jobs.is_live(keyed_id(task, last)):
             return f"the previous job {last!r} has not finished"
         return ""
 

@@ -53,7 +53,7 @@ class Eviction:
         excess -= sum([shard.steps.sizes[flow].total_bytes for shard in shards for flow in shard.steps.evicted])
         if excess <= 0:
             return False
-        if any(shard.finished and shard.broadcasts for shard in shards):
+        if any(shard.endings.finished and shard.broadcasts for shard in shards):
             return True  # A broadcast may finish with its last child job, and free the space.
         excess += max(0, self._max_bytes - sum([shard.live_bytes for shard in shards])) * HEADROOM_PERCENT // 100
         logs = [log for log in self._shards.logs if log.role is Role.SERVING]
@@ -102,8 +102,8 @@ class Eviction:
         return freed
 
     def _oldest_dead_letter(self, shard: Shard) -> JobRecord | None:
-        if shard.evictable_dead:
-            return shard.dead[next(iter(shard.evictable_dead))]
+        if shard.endings.evictable_dead:
+            return shard.dead[next(iter(shard.endings.evictable_dead))]
         # The failed cleanup steps of a cancelled workflow outlive their workflow.
         for flow in shard.steps.ended:
             if shard.steps.sizes[flow].dead_bytes and flow not in shard.steps.evicted:

@@ -28,9 +28,9 @@ class Expiry:
         if log.role is not Role.SERVING or now_ms < self._resume_at_ms:
             return
         shard = log.shard
-        taken = shard.deadlines.take(now_ms, EXPIRED_PER_ITERATION)
+        taken = shard.queue.deadlines.take(now_ms, EXPIRED_PER_ITERATION)
         if jobs := list(dict.fromkeys(taken)):  # A job that was returned unstarted is listed twice.
-            log.append(Done(jobs, [expired_outcome(shard.record_of(job).outcome) for job in jobs], now_ms))
+            log.append(Done(jobs, [expired_outcome(shard.jobs.record_of(job).outcome) for job in jobs], now_ms))
         if len(taken) == EXPIRED_PER_ITERATION:
             self._resume_at_ms = now_ms + 1
 
@@ -38,6 +38,6 @@ class Expiry:
         """Return when the next job expires, or None."""
         at_ms = None
         for log in self._shards.logs:
-            if log.shard.has_deadlines and log.role is Role.SERVING:
-                at_ms = earliest(at_ms, log.shard.deadlines.first_due_at_ms())
+            if log.shard.queue.has_deadlines and log.role is Role.SERVING:
+                at_ms = earliest(at_ms, log.shard.queue.deadlines.first_due_at_ms())
         return None if at_ms is None else max(at_ms, self._resume_at_ms)

@@ -38,15 +38,15 @@ def append_final(log: ShardLog, entry: DeadLettered | Done) -> None:
 
 def _handler_job(log: ShardLog, job: JobId, outcome: Outcome, at_ms: int) -> Put | None:
     shard = log.shard
-    record = shard.record(job)
+    record = shard.jobs.record(job)
     if record is None:
         return None
-    policy = shard.policies.get(record.header.task)
+    policy = shard.queue.policies.get(record.header.task)
     handler = record.header.on_failure if policy is None else policy.on_failure
     handler_job = failure_job_id(job, record.attempt)
     if handler is None or handler_job in shard:
         return None
-    handler_policy = shard.policies.get(handler.task)
+    handler_policy = shard.queue.policies.get(handler.task)
     header = (handler_policy and handler_policy.header) or Header(handler.task, inherits_priority=True)
     if record.header.sensitive or (policy is not None and policy.sensitive):
         header = replace(header, sensitive=tuple(sorted({*header.sensitive, "arguments"})))

@@ -20,7 +20,7 @@ from ..schema.ids import JobId, child_job_id
 from ..schema.members import Incarnation
 from ..schema.policies import work_of
 from ..schema.records import FinishedJob, broadcast_outcome
-from ..schema.values import JobState, Outcome, Status
+from ..schema.values import Outcome, Status
 from .failure_handlers import append_final
 
 
@@ -39,22 +39,22 @@ class FanOut:
         This method also gives a final status to each child job that its member can no longer run.
         """
         for log in self._shards.logs:
-            if log.role is not Role.SERVING or not log.shard.has_broadcasts:
+            if log.role is not Role.SERVING or not log.shard.queue.ready_queues.has_broadcasts:
                 continue
-            wanted = log.shard.broadcast_work()
+            wanted = log.shard.queue.ready_queues.broadcast_work()
             self._member_list.match_workers(wanted)
             paused = self._member_list.pauses.tasks
             runnable = {work for work in wanted if work[0] in self._member_list.specs and work[0] not in paused}
-            for job in log.shard.take_broadcasts(runnable):
+            for job in log.shard.queue.ready_queues.take_broadcasts(runnable):
                 self._fan_out(log, job, now_ms)
-            for incarnation in log.shard.pinned_members:
+            for incarnation in log.shard.queue.ready_queues.pinned_members:
                 self._finish_stranded(log, incarnation, now_ms)
 
     def _fan_out(self, log: ShardLog, job: JobId, now_ms: int) -> None:
         shard = log.shard
         info = shard.info(job)
         assert info is not None
-        work = work_of(shard.header_of(job), shard.policies)
+        work = work_of(shard.jobs.header_of(job), shard.queue.policies)
         targets: list[Incarnation] = []
         skipped: list[Incarnation] = []
         for member in self._member_list:
@@ -66,7 +66,7 @@ class FanOut:
             can_run = can_run and not (info.number and _is_busy(shard, member, info.task))
             # The child id may still be live: a user can retry a dead child of an earlier broadcast with the same keyed
             # id.
-            can_run = can_run and shard.state(child_job_id(job, incarnation.node)) in (JobState.ABSENT, JobState.DEAD)
+            can_run = can_run and not shard.jobs.is_live(child_job_id(job, incarnation.node))
             (targets if can_run else skipped).append(incarnation)
         log.append(BroadcastStarted(job, targets, skipped, now_ms))
         self._finish_if_complete(log, job, now_ms)
@@ -83,7 +83,7 @@ class FanOut:
         if member is None:
             return
         is_leaving = member.lacks_workers and member is not self._member_list.local
-        wanted = shard.pinned_work(incarnation).keys()
+        wanted = shard.queue.ready_queues.pinned_work(incarnation).keys()
         self._member_list.match_workers(wanted)
         paused = self._member_list.pauses.tasks
         unrunnable = {
@@ -96,8 +96,8 @@ class FanOut:
             return
         # No other member is allowed to run these jobs, so they would wait for ever.
         outcomes: dict[JobId, Outcome] = {}
-        for record in shard.pinned_to(incarnation):
-            is_unrunnable = work_of(record.header, shard.policies) in unrunnable
+        for record in shard.queue.pinned_to(incarnation):
+            is_unrunnable = work_of(record.header, shard.queue.policies) in unrunnable
             if record.parent and (is_unrunnable or (is_leaving and not record.attempt)):
                 outcomes[record.job] = Outcome(Status.LOST if record.attempt else Status.SKIPPED)
         if outcomes:
@@ -125,7 +125,7 @@ def _is_busy(shard: Shard, member: Member, task: str) -> bool:
     """Return whether `member` has not yet finished an earlier run of `task`, a periodic task that runs on all nodes."""
     return any(
         member.info.incarnation in children.pending.values()
-        and shard.records[job].header.task == task
+        and shard.jobs.records[job].header.task == task
         and job in shard.occurrences
         for job, children in shard.broadcasts.items()
     )

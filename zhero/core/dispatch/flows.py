@@ -95,7 +95,7 @@ def remove_dead_letter(log: ShardLog, job: JobId) -> None:
 
 def _suspend(log: ShardLog, job: JobId) -> None:
     """Make a queued job of a workflow wait for other steps again."""
-    log.append(Replaced(job, log.shard.record_of(job).params, NEVER_MS))
+    log.append(Replaced(job, log.shard.jobs.record_of(job).params, NEVER_MS))
 
 
 class WorkflowRunner:
@@ -187,7 +187,7 @@ class WorkflowRunner:
     def _new_graph(self, log: ShardLog, flow: JobId, now_ms: int) -> WorkflowGraph:
         shard = log.shard
         jobs = list(shard.steps.jobs[flow])
-        if shard.state(flow) in _QUEUED:  # A user has retried the whole workflow.
+        if shard.jobs.state(flow) in _QUEUED:  # A user has retried the whole workflow.
             _suspend(log, flow)
             for job in jobs:
                 if job in shard.dead:
@@ -220,7 +220,7 @@ class WorkflowRunner:
 
         Only steps that zhero 0.2.0 has stored can be in this state.
         """
-        outcome = log.shard.record_of(job).outcome
+        outcome = log.shard.jobs.record_of(job).outcome
         if outcome is None or outcome.failure is None or is_not_kept(outcome):
             return False
         if step_of(log.shard, job).number not in graph.consumers:
@@ -233,7 +233,7 @@ class WorkflowRunner:
         if graph.jobs.get(number) in log.shard.steps.completed:  # a mapped step, whose list contains the None
             self._reject_step(log, graph, number, "the result of one of the step's jobs is unusable", now_ms)
         for consumer in graph.consumers[number]:
-            if consumer and log.shard.state(graph.jobs[consumer]) in _QUEUED:
+            if consumer and log.shard.jobs.state(graph.jobs[consumer]) in _QUEUED:
                 _suspend(log, graph.jobs[consumer])
 
     # --- starting steps -----------------------------------------------------------------------------------------------
@@ -264,7 +264,7 @@ class WorkflowRunner:
         for number in sorted(graph.provisional):
             job = graph.jobs[number]
             # The transition table leads out of the state COMPLETED only through an assignment.
-            log.append(Adopted([job], [log.shard.record_of(job).attempt + 1], self._member_list.local.incarnation))
+            log.append(Adopted([job], [log.shard.jobs.record_of(job).attempt + 1], self._member_list.local.incarnation))
             log.append(Unassigned([job]))
             _suspend(log, job)
         log.shard.steps.graphs[graph.flow] = graph = WorkflowGraph(log.shard, graph.flow)
@@ -315,7 +315,7 @@ class WorkflowRunner:
         if step.each:
             self._start_mapped_step(log, graph, step, params, now_ms)
         else:
-            record = log.shard.record_of(job)
+            record = log.shard.jobs.record_of(job)
             header = _marked_header(record.header, graph.would_be_provisional(step))
             if record.header.expires_ms:  # The step is due only now.
                 header = replace(header or record.header, due_after_ms=now_ms + step.delay_ms - record.enqueued_at_ms)
@@ -360,7 +360,7 @@ class WorkflowRunner:
         self._budget -= len(jobs)
         if not mapped.unqueued:
             graph.unqueued.popleft()
-        header, step = log.shard.record_of(graph.jobs[number]).header, step_of(log.shard, graph.jobs[number])
+        header, step = log.shard.jobs.record_of(graph.jobs[number]).header, step_of(log.shard, graph.jobs[number])
         spec = self._member_list.specs.get(header.task)
         element_step = StepSpec(
             step.flow, number, is_element=True, retries=step.retries, is_result_used=number in graph.consumers
@@ -400,7 +400,7 @@ class WorkflowRunner:
     ) -> None:
         """Finish a job of a workflow with `outcome`, without running it."""
         # The transition table requires an assignment first, so the primary assigns the job to itself.
-        attempt = log.shard.record_of(job).attempt + 1
+        attempt = log.shard.jobs.record_of(job).attempt + 1
         log.append(Adopted([job], [attempt], self._member_list.local.incarnation))
         if outcome.status is Status.SUCCEEDED:
             log.append(StepCompleted(job, outcome, now_ms))
@@ -423,7 +423,7 @@ class WorkflowRunner:
         shard, flow = log.shard, graph.flow
         revive_flow(log, flow)
         sources = [number for step_input in step_of(shard, flow).inputs for number in step_input.steps]
-        outcome = shard.record_of(graph.jobs[sources[0]]).outcome if sources else None
+        outcome = shard.jobs.record_of(graph.jobs[sources[0]]).outcome if sources else None
         log.append(Done([flow], [outcome or SUCCEEDED], now_ms))
 
     def _fail(self, log: ShardLog, graph: WorkflowGraph, now_ms: int) -> None:
@@ -431,7 +431,7 @@ class WorkflowRunner:
 
         The waiting steps are kept, so that a user can retry the workflow.
         """
-        if log.shard.state(graph.flow) is not JobState.WAITING:
+        if log.shard.jobs.state(graph.flow) is not JobState.WAITING:
             return
         failure = describe_failure(graph)
         self._finish_without_run(log, graph, graph.flow, Outcome(Status.FAILED, b"", failure), now_ms)
@@ -500,7 +500,7 @@ class WorkflowRunner:
 def _suspend_unstarted(log: ShardLog, jobs: Collection[JobId]) -> None:
     """Make the retried steps among `jobs` wait again if they had failed before they received their arguments."""
     for job in jobs:
-        record = log.shard.record(job)
+        record = log.shard.jobs.record(job)
         outcome = record.outcome if record is not None and record.state is JobState.READY else None
         if outcome is not None and could_not_start(outcome.failure):
             _suspend(log, job)

@@ -92,7 +92,7 @@ class WorkflowGraph:
                 continue
             for source in [source for step_input in step.inputs for source in step_input.steps]:
                 self.consumers.setdefault(source, set()).add(number)
-            if job == self.flow or shard.state(job) is JobState.WAITING:
+            if job == self.flow or shard.jobs.state(job) is JobState.WAITING:
                 self.blocked[number] = (set(step.needs) - completed) | self._withheld_from(step)
                 for dependency in step.needs:
                     self._dependents.setdefault(dependency, []).append(number)
@@ -104,7 +104,7 @@ class WorkflowGraph:
                 self._record_state(record.job, self._state_in_shard(record.job))
 
     def _is_provisional(self, number: int) -> bool:
-        return PROVISIONAL in self.shard.record_of(self.jobs[number]).header.carried
+        return PROVISIONAL in self.shard.jobs.record_of(self.jobs[number]).header.carried
 
     def _withheld_from(self, step: StepSpec) -> set[int]:
         """Return the completed steps for which `step` must keep waiting, because their results are provisional."""
@@ -136,7 +136,7 @@ class WorkflowGraph:
         return False
 
     def _state_in_shard(self, job: JobId) -> JobState:
-        state = self.shard.state(job)
+        state = self.shard.jobs.state(job)
         return state if state in _INACTIVE else _ACTIVE
 
     def _record_state(self, job: JobId, state: JobState) -> None:
@@ -144,7 +144,7 @@ class WorkflowGraph:
         self.active_bytes -= self.active.pop(job, 0)
         self.dead.pop(job, None)
         if state is _ACTIVE:
-            self.active[job] = len(self.shard.record_of(job).params)
+            self.active[job] = len(self.shard.jobs.record_of(job).params)
             self.active_bytes += self.active[job]
         elif state is JobState.DEAD:
             self.dead[job] = None
@@ -156,7 +156,7 @@ class WorkflowGraph:
     def can_update(self, job: JobId) -> bool:
         """Return whether `update` can apply a change of `job` that the workflow's runner did not make itself."""
         if job == self.flow:
-            return self.shard.state(job) in (
+            return self.shard.jobs.state(job) in (
                 (JobState.ABSENT,) if self.has_ended else (JobState.WAITING, JobState.DEAD)
             )
         old, new = self._states.get(job), self._state_in_shard(job)
@@ -222,7 +222,7 @@ class WorkflowGraph:
 
 def record_of(shard: Shard, job: JobId) -> JobRecord:
     """Return the `JobRecord` of a job that belongs to a workflow. The job must be unfinished or a dead letter."""
-    return shard.record(job) or shard.dead[job]
+    return shard.jobs.record(job) or shard.dead[job]
 
 
 def step_of(shard: Shard, job: JobId) -> StepSpec:

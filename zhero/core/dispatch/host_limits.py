@@ -25,17 +25,17 @@ class HostLimits:
 
     def runnable_work(self, pool: SlotPool) -> set[WorkKey]:
         """Return the kinds of jobs of which `pool` may start at least one more."""
-        if not self._shards.own.shard.host_limits:
+        if not self._shards.own.shard.queue.host_limits:
             return pool.eligible_work
         blocked = self.blocked_tasks(pool.incarnation)
         return {work for work in pool.eligible_work if work[0] not in blocked} if blocked else pool.eligible_work
 
     def blocked_tasks(self, worker: Incarnation) -> dict[str, str]:
         """Return the name of a full limit for each task that cannot start a further job on `worker`."""
-        limits, host = self._shards.own.shard.host_limits, self._host_of(worker)
+        limits, host = self._shards.own.shard.queue.host_limits, self._host_of(worker)
         counts: Counter[str] = Counter()
         for log in self._shards.logs:
-            for task, holder in log.shard.permit_holders(limits):
+            for task, holder in log.shard.queue.permit_holders(limits):
                 for limit in limits[task]:
                     is_near = holder.node == worker.node or (limit.per == "host" and self._host_of(holder) == host)
                     counts[limit.name] += is_near

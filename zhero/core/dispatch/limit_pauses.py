@@ -66,12 +66,12 @@ class LimitPauses:
             The pauses in the form in which the job's `RetryAt` entry stores them.
         """
         header, shard = record.header, log.shard
-        limits = limits_of(header, shard.policies) if log is self._shards.delayed else ()
-        sensitive = (*header.sensitive, *shard.policies.get(header.task, TaskPolicy()).sensitive)
+        limits = limits_of(header, shard.queue.policies) if log is self._shards.delayed else ()
+        sensitive = (*header.sensitive, *shard.queue.policies.get(header.task, TaskPolicy()).sensitive)
         changes: list[LimitHistory] = []
         for limit in limits_to_pause(header.task, limits):
             name, value = pool_key(limit, record.params, self._read_param)
-            previous = shard.limiter_states.histories.get((name, value), LimitHistory(name, value))
+            previous = shard.queue.limiter_states.histories.get((name, value), LimitHistory(name, value))
             if until_ms <= previous.paused_until_ms:
                 continue
             where = _as_filter(limit.by, _HIDDEN if limit.by in sensitive else value)
@@ -90,7 +90,7 @@ class LimitPauses:
 
         If `where` has arguments, only the limits for these argument values are resumed.
         """
-        limits = {limit.name: limit for limit in log.shard.policies.get(task, TaskPolicy()).limits}
+        limits = {limit.name: limit for limit in log.shard.queue.policies.get(task, TaskPolicy()).limits}
         changes: list[LimitHistory] = []
         for history, pause in _active_pauses(log, now_ms):
             limit = limits.get(history.name)
@@ -112,7 +112,7 @@ class LimitPauses:
 
     def _describe(self, log: ShardLog, now_ms: int) -> Iterator[Pause]:
         for history, pause in _active_pauses(log, now_ms):
-            policy = log.shard.policies.get(pause.task, TaskPolicy())
+            policy = log.shard.queue.policies.get(pause.task, TaskPolicy())
             for limit in policy.limits:
                 if limit.name == history.name:
                     where = _as_filter(limit.by, _HIDDEN) if limit.by in policy.sensitive else pause.where
@@ -121,7 +121,7 @@ class LimitPauses:
 
 
 def _active_pauses(log: ShardLog, now_ms: int) -> Iterator[tuple[LimitHistory, LimitPause]]:
-    for history in log.shard.limiter_states.histories.values():
+    for history in log.shard.queue.limiter_states.histories.values():
         if history.pause is not None and history.paused_until_ms > now_ms:
             yield history, history.pause
 

@@ -38,13 +38,13 @@ def is_superseded(shard: Shard, job: JobId) -> bool:
 
 def is_unstarted(shard: Shard, job: JobId) -> bool:
     """Return whether `job` is ready in this shard and has never been started."""
-    record = shard.records.get(job)
-    return shard.state(job) is JobState.READY and (record is None or not record.attempt)
+    record = shard.jobs.records.get(job)
+    return shard.jobs.state(job) is JobState.READY and (record is None or not record.attempt)
 
 
 def is_failing_for_long(shard: Shard, job: JobId) -> bool:
     """Return whether `job` has failed, and is waiting for a retry that is too late to hold up the next run."""
-    record = shard.peek_record(job)
+    record = shard.jobs.peek_record(job)
     if record is None or record.state is not JobState.DELAYED or record.outcome is None:
         return False
     is_late = record.due_at_ms - record.enqueued_at_ms > RETRY_PRECEDENCE_MS
@@ -53,7 +53,7 @@ def is_failing_for_long(shard: Shard, job: JobId) -> bool:
 
 def give_up_retries(log: ShardLog, job: JobId, now_ms: int) -> None:
     """Make a job that is waiting for a retry a dead letter, with the error of its last attempt."""
-    record = log.shard.record_of(job)
+    record = log.shard.jobs.record_of(job)
     assert record.outcome is not None
     # Only an assigned job can become a dead letter, so the primary first assigns the failed attempt to itself.
     log.append(Adopted([job], [record.attempt], log.primary))

@@ -87,7 +87,7 @@ class Reruns:
         worker = self._choose(record, default, now_ms)
         self.poll_at_ms = self.poll_at_ms or now_ms + POLL_MS
         if worker is None:
-            shard.hold(record.job)
+            shard.queue.hold(record.job)
         elif is_suspect(record):
             self._trials[record.job] = _Trial(shard, record.attempt + 1, now_ms)
         return worker
@@ -96,19 +96,21 @@ class Reruns:
         """Return the held jobs that may be able to start to the ready queues, and forget the runs that have ended."""
         is_due = self.poll_at_ms is not None and now_ms >= self.poll_at_ms
         for shard in [log.shard for log in self._shards if log.role is Role.SERVING]:
-            for job in reversed(list(shard.held)) if is_due else ():
-                if not (shard.is_ready(job) and is_suspect(shard.record_of(job))):
-                    shard.release_held(job)
-            if not shard.held:
+            for job in reversed(list(shard.queue.held)) if is_due else ():
+                if not (shard.queue.is_ready(job) and is_suspect(shard.jobs.record_of(job))):
+                    shard.queue.release_held(job)
+            if not shard.queue.held:
                 continue
-            job = next(iter(shard.held))
-            if not shard.is_ready(job) or self._may_release(shard.record_of(job), now_ms):
-                shard.release_held(job)
+            job = next(iter(shard.queue.held))
+            if not shard.queue.is_ready(job) or self._may_release(shard.jobs.record_of(job), now_ms):
+                shard.queue.release_held(job)
             elif is_due:
-                shard.held.move_to_end(job)  # the next job may suit other workers
+                shard.queue.held.move_to_end(job)  # the next job may suit other workers
         if is_due:
             self._risks.clear()
-            is_busy = any(log.shard.held for log in self._shards) or (self._trials and self._running_trials(now_ms))
+            is_busy = any(log.shard.queue.held for log in self._shards) or (
+                self._trials and self._running_trials(now_ms)
+            )
             self.poll_at_ms = now_ms + POLL_MS if is_busy else None
 
     def _may_release(self, record: JobRecord, now_ms: int) -> bool:
@@ -169,13 +171,13 @@ class Reruns:
         if self._pending_work.cluster or now_ms >= self._scan_at_ms:  # A failover can bring suspects that are running.
             self._scan_at_ms = now_ms + POLL_MS
             for shard in shards:
-                for record in shard.assigned_suspects():
+                for record in shard.jobs.assigned_suspects():
                     trial = self._trials.get(record.job)
                     since_ms = trial.since_ms if trial is not None and trial.attempt == record.attempt else now_ms
                     self._trials[record.job] = _Trial(shard, record.attempt, since_ms)
         running: list[tuple[JobRecord, int]] = []
         for job, trial in list(self._trials.items()):
-            current = trial.shard.record(job) if trial.shard in shards else None
+            current = trial.shard.jobs.record(job) if trial.shard in shards else None
             if current is not None and current.worker is not None and is_suspect(current):
                 running.append((current, trial.since_ms))
             else:

@@ -87,7 +87,7 @@ class ReportRouter:
     def handle_local_progress(self, updates: Mapping[JobId, Progress]) -> None:
         for job, progress in self._assignments.handle_progress(updates).items():
             for log in self._shards.logs:
-                log.shard.set_progress(job, self._member_list.local.incarnation, progress)
+                log.shard.jobs.set_progress(job, self._member_list.local.incarnation, progress)
 
     def handle_local_finished(self, reports: Sequence[RunReport], now_ms: int) -> None:
         own, unknown = self._assignments.handle_finished(reports)
@@ -125,10 +125,10 @@ class ReportRouter:
         self._dispositions.handle_started(log, sender, message.jobs, now_ms)
         for job, progress in zip(message.jobs, message.progress, strict=False):
             if is_valid_progress(progress):
-                log.shard.set_progress(job, sender, progress)
+                log.shard.jobs.set_progress(job, sender, progress)
         if message.elapsed_ms:
             for job, elapsed_ms in zip(message.jobs, message.elapsed_ms, strict=False):
-                record = log.shard.records.get(job)
+                record = log.shard.jobs.records.get(job)
                 if record is not None and record.worker == sender and 0 <= elapsed_ms < now_ms:
                     record.started_at_ms = now_ms - elapsed_ms
             return  # A repeated report never stops a run, because a merge of shards lets each run continue.
@@ -138,7 +138,7 @@ class ReportRouter:
 
     def _is_obsolete(self, shard: Shard, job: JobId, worker: Incarnation) -> bool:
         """Return whether `job`, which `worker` is running, is no longer assigned to that worker."""
-        record = shard.record(job)
+        record = shard.jobs.record(job)
         # A job that was never in this shard is not obsolete: it might be in a handoff that is on its way to this node.
         return (record is None or record.worker != worker) and _is_known(shard, job)
 
@@ -158,7 +158,7 @@ class ReportRouter:
             early = [
                 report
                 for report in reports
-                if report.job not in log.shard.in_flight_batches and not _is_known(log.shard, report.job)
+                if report.job not in log.shard.jobs.in_flight_batches and not _is_known(log.shard, report.job)
             ]
             if early:
                 self._early.append((sender, replace(message, reports=early)))
@@ -208,7 +208,7 @@ class ReportRouter:
 
     def handle_cannot_stop(self, sender: Incarnation, message: CannotStop, now_ms: int) -> None:
         log = self._shards.get_active(message.shard_id)
-        record = None if log is None else log.shard.records.get(message.job)
+        record = None if log is None else log.shard.jobs.records.get(message.job)
         if record is not None and record.worker == sender:
             self._waiters.handle_cannot_cancel(message.job)
 
@@ -230,9 +230,9 @@ class ReportRouter:
             for job in moved_jobs:
                 if self._shards.find_job(job) is None:  # otherwise the job has been imported again
                     self._waiters.handle_moved(job)
-        if not log.shard.finished:
+        if not log.shard.endings.finished:
             return False
-        finished, log.shard.finished = log.shard.finished, []
+        finished, log.shard.endings.finished = log.shard.endings.finished, []
         has_progressed = bool(log.shard.failure_jobs)
         if has_progressed:
             self._count_failure_jobs(log.shard)
@@ -333,11 +333,11 @@ def _buffer_report(log: ShardLog, worker: Incarnation, job: JobId, report: RunRe
 
     A `report` of None means that the worker returned the job without starting it.
     """
-    record = log.shard.record(job)
+    record = log.shard.jobs.record(job)
     if record is not None and record.worker == worker:
         log.buffered_reports[job] = (worker, report)
 
 
 def _is_known(shard: Shard, job: JobId) -> bool:
     """Return whether `job` is in the shard now, or is known to have been in the shard earlier."""
-    return job in shard or shard.is_gone(job)
+    return job in shard.jobs or shard.is_gone(job)

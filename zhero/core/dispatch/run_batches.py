@@ -20,7 +20,8 @@ def batch_runs(shard: Shard, jobs: list[JobId], now_ms: int) -> list[AssignmentB
     Consecutive jobs share a batch if they have the same metadata, such as the task and the attempt number.
     """
     batches: list[AssignmentBatch] = []
-    in_flight_batches, in_flight_jobs, occurrences = shard.in_flight_batches, shard.in_flight_jobs, shard.occurrences
+    in_flight_batches, in_flight_jobs = shard.jobs.in_flight_batches, shard.jobs.in_flight_jobs
+    occurrences = shard.occurrences
     batch_key: object = None
     batch_jobs: list[tuple[JobId, bytes]] = []
     for job in jobs:
@@ -33,8 +34,8 @@ def batch_runs(shard: Shard, jobs: list[JobId], now_ms: int) -> list[AssignmentB
                 )
             batch_jobs.append((job, in_flight_jobs[job][PREFIX_BYTES:]))
             continue
-        record = shard.record_of(job)
-        number = shard.occurrence_of(record) if occurrences else 0
+        record = shard.jobs.record_of(job)
+        number = shard.schedule_table.occurrence_of(record) if occurrences else 0
         key = id(record.header), record.attempt, record.tries, record.enqueued_at_ms, number, record.checkpoint
         if key != batch_key:
             batch_key, batch_jobs = key, []

@@ -294,14 +294,14 @@ class Scheduler:
         """Advance the dynamic schedules that are due, and return the delayed jobs that are due."""
         shard, due, names = log.shard, dict[JobId, None](), dict[str, None]()
         while len(due) < DUE_MAX_COUNT and len(names) < SCHEDULES_PER_ITERATION:
-            jobs = shard.take_due(now_ms, min(SCHEDULES_PER_ITERATION, DUE_MAX_COUNT - len(due)))
+            jobs = shard.queue.take_due(now_ms, min(SCHEDULES_PER_ITERATION, DUE_MAX_COUNT - len(due)))
             if not jobs:
                 break
             due.update(dict.fromkeys(jobs))
             names.update(dict.fromkeys(filter(None, map(shard.dynamic_schedules.name_of, jobs))))
         for name in names:
             self.dynamic.handle_due(log, name, now_ms, may_run=run_schedules)
-        return [job for job in due if shard.state(job) is JobState.DELAYED] if names else list(due)
+        return [job for job in due if shard.jobs.state(job) is JobState.DELAYED] if names else list(due)
 
     def _advance(self, schedule: ScheduleState, now_ms: int) -> None:
         spec = self._specs[schedule.task]
@@ -325,7 +325,9 @@ class Scheduler:
     def deadline_ms(self, *, run_schedules: bool) -> int | None:
         if (owned := self._owned_log) is not None and owned.shard.dynamic_schedules.unchecked:
             return 0
-        due_at_ms = earliest(*[log.shard.next_due_ms() for log in self._shards if log.role is Role.SERVING])
+        due_at_ms = earliest(
+            *[log.shard.queue.due.first_due_at_ms() for log in self._shards if log.role is Role.SERVING]
+        )
         if not run_schedules:
             return due_at_ms
         if owned is not None and owned.shard.occurrences:

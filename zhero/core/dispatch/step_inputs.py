@@ -45,7 +45,7 @@ class StepInputs:
         Raises:
             InputTooLarge: The arguments exceed `max_payload`.
         """
-        step, params = step_of(graph.shard, job), graph.shard.record_of(job).params
+        step, params = step_of(graph.shard, job), graph.shard.jobs.record_of(job).params
         values: list[tuple[str, bytes]] = []
         size = 0
         for step_input in step.inputs:
@@ -129,7 +129,7 @@ class StepInputs:
 
 def _result(graph: WorkflowGraph, job: JobId) -> bytes:
     """Return the encoded result of a job, or an encoded None if the job has not succeeded."""
-    outcome = graph.shard.record_of(job).outcome if job in graph.shard.steps.completed else None
+    outcome = graph.shard.jobs.record_of(job).outcome if job in graph.shard.steps.completed else None
     return ENCODED_NONE if outcome is None else outcome.result
 
 
@@ -155,7 +155,7 @@ def _failed_jobs(graph: WorkflowGraph) -> Iterator[tuple[JobId, str | None, int,
     for number in sorted(graph.blocked[0].difference(graph.jobs)):
         yield step_id(graph.flow, number), shard.steps.sizes[graph.flow].removed_tasks.get(number), 0, missing
     for number, mapped in graph.mapped.items():
-        task, unqueued = shard.record_of(graph.jobs[number]).header.task, dict(mapped.unqueued)
+        task, unqueued = shard.jobs.record_of(graph.jobs[number]).header.task, dict(mapped.unqueued)
         for job in mapped.jobs:
             if job not in shard and job not in unqueued:
                 yield job, task, number, missing

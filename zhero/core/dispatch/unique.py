@@ -53,35 +53,37 @@ class UniqueUpkeep:
         if shard.name == "delayed":
             self._follow_policies(shard)
             self._check_keys(log, now_ms)
-        for job in [job for job in index.superseded if shard.state(job) in (JobState.READY, JobState.DELAYED)]:
-            _merge_into_successor(log, shard.record_of(job), now_ms)
+        for job in [job for job in index.superseded if shard.jobs.state(job) in (JobState.READY, JobState.DELAYED)]:
+            _merge_into_successor(log, shard.jobs.record_of(job), now_ms)
         index.is_dirty = bool(index.superseded)
 
     def _follow_policies(self, shard: Shard) -> None:
         """Mark the jobs of each task whose rule has changed as unchecked."""
         index = shard.unique
-        if index.policies is shard.policies:
+        if index.policies is shard.queue.policies:
             return
-        old, index.policies = index.rules, shard.policies
-        index.rules = {task: policy.unique for task, policy in shard.policies.items()}
+        old, index.policies = index.rules, shard.queue.policies
+        index.rules = {task: policy.unique for task, policy in shard.queue.policies.items()}
         changed = {task for task, rule in index.rules.items() if task not in old or old[task] != rule}
         now_unique = {task for task in changed if index.rules[task] is not None}
         if now_unique or (changed and index.keys):
-            records = (*shard.peek_records().values(), *shard.dead.values())
+            records = (*shard.jobs.peek_records().values(), *shard.dead.values())
             index.unchecked.update({record.job: None for record in records if record.header.task in changed})
-        if prefixes := {prefix for task in now_unique for prefix in shard.headers.prefixes_of(task)}:
-            for table in (shard.ready, shard.delayed):
+        if prefixes := {prefix for task in now_unique for prefix in shard.jobs.headers.prefixes_of(task)}:
+            for table in (shard.jobs.ready, shard.jobs.delayed):
                 index.unchecked.update({job: None for job, packed in table.items() if packed[:4] in prefixes})
 
     def _check_keys(self, log: ShardLog, now_ms: int) -> None:
         shard, index = log.shard, log.shard.unique
         unchecked, index.unchecked = index.unchecked, {}
-        packed = [job for job in unchecked if job in shard.ready or job in shard.delayed]
+        packed = [job for job in unchecked if job in shard.jobs.ready or job in shard.jobs.delayed]
         # The index needs records. A job is still packed if it was enqueued before its task became unique.
-        append_successors(log, [(job, NO_JOB) for job in packed if index.rules.get(shard.header_of(job).task)], now_ms)
-        records = [record for job in unchecked if (record := shard.record(job) or shard.dead.get(job)) is not None]
+        append_successors(
+            log, [(job, NO_JOB) for job in packed if index.rules.get(shard.jobs.header_of(job).task)], now_ms
+        )
+        records = [record for job in unchecked if (record := shard.jobs.record(job) or shard.dead.get(job)) is not None]
         for record in records:
-            shard.set_unique_key(record, self._current_key(record, index.rules))
+            shard.queue.set_unique_key(record, self._current_key(record, index.rules))
         outdated: dict[JobId, JobId] = {}
         for record in records:
             # No enqueue has marked this job if it was stored by an earlier version or under another definition.

@@ -25,12 +25,12 @@ class WaitTimes:
 
     def observe(self, shard: Shard, jobs: Iterable[JobId], now_ms: int) -> None:
         """Record in the histograms how long `jobs` waited for a worker. Call this when the jobs are assigned."""
-        claims = shard.in_flight_batches
+        claims = shard.jobs.in_flight_batches
         previous: InFlightBatch | JobRecord | None = None
         cells: list[int] = []
         wait_ms = bucket = 0
         for job in jobs:
-            state = claims[job] if job in claims else shard.record_of(job)
+            state = claims[job] if job in claims else shard.jobs.record_of(job)
             if state is not previous:  # jobs that were enqueued together share one in-flight batch
                 previous, cells = state, self.by_task[state.header.task]
                 # No calls to `max`: this runs before the job starts, so it adds to the latency.

@@ -45,7 +45,7 @@ class Waiters:
         for log in self._shards:
             shard = log.shard
             dead = shard.dead.get(job)  # A dead letter keeps its error even if the stored outcome was evicted.
-            outcome = (shard.results.outcome(job) or shard.step_outcome(job)) if dead is None else dead.outcome
+            outcome = (shard.results.outcome(job) or shard.jobs.step_outcome(job)) if dead is None else dead.outcome
             if outcome is not None:
                 self._outbox.reply(caller, self._build_result(job, outcome, shard.results.child_outcomes(job)))
                 return
@@ -154,7 +154,7 @@ class Waiters:
         If `job` is part of a broadcast, the callers that tried to cancel the broadcast are notified too.
         """
         for log in self._shards:
-            record = log.shard.records.get(job)
+            record = log.shard.jobs.records.get(job)
             if record is not None and record.parent:
                 self._refuse_cancel(record.parent)
         self._refuse_cancel(job)

@@ -34,7 +34,7 @@ NO_PRIMARY = Incarnation(NodeId(bytes(16)), 0, 0)
 def hold_jobs(log: ShardLog) -> int:
     """Hold the jobs of a local shard, and return how many jobs are held."""
     _hold(log, lambda chunk: with_held_jobs(chunk, log.shard.occurrences))
-    return log.shard.count(JobState.DOUBTFUL)
+    return log.shard.jobs.count(JobState.DOUBTFUL)
 
 
 def hold_at_most_once_jobs(log: ShardLog, until_ms: int) -> int:
@@ -48,16 +48,16 @@ def hold_at_most_once_jobs(log: ShardLog, until_ms: int) -> int:
         is_due = record.state in _DUE_STATES or (record.state is JobState.DELAYED and record.due_at_ms <= until_ms)
         return is_due and is_at_most_once(record.job, record.header)
 
-    if not any(header.once for header in shard.headers.from_number(0)):
+    if not any(header.once for header in shard.jobs.headers.from_number(0)):
         return 0
-    count_before = shard.count(JobState.DOUBTFUL)
+    count_before = shard.jobs.count(JobState.DOUBTFUL)
     _hold(log, lambda chunk: _with_doubt(chunk.with_records(is_at_most_once), may_have_started))
-    return shard.count(JobState.DOUBTFUL) - count_before
+    return shard.jobs.count(JobState.DOUBTFUL) - count_before
 
 
 def _hold(log: ShardLog, mark: Callable[[Chunk], Chunk]) -> None:
     """Replace the jobs of a local shard that `mark` makes DOUBTFUL."""
-    for chunk in [*map(mark, export_jobs(log.shard, list(log.shard.live())))]:
+    for chunk in [*map(mark, export_jobs(log.shard, list(log.shard.jobs.live())))]:
         held = {record.job for record in chunk.records if record.state is JobState.DOUBTFUL}
         if held:
             log.append(Moved(sorted(held)))

@@ -49,9 +49,9 @@ def finish_in_doubt_as_lost(log: ShardLog, node: NodeId, now_ms: int) -> None:
 
 
 def _former_primaries(shard: Shard) -> dict[JobId, NodeId]:
-    if not shard.count(JobState.DOUBTFUL):
+    if not shard.jobs.count(JobState.DOUBTFUL):
         return {}
-    records = [record for record in shard.records.values() if record.state is JobState.DOUBTFUL]
+    records = [record for record in shard.jobs.records.values() if record.state is JobState.DOUBTFUL]
     return {record.job: record.target.node for record in records if record.target is not None}
 
 
@@ -75,12 +75,12 @@ class InDoubtJobs:
 
         The former primary has `HANDOFF_WAIT_MS` to report. The check runs at most once per `CHECK_INTERVAL_MS`.
         """
-        logs = [log for log in self._shards if log.shard.count(JobState.DOUBTFUL)]
+        logs = [log for log in self._shards if log.shard.jobs.count(JobState.DOUBTFUL)]
         if not logs:
             self._returned_at_ms.clear()
             self.is_idle = True
             return
-        state = self._member_list.view_hash, sum(log.shard.count(JobState.DOUBTFUL) for log in logs)
+        state = self._member_list.view_hash, sum(log.shard.jobs.count(JobState.DOUBTFUL) for log in logs)
         if now_ms < self._check_at_ms:
             # Only a change needs another check. Otherwise each check could cause the next one, without end.
             self.is_idle = self.is_idle and state == self._checked_state

@@ -42,7 +42,7 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
     if record.params_version == NO_VERSION and record.progress_version == NO_VERSION:
         return None
     shard, job = log.shard, record.job
-    state, local = shard.state(job), shard.record(job)
+    state, local = shard.jobs.state(job), shard.jobs.record(job)
     if state not in (*_WAITING, *_IN_FLIGHT) or (local is not None and _rank(record) <= _rank(local)):
         return None
     if any(item is not None and item.state in (JobState.WAITING, JobState.COMPLETED) for item in (record, local)):
@@ -75,7 +75,7 @@ def merge_successors(log: ShardLog, records: Iterable[JobRecord], now_ms: int) -
     for record in records:
         if not (record.superseded_by or record.aliases):
             continue
-        local = shard.record(record.job) or shard.dead.get(record.job)
+        local = shard.jobs.record(record.job) or shard.dead.get(record.job)
         if record.job in shard and record.superseded_by > (NO_JOB if local is None else local.superseded_by):
             successors.append((record.job, record.superseded_by))
         target = shard.resolve(record.job)
@@ -92,20 +92,20 @@ def merge_cancel_requests(log: ShardLog, records: Iterable[JobRecord]) -> None:
     `records` comes from a shard that is being merged into the local shard.
     """
     for record in records:
-        local = log.shard.record(record.job) if record.cancel_requested else None
+        local = log.shard.jobs.record(record.job) if record.cancel_requested else None
         if local is not None and local.state in _IN_FLIGHT and not local.cancel_requested:
             log.append(CancelRequested(record.job))
 
 
 def is_outdated_run(shard: Shard, record: JobRecord) -> bool:
     """Return whether the local job has been retried or replaced since the run that `record` shows as assigned."""
-    local = shard.record(record.job)
+    local = shard.jobs.record(record.job)
     return local is not None and not record.cancel_requested and _rank(local) > _rank(record)
 
 
 def merge_transfers(log: ShardLog, records: Iterable[JobRecord]) -> None:
     """Continue the transfer of each waiting local job whose copy in `records` is being moved to the delayed shard."""
     shard = log.shard
-    jobs = [record.job for record in records if record.is_transferring and shard.state(record.job) in _WAITING]
-    if unmarked := [job for job in jobs if not shard.is_transferring(job)]:
+    jobs = [record.job for record in records if record.is_transferring and shard.jobs.state(record.job) in _WAITING]
+    if unmarked := [job for job in jobs if not shard.jobs.is_transferring(job)]:
         log.append(TransferStarted(unmarked))

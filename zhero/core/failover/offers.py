@@ -82,7 +82,7 @@ class _Offer:
 
     def records(self) -> Iterable[JobRecord]:
         if self.replica is not None:
-            return self.replica.shard.records.values()
+            return self.replica.shard.jobs.records.values()
         return (record for chunk in self.chunks for record in chunk.records)
 
     def contains_job(self, job: JobId) -> bool:
@@ -256,7 +256,7 @@ class Offers:
             if target is None:
                 log = self._ownership.prepare_shard(shard_id.term + 1)
                 # Otherwise all jobs would be compared with the policies in the step that activates the shard.
-                log.shard.set_policies(self._context.shards.policies)
+                log.shard.queue.set_policies(self._context.shards.policies)
                 offer.start_merge(log, shard_id)
             elif shard_id.name == "own" and offer.replica is None:
                 offer.copy = Shard("own", shard_id.primary, 0, self._context.limits, can_dispatch=False)

@@ -24,15 +24,7 @@ from ..dispatch.occurrences import drop_silently
 from ..jobs.lineage import INDEX_BITS
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import (
-    Adopted,
-    Done,
-    DoubtCleared,
-    Imported,
-    Replaced,
-    Revived,
-    StepCompleted,
-)
+from ..schema.entries import Adopted, Done, DoubtCleared, Imported, Replaced, Revived, StepCompleted
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, JobProgress, JobRecord, broadcast_outcome
@@ -94,13 +86,15 @@ def merge(
         and item.job not in earlier
         and (item.job in known or not _supersedes_dead_letter(shard, item))
     )
-    finished = {job: outcome for job, outcome in finished.items() if shard.state(job) not in _FINISHED}
+    finished = {job: outcome for job, outcome in finished.items() if shard.jobs.state(job) not in _FINISHED}
     _finish_jobs(log, finished, now_ms)
     # Some jobs finished elsewhere, but their outcomes have expired. Drop them unless they have started here.
     forgotten = dict.fromkeys(job for job, _ in (*chunk.keyed_ids, *chunk.tombstones))
-    drop_silently(log, [job for job in forgotten if shard.state(job) in _UNASSIGNED and not _is_child_job(shard, job)])
+    drop_silently(
+        log, [job for job in forgotten if shard.jobs.state(job) in _UNASSIGNED and not _is_child_job(shard, job)]
+    )
     # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
-    started = [item.job for item in chunk.broadcasts if shard.state(item.job) in _WAITING]
+    started = [item.job for item in chunk.broadcasts if shard.jobs.state(item.job) in _WAITING]
     drop_silently(log, started)
     replaced.update(started)
     progress: list[JobProgress] = []
@@ -112,9 +106,9 @@ def merge(
             continue  # this workflow step has already succeeded here
         if record.job not in earlier and (newer := merge_changes(log, record, now_ms)) is not None:
             progress.append(newer)
-        if record.state is JobState.COMPLETED and shard.state(record.job) in _LIVE:
+        if record.state is JobState.COMPLETED and shard.jobs.state(record.job) in _LIVE:
             _complete_step(log, record, source.primary, now_ms)
-        elif record.worker is not None and shard.state(record.job) in NOT_STARTED:
+        elif record.worker is not None and shard.jobs.state(record.job) in NOT_STARTED:
             if record.job in earlier or is_outdated_run(shard, record):
                 continue
             set_step_params(log, record.job, record.params)
@@ -144,7 +138,7 @@ def merge(
     new_part.broadcasts = [_with_local_outcomes(log, item, live) for item in new_part.broadcasts]
     new_part.keyed = [job for job in new_part.keyed if job in live]
     prepare_schedule_import(log, chunk, new_part, live)
-    new_part.progress = [item for item in progress if shard.is_live(item.job)]
+    new_part.progress = [item for item in progress if shard.jobs.is_live(item.job)]
     log.append(Imported(source, new_part))
     drop_duplicate_occurrences(log, chunk.schedules)
     for item in new_part.broadcasts:
@@ -158,7 +152,7 @@ def _drop_earlier_jobs(log: ShardLog, jobs: list[JobId]) -> set[JobId]:
     for job in jobs:
         if job in log.shard.dead:
             log.append(Revived(job))  # This deletes the stored failure.
-    waiting = [job for job in jobs if log.shard.state(job) in _WAITING]
+    waiting = [job for job in jobs if log.shard.jobs.state(job) in _WAITING]
     drop_silently(log, waiting)
     return set(waiting)
 
@@ -166,7 +160,7 @@ def _drop_earlier_jobs(log: ShardLog, jobs: list[JobId]) -> set[JobId]:
 def _complete_step(log: ShardLog, record: JobRecord, primary: Incarnation, now_ms: int) -> None:
     """Mark a local workflow step as succeeded, because it has succeeded in the shard that is being merged in."""
     assert record.outcome is not None
-    if log.shard.state(record.job) in NOT_STARTED:
+    if log.shard.jobs.state(record.job) in NOT_STARTED:
         log.append(Adopted([record.job], [record.attempt], primary))
     log.append(StepCompleted(record.job, record.outcome, now_ms))
 
@@ -176,7 +170,7 @@ def set_step_params(log: ShardLog, job: JobId, params: bytes) -> None:
 
     `params` includes the results of the earlier steps.
     """
-    record = log.shard.records.get(job)
+    record = log.shard.jobs.records.get(job)
     if record is not None and record.state is JobState.WAITING:
         log.append(Replaced(job, params, record.due_at_ms))
 
@@ -192,11 +186,11 @@ def _resolve_in_doubt(log: ShardLog, chunk: Chunk) -> None:
     that primary's state.
     """
     shard = log.shard
-    if not shard.count(JobState.DOUBTFUL):
+    if not shard.jobs.count(JobState.DOUBTFUL):
         return
     waiting = [job for job, _ in (*chunk.ready, *chunk.delayed)]
     waiting += [record.job for record in chunk.records if record.state in _WAITING]
-    cleared = [job for job in waiting if shard.state(job) is JobState.DOUBTFUL]
+    cleared = [job for job in waiting if shard.jobs.state(job) is JobState.DOUBTFUL]
     if cleared:
         log.append(DoubtCleared(cleared))
 
@@ -224,7 +218,7 @@ def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bo
 
     The failure is ignored if the job might have been retried in `shard` after that failure.
     """
-    record = shard.records.get(job)
+    record = shard.jobs.records.get(job)
     # Failures of broadcast jobs and their child jobs are never ignored, because these jobs finish together.
     if record is None or record.parent or (record.header.scope == "all" and record.target is None):
         return False
@@ -235,7 +229,7 @@ def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bo
 
 def _supersedes_dead_letter(shard: Shard, dead: JobRecord) -> bool:
     """Return whether the job in `shard` is more recent than `dead`, the same job's dead letter in another shard."""
-    record = shard.records.get(dead.job)
+    record = shard.jobs.records.get(dead.job)
     return record is not None and _is_newer_than_dead_letter(record, dead)
 
 
@@ -278,5 +272,5 @@ def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[Jo
 
 
 def _is_child_job(shard: Shard, job: JobId) -> bool:
-    record = shard.records.get(job)
+    record = shard.jobs.records.get(job)
     return record is not None and bool(record.parent)

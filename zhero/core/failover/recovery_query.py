@@ -73,7 +73,7 @@ class RecoveryQuery:
 
     def expect_assignments_of(self, shard: Shard) -> None:
         """Record which jobs `shard` shows as assigned. A job that its worker does not report never reached it."""
-        for record in shard.records.values():
+        for record in shard.jobs.records.values():
             if record.worker is not None:
                 self.expected.setdefault(record.worker, []).append(record.job)
 

@@ -126,7 +126,7 @@ class ReplicaImports:
         if is_done:
             self._complete(item, now_ms)
         elif is_small:
-            shard.remove_jobs([*shard.live(), *shard.dead])
+            shard.remove_jobs([*shard.jobs.live(), *shard.dead])
 
     def start_handoff(self, item: Import, now_ms: int) -> bool:
         """Start to merge an offered shard in parts. Return False, and do nothing, if it must be merged in one step."""
@@ -141,7 +141,7 @@ class ReplicaImports:
         # Import at-most-once jobs in one step. If this node died during a gradual import, another node would continue
         # with jobs that had already started here.
         is_large = len(shard) - len(first_batch) + len(shard.results) > self._context.limits.at_once_count
-        return is_large and not any(header.once for header in shard.headers.from_number(0))
+        return is_large and not any(header.once for header in shard.jobs.headers.from_number(0))
 
     def _merge_first_batch(self, item: Import, first_batch: set[JobId], now_ms: int) -> None:
         """Merge the jobs that cannot wait, and the schedules. Leave the rest of the shard in `item.chunks`."""
@@ -150,7 +150,7 @@ class ReplicaImports:
         chunks = [*export_jobs(shard, first_batch), *export_results(shard, ended), export_schedules(shard)]
         shard.remove_jobs(first_batch)
         item.chunks = chain(
-            drain_jobs(shard, JOB_CHUNK_FACTOR * chunk_bytes, target.policies),
+            drain_jobs(shard, JOB_CHUNK_FACTOR * chunk_bytes, target.queue.policies),
             export_results(shard, shard.results.jobs(), chunk_bytes),
         )
         for chunk in chunks:
@@ -184,7 +184,7 @@ class ReplicaImports:
         if chunk != Chunk(epoch=chunk.epoch):
             self._merge_chunk(item, chunk, now_ms)
             item.merge.target.shard.results.expire(now_ms)  # They may have expired while this node was suspended.
-        has_jobs = bool(chunk.jobs or item.shard.ready)
+        has_jobs = bool(chunk.jobs or item.shard.jobs.ready)
         item.awaited_index = 0 if has_jobs else item.merge.target.last_index
         item.next_at_ms = now_ms + (1 if has_jobs else RESULT_CHUNK_WAIT_MS)
         return True
@@ -255,8 +255,8 @@ class ReplicaImports:
 def _first_batch(shard: Shard, target: Shard, reported: Iterable[JobId]) -> set[JobId]:
     """Return the jobs of `shard` that must be merged at once. `reported` lists the jobs that workers hold."""
     jobs = {job for job in chain(shard.occurrences, reported) if job in shard}
-    jobs.update(shard.common_jobs(target), [job for job in shard.dead if job in target])
+    jobs.update(shard.jobs.common_jobs(target.jobs), [job for job in shard.dead if job in target])
     # The jobs that are assigned, reserved for a member, or part of a broadcast.
-    records = shard.records.items()
+    records = shard.jobs.records.items()
     jobs.update([job for job, item in records if item.state not in _UNASSIGNED or item.target or item.parent])
     return jobs

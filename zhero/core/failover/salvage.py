@@ -117,7 +117,7 @@ class Salvage:
         source = shard_id._replace(term=0)  # The shard itself has not moved here.
         chunks = list(export_jobs(shard, jobs))
         chunks[-1].schedules = schedules
-        held_before = target.shard.count(JobState.DOUBTFUL)
+        held_before = target.shard.jobs.count(JobState.DOUBTFUL)
         # Hold the at-most-once jobs if their primary has returned without them. It cannot report whether they started.
         has_returned = self._members.get_by_node(shard_id.primary.node) is not None
         if has_returned:
@@ -132,7 +132,7 @@ class Salvage:
         target.append(Imported(source, Chunk(known_logs=[(log_id, 0) for log_id in (*marks, *shard.lineage.known)])))
         requeue_orphans(context, target, now_ms)
         context.outbox.emit(TakeoverCompleted(self._members.name_of(shard_id.primary), count))
-        if has_returned and (held_count := target.shard.count(JobState.DOUBTFUL) - held_before) > 0:
+        if has_returned and (held_count := target.shard.jobs.count(JobState.DOUBTFUL) - held_before) > 0:
             context.outbox.emit(AtMostOnceJobsHeld(held_count))
         if target.role is Role.PREPARING and owner is not None:
             self._handoffs.hand_off(target, owner, now_ms)

@@ -89,7 +89,7 @@ def prepare_schedule_import(log: ShardLog, chunk: Chunk, new_part: Chunk, live: 
     new_part.occurrences = [
         (job, task, number)
         for job, task, number in chunk.occurrences
-        if task in tasks and (job in live or shard.is_live(job)) and job not in shard.occurrences
+        if task in tasks and (job in live or shard.jobs.is_live(job)) and job not in shard.occurrences
     ]
     merged = [_merge_with_local(shard, schedule, live) for schedule in chunk.schedules]
     new_part.schedules = [schedule for schedule in merged if schedule != shard.schedules.get(schedule.task)]
@@ -97,7 +97,7 @@ def prepare_schedule_import(log: ShardLog, chunk: Chunk, new_part: Chunk, live: 
 
 def _merge_with_local(shard: Shard, schedule: ScheduleState, live: Container[JobId]) -> ScheduleState:
     """Return the result of merging `schedule`, from another shard, with the same task's schedule in `shard`."""
-    running = schedule.running if schedule.running in live or shard.is_live(schedule.running) else NO_JOB
+    running = schedule.running if schedule.running in live or shard.jobs.is_live(schedule.running) else NO_JOB
     local = shard.schedules.get(schedule.task)
     if local is None:
         return replace(schedule, running=running)
@@ -121,4 +121,4 @@ def drop_duplicate_occurrences(log: ShardLog, schedules: Sequence[ScheduleState]
         for schedule in schedules
         if schedule.running and schedule.running != shard.schedules[schedule.task].running
     ]
-    drop_silently(log, [job for job in duplicates if shard.state(job) is JobState.READY])
+    drop_silently(log, [job for job in duplicates if shard.jobs.state(job) is JobState.READY])

@@ -79,7 +79,7 @@ class ShardMerge:
         wrongly discard another copy of a skipped job.
         """
         shard = self.target.shard
-        present = shard.present_jobs({job: None for job, _, _ in chunk.origins})
+        present = shard.jobs.present_jobs({job: None for job, _, _ in chunk.origins})
         if len(present) < len(chunk.origins):
             finished = set(shard.lineage.finished_among(chunk.origins))
             for job, log_id, index in chunk.origins:
@@ -97,6 +97,6 @@ class ShardMerge:
         known, self._known, self._marks = {**dict.fromkeys(self._marks, 0), **self._known}, {}, []
         # A different origin means that the id was enqueued again during the merge.
         finished = [job for job, origin in missing.items() if shard.lineage.origins.get(job) == origin]
-        drop_silently(self.target, [job for job in finished if shard.state(job) in _REMOVABLE])
+        drop_silently(self.target, [job for job in finished if shard.jobs.state(job) in _REMOVABLE])
         if known:
             self.target.append(Imported(self._source, Chunk(known_logs=list(known.items()))))

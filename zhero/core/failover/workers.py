@@ -97,7 +97,7 @@ def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, onl
             continue  # A live worker includes the job in its reply to the recovery query, or has returned it.
         if report is not None:
             context.dispositions.handle_reports(log, worker, [report], now_ms)
-    for worker in sorted(_pinned_members(log.shard) | log.shard.assigned_counts.keys()):
+    for worker in sorted(_pinned_members(log.shard) | log.shard.jobs.assigned_counts.keys()):
         if worker not in context.members and only_node in (None, worker.node):
             release_worker(context, log, worker, now_ms, is_progress_unknown=True)
 
@@ -114,7 +114,9 @@ def release_worker(
     dispatcher.return_unsent(log, now_ms, worker)
     if unstarted := context.departures.unstarted_jobs(worker):
         context.dispositions.handle_returned(log, worker, _first_attempts(log.shard, unstarted), now_ms)
-    if final_state is MemberState.DEAD and any(record.worker == worker for record in log.shard.assigned_suspects()):
+    if final_state is MemberState.DEAD and any(
+        record.worker == worker for record in log.shard.jobs.assigned_suspects()
+    ):
         dispatcher.reruns.handle_suspect_crashed(now_ms)
     events = requeue_jobs_of(log, worker, now_ms, final_state=final_state, is_progress_unknown=is_progress_unknown)
     for event in events:
@@ -123,7 +125,7 @@ def release_worker(
 
 def _first_attempts(shard: Shard, jobs: Sequence[JobId]) -> list[JobId]:
     """Return the jobs that are assigned for the first time, each once. Broadcast children cannot move elsewhere."""
-    records = [shard.record(job) for job in dict.fromkeys(jobs)]
+    records = [shard.jobs.record(job) for job in dict.fromkeys(jobs)]
     return [record.job for record in records if record is not None and record.attempt == 1 and record.target is None]
 
 
@@ -146,15 +148,15 @@ def adopt_reported(
     shard = log.shard
     reported = {assignment.run.job: assignment for assignment in assignments}
     for job in expected_jobs:
-        record = shard.records.get(job)
+        record = shard.jobs.records.get(job)
         if job not in reported and record is not None and record.worker == worker and shard.allows(job, Unassigned):
             if record.cancel_requested:
                 log.append(Done([job], [Outcome(Status.CANCELLED)], now_ms))
             else:
                 log.append(Unassigned([job]))
     for job, assignment in reported.items():
-        state = shard.state(job)
-        record = shard.records.get(job)
+        state = shard.jobs.state(job)
+        record = shard.jobs.records.get(job)
         if record is not None and assignment.report is not None and record.attempt >= assignment.run.attempt:
             continue  # the result of this run is already known
         if job in shard.steps.completed:
@@ -205,7 +207,9 @@ def requeue_jobs_of(
     """
     shard = log.shard
     for children in list(shard.broadcasts.values()):
-        child_records = [shard.record_of(child) for child, member in children.pending.items() if member == incarnation]
+        child_records = [
+            shard.jobs.record_of(child) for child, member in children.pending.items() if member == incarnation
+        ]
         # A broadcast that reaches a member as it leaves has not failed.
         outcomes = [
             _SKIPPED if final_state is MemberState.LEFT and _is_unstarted(record, is_progress_unknown) else _LOST
@@ -214,15 +218,17 @@ def requeue_jobs_of(
         if child_records:
             append_final(log, Done([record.job for record in child_records], outcomes, now_ms))
     revived = [
-        record.job for record in shard.records.values() if record.target == incarnation and record.state in _WAITING
+        record.job
+        for record in shard.jobs.records.values()
+        if record.target == incarnation and record.state in _WAITING
     ]
     if revived:
         append_final(log, Done(revived, [_LOST] * len(revived), now_ms))
-    if incarnation not in shard.assigned_counts:
+    if incarnation not in shard.jobs.assigned_counts:
         return []
     requeued: list[JobId] = []
     killed: list[JobId] = []
-    assigned = [record for record in shard.records.values() if record.worker == incarnation]
+    assigned = [record for record in shard.jobs.records.values() if record.worker == incarnation]
     suspects = [record.job for record in assigned if is_suspect(record)]
     for record in assigned:
         # The job need not be RUNNING: a job that blocks the event loop kills its worker before the start is reported.
@@ -239,7 +245,7 @@ def requeue_jobs_of(
                 killed.append(record.job)
     if requeued:
         log.append(Orphaned(requeued, killed))
-    records = [shard.record_of(job) for job in killed]
+    records = [shard.jobs.record_of(job) for job in killed]
     return [_delay_suspect(log, record, now_ms) for record in records if record.crash_count >= SUSPECT_DEATHS]
 
 
@@ -266,11 +272,11 @@ def _reassign(log: ShardLog, previous: Incarnation, current: Incarnation) -> Non
     This covers the jobs that are assigned to the member or reserved for it.
     """
     shard = log.shard
-    if previous in shard.assigned_counts or previous in _pinned_members(shard):
+    if previous in shard.jobs.assigned_counts or previous in _pinned_members(shard):
         log.append(WorkerRejoined(previous, current))
 
 
 def _pinned_members(shard: Shard) -> set[Incarnation]:
     """Return the members that have jobs reserved for them in the shard. Broadcasts create such jobs."""
     members = {member for children in shard.broadcasts.values() for member in children.pending.values()}
-    return members | {record.target for record in shard.records.values() if record.target is not None}
+    return members | {record.target for record in shard.jobs.records.values() if record.target is not None}

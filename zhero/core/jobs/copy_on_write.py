@@ -57,7 +57,8 @@ class Snapshot:
     def __init__(self, shard: Shard, size_bytes: int, finished_jobs: Iterable[JobId]) -> None:
         self._shard = shard
         self._builder = ChunkBuilder(shard, size_bytes)
-        self._ready, self._delayed, self._recorded = list(shard.ready), list(shard.delayed), shard.recorded_jobs()
+        self._ready, self._delayed = list(shard.jobs.ready), list(shard.jobs.delayed)
+        self._recorded = shard.jobs.recorded_jobs()
         # Exported with their parent.
         self._child_jobs = {child for children in shard.broadcasts.values() for child in children.pending}
         self._dead = dict(shard.dead)
@@ -111,12 +112,12 @@ class Snapshot:
         for job in jobs:
             if job in originals:
                 continue
-            packed = shard.ready.get(job) or shard.delayed.get(job)
+            packed = shard.jobs.ready.get(job) or shard.jobs.delayed.get(job)
             if packed is not None:
                 originals[job] = packed
-                if job in shard.keyed:
+                if job in shard.jobs.keyed:
                     self._original_keyed.add(job)
-            elif (record := shard.peek_record(job)) is not None:
+            elif (record := shard.jobs.peek_record(job)) is not None:
                 root = record.parent or job
                 if root not in self._original_records:
                     builder = ChunkBuilder(shard, 0)
@@ -129,11 +130,11 @@ class Snapshot:
         """Yield the chunks of the snapshot, except `schedules_chunk`. Each chunk is built on demand."""
         shard, builder = self._shard, self._builder
         for table_name, jobs in (("ready", self._ready), ("delayed", self._delayed)):
-            current: dict[JobId, bytes] = getattr(shard, table_name)
+            current: dict[JobId, bytes] = getattr(shard.jobs, table_name)
             for job in jobs:
                 packed, keyed = self._original_packed.get(job), self._original_keyed
                 if packed is None:
-                    packed, keyed = current[job], shard.keyed
+                    packed, keyed = current[job], shard.jobs.keyed
                 builder.add_queued(table_name, job, packed, keyed)
                 if builder.is_full:
                     yield builder.take()

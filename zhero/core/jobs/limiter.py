@@ -39,6 +39,7 @@ from ..schema.values import Header, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .fifo import FifoOrder
 from .permits import Lane, LimiterStates, PermitPool, WorkClass, pool_key
+from .store import JobStore
 
 
 class Arrival(Enum):
@@ -49,16 +50,13 @@ class Arrival(Enum):
     OLD = auto()  # The job has waited in another shard or queue, and its age counts.
 
 
-class LimitedJobs(Protocol):
-    """The view of a shard that its limiter needs. `JobQueue` describes the members."""
+class LimitedQueue(Protocol):
+    """The members of a `JobQueue` that its limiter reads."""
 
     policies: Policies
     limiter_states: LimiterStates
 
-    def lookup(self, job: JobId) -> tuple[Header, bytes] | None: ...
     def is_ready(self, job: JobId) -> bool: ...
-    def is_assigned(self, job: JobId) -> bool: ...
-    def is_retrying(self, job: JobId) -> bool: ...
     def age_of(self, job: JobId) -> tuple[int, int, int]: ...
 
 
@@ -69,10 +67,11 @@ class Limiter:
         push: Adds an admitted job to the ready queue for its task and priority.
     """
 
-    def __init__(self, jobs: LimitedJobs, push: Callable[[WorkKey, int, list[JobId]], None]) -> None:
+    def __init__(self, jobs: JobStore, queue: LimitedQueue, push: Callable[[WorkKey, int, list[JobId]], None]) -> None:
         self._jobs = jobs
+        self._queue = queue
         self._push = push
-        self._fifo = FifoOrder(jobs.is_ready)
+        self._fifo = FifoOrder(queue.is_ready)
         self.reserved = self._fifo.reserved
         self._lanes: dict[tuple[WorkClass, tuple[PoolKey, ...]], Lane] = {}
         self._pools: dict[PoolKey, PermitPool] = {}
@@ -93,7 +92,7 @@ class Limiter:
 
     def update_limits(self) -> None:
         """Apply the values of the limits in the shard's current policies."""
-        limits = {limit.name: limit for policy in self._jobs.policies.values() for limit in policy.limits}
+        limits = {limit.name: limit for policy in self._queue.policies.values() for limit in policy.limits}
         for pool in self._pools.values():
             limit = limits.get(pool.limit.name, pool.limit)
             if limit != pool.limit:
@@ -108,7 +107,7 @@ class Limiter:
                 self._changed[pool] = None
 
     def _restore(self, pool: PermitPool) -> None:
-        states = self._jobs.limiter_states
+        states = self._queue.limiter_states
         if pool.limit.name != ALL_TASKS:  # zhero 0.2.0 could store a pause of all tasks
             pool.restore(states.until_ms.get(pool.key, 0), states.histories.get(pool.key))
 
@@ -186,7 +185,7 @@ class Limiter:
         if lane is None:
             # Either the job has no limits, or this id is left over from an admission that was revoked.
             found = self._jobs.lookup(job)
-            return found is not None and not limits_of(found[0], self._jobs.policies)
+            return found is not None and not limits_of(found[0], self._queue.policies)
         if lane.fifo_keys and not self._fifo.confirm_turn(job):
             return False
         for pool in lane.pools:
@@ -276,7 +275,7 @@ class Limiter:
             self._count_started(job)
         arrived, self._arrived = self._arrived, []
         for header, jobs, arrival in arrived:
-            self._queue(header, jobs, arrival)
+            self._add_to_lanes(header, jobs, arrival)
         while self._timers and self._timers[0][0] <= self._now_ms:
             at_ms, key = heappop(self._timers)
             opened = self._pools.get(key)
@@ -298,12 +297,12 @@ class Limiter:
             self._fifo.mark_started(job, lane.work_class.work, lane.fifo_keys)
         self._drop_lane_if_unused(lane)
 
-    def _queue(self, header: Header, jobs: list[JobId], arrival: Arrival) -> None:
+    def _add_to_lanes(self, header: Header, jobs: list[JobId], arrival: Arrival) -> None:
         """Add the ready jobs among `jobs` to their lanes, or to their lines if they must run in strict FIFO order."""
-        has_keys = any(limit.by for limit in limits_of(header, self._jobs.policies))
+        has_keys = any(limit.by for limit in limits_of(header, self._queue.policies))
         lane = None
         for job in jobs:
-            if not self._jobs.is_ready(job) or job in self._admitted:
+            if not self._queue.is_ready(job) or job in self._admitted:
                 continue
             if lane is None or has_keys:
                 self._drop_lane_if_unused(lane)
@@ -314,14 +313,14 @@ class Limiter:
                 is_first = arrival is Arrival.RETURNED or (arrival is Arrival.OLD and self._is_oldest(job, lane))
                 self._add_to_lane(lane, job, front=is_first)
                 continue
-            age = self._jobs.age_of(job)
+            age = self._queue.age_of(job)
             if self._fifo.add(job, lane.work_class.work, lane.fifo_keys, lane.work_class.priority, age):
                 self._add_to_lane(lane, job, front=True)
         self._drop_lane_if_unused(lane)
 
     def _is_oldest(self, job: JobId, lane: Lane) -> bool:
         first = self._next_job(lane)
-        return first is not None and self._jobs.age_of(job) < self._jobs.age_of(first)
+        return first is not None and self._queue.age_of(job) < self._queue.age_of(first)
 
     def _add_to_lane(self, lane: Lane, job: JobId, *, front: bool) -> None:
         self.size += job not in lane.jobs
@@ -405,7 +404,7 @@ class Limiter:
         """Return the first job in the queue `lane` that may be admitted, or None. Earlier jobs are removed."""
         while lane.jobs:
             job = next(iter(lane.jobs))
-            if not self._jobs.is_ready(job):
+            if not self._queue.is_ready(job):
                 self._fifo.remove_unstarted(job)
             elif job not in self._admitted and (not lane.fifo_keys or self._fifo.confirm_turn(job)):
                 return job
@@ -425,7 +424,7 @@ class Limiter:
 
     def _lane_of(self, job: JobId) -> Lane | None:
         """Return the lane of a job, which is created if necessary, or None if the job has finished or has no limits."""
-        found, policies = self._jobs.lookup(job), self._jobs.policies
+        found, policies = self._jobs.lookup(job), self._queue.policies
         limits = () if found is None else limits_of(found[0], policies)
         if found is None or not limits:
             return None
@@ -447,7 +446,7 @@ class Limiter:
         pool = self._pools.get(key)
         if pool is None:
             # zhero 0.2.0 stored no start times. Its state belongs to the rate with which the job was enqueued.
-            earlier = () if key in self._jobs.limiter_states.histories else header.limits
+            earlier = () if key in self._queue.limiter_states.histories else header.limits
             pool = self._pools[key] = PermitPool(key, next((item for item in earlier if item.name == key[0]), limit))
             self._restore(pool)
             pool.set_limit(limit)
@@ -507,7 +506,7 @@ class Limiter:
         """Remove the ids of jobs that are no longer ready from the limiter's queues."""
         self.size = 0
         for lane in self._lanes.values():
-            lane.jobs = OrderedDict.fromkeys(filter(self._jobs.is_ready, lane.jobs))
+            lane.jobs = OrderedDict.fromkeys(filter(self._queue.is_ready, lane.jobs))
             self.size += len(lane.jobs)
 
     # --- inspection ---------------------------------------------------------------------------------------------------
@@ -526,7 +525,7 @@ class Limiter:
         if found is None:
             return None
         waits: list[Wait] = []
-        for limit in limits_of(found[0], self._jobs.policies):
+        for limit in limits_of(found[0], self._queue.policies):
             key = pool_key(limit, found[1], self._read_param)
             if limit.in_order and (earlier := self._fifo.job_ahead(key, job)):
                 return Wait("in_order", limit, earlier)

@@ -19,7 +19,7 @@ from dataclasses import replace
 from ...errors import Bug
 from ..schema.entries import ScheduleAdvanced, ScheduleSet, ScheduleStopped
 from ..schema.ids import NO_JOB, JobId
-from ..schema.records import ScheduleState
+from ..schema.records import JobRecord, ScheduleState
 from ..schema.schedules import scheduled_at_ms
 from ..schema.timestamps import deadline_after
 from ..schema.versions import Version
@@ -113,6 +113,13 @@ class ScheduleTable:
         task, _ = self.occurrences.pop(job, ("", 0))
         if task and self.by_task[task].running == job:
             self.by_task[task].running = NO_JOB
+
+    def occurrence_of(self, record: JobRecord) -> int:
+        """Return which run of a periodic task the job is (its run number), or 0 if no schedule created the job.
+
+        The per-member jobs of a broadcast have the same run number as their parent job.
+        """
+        return self.occurrences.get(record.parent or record.job, ("", 0))[1]
 
     def check(self) -> None:
         """Check that the schedules are consistent with the unfinished jobs that they have created.

@@ -6,13 +6,14 @@ that an entry may cause. `Shard.apply` raises `Bug` for any other state change.
 A job's state can change while a message about the job is in transit. Before the primary appends an entry for such a
 message, it calls `Shard.allows` to check that the entry is still valid.
 
-This module defines the effect of each entry. `store.py` stores the jobs, and `queue.py` orders them.
+This module defines the effect of each entry on the parts of the shard.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sized
 from dataclasses import replace
+from itertools import groupby
 
 from ..limits import UNPACKED_BYTES, Limits
 from ..schema.entries import (
@@ -43,36 +44,62 @@ from ..schema.entries import (
     Unassigned,
     WorkerRejoined,
 )
+from ..schema.exports import RESTORE_TASK
 from ..schema.ids import NO_JOB, JobId, child_job_id
 from ..schema.members import Incarnation, ShardName
 from ..schema.payloads import NO_PARAMS
-from ..schema.records import (
-    PREFIX_BYTES,
-    BroadcastState,
-    FinishedBatch,
-    FinishedJob,
-    InFlightBatch,
-    JobProgress,
-    JobRecord,
-)
-from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
+from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedJob, InFlightBatch, JobProgress, JobRecord
+from ..schema.schedules import SCHEDULE_TASK
+from ..schema.values import Header, JobInfo, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION, Version
+from ..schema.waits import Wait
 from ..schema.workflows import PROVISIONAL, is_never
+from .endings import Endings
+from .job_info import describe
+from .lineage import Lineage
 from .queue import JobQueue
-from .transitions import TRANSITIONS
+from .restores import RestoreTable
+from .schedule_index import ScheduleIndex
+from .schedules import ScheduleTable
+from .steps import StepIndex
+from .store import JobStore
+from .unique import UniqueJobs
 
-_NO_GROUP = FinishedBatch([], None, None, [], 0)
-"""The batch from which `Shard._finish_jobs` starts. No job fits into it, so it stays empty."""
 
+class Shard:
+    """The jobs and schedules of one primary, built by applying the entries of its log.
 
-class Shard(JobQueue):
-    """The jobs and schedules of one primary, built by applying the entries of its log."""
+    Attributes:
+        jobs: Stores the jobs by id.
+        queue: Orders the waiting jobs.
+        endings: Finishes jobs, and keeps their results.
+    """
 
     def __init__(
         self, name: ShardName, primary: Incarnation, epoch: int, limits: Limits, *, can_dispatch: bool = True
     ) -> None:
         """Create an empty shard. Pass `can_dispatch=False` for a replica, which needs no ready queues."""
-        super().__init__(name, primary, epoch, limits, can_dispatch=can_dispatch)
+        self.name: ShardName = name
+        self.primary = primary
+        self.epoch = epoch
+        self.limits = limits
+        self.last_index: int = 0  # index of the last applied entry
+        self.jobs = JobStore(name)
+        self.schedule_table = ScheduleTable()
+        self.lineage = Lineage()
+        self.unique = UniqueJobs(self.jobs.stored_records)
+        self.steps = StepIndex()
+        self.dynamic_schedules = ScheduleIndex(self.jobs.stored_records)
+        self.restores = RestoreTable(self.jobs.stored_records)
+        self.queue = JobQueue(self, can_dispatch=can_dispatch)
+        self.endings = Endings(
+            self.jobs, self.queue, self.lineage, self.unique, self.steps, self.schedule_table, limits
+        )
+        # Short names for the members of the parts that code outside the core reads too.
+        self.dead, self.broadcasts, self.results = self.jobs.dead, self.jobs.broadcasts, self.endings.results
+        self.schedules, self.occurrences = self.schedule_table.by_task, self.schedule_table.occurrences
+        self.live, self.record_of, self.is_transferring = self.jobs.live, self.jobs.record_of, self.jobs.is_transferring
+        self._checked_state: tuple[int, ...] = ()  # summary of the state at the last `check`
         self.moved_jobs: list[JobId] = []  # jobs moved to other primaries since the engine last read this list
         self.failure_jobs: list[tuple[JobId, Header]] = []  # `on_failure` jobs that the engine has not counted yet
         self._open_batch: list[Put] = []  # the entries of a batch whose last entry has not arrived yet
@@ -104,6 +131,72 @@ class Shard(JobQueue):
             WorkerRejoined: self._apply_worker_rejoined,
         }
 
+    # --- questions that concern several parts -------------------------------------------------------------------------
+
+    def __contains__(self, job: JobId) -> bool:
+        return job in self.jobs
+
+    def __len__(self) -> int:
+        return len(self.jobs)
+
+    @property
+    def live_bytes(self) -> int:
+        """The size of the data that must not be evicted: the unfinished jobs, and all jobs of unfinished workflows."""
+        return self.jobs.bytes + self.steps.live_offset_bytes
+
+    @property
+    def total_bytes(self) -> int:
+        """The size of all data that counts towards `max_bytes`: jobs, dead letters and results."""
+        return self.jobs.bytes + self.endings.dead_bytes + self.results.bytes
+
+    def resolve(self, job: JobId) -> JobId:
+        """Return the job that `job` refers to if `job` is an alias, and otherwise `job` itself."""
+        target = self.unique.aliases.jobs.get(job) or self.results.aliases.jobs.get(job)
+        return job if target is None or job in self.jobs else target
+
+    def known_jobs(self, jobs: Collection[JobId]) -> list[JobId]:
+        """Return the ids in `jobs` that this shard has stored as unfinished jobs, dead letters or finished jobs."""
+        if len(jobs) > 1 and self.jobs.contains_none(jobs) and self.results.contains_none(jobs):
+            return []
+        return [job for job in jobs if job in self.jobs or job in self.results]
+
+    def knows_none(self, jobs: Collection[JobId]) -> bool:
+        """Return True if this shard has no information about any job in `jobs`.
+
+        This is faster than checking the jobs one by one.
+        """
+        return self.jobs.contains_none(jobs) and self.results.contains_none(jobs) and self.results.imported_none(jobs)
+
+    def is_gone(self, job: JobId) -> bool:
+        """Return whether `job` was in this shard earlier and has since been removed.
+
+        A dead letter counts as still being in the shard.
+        """
+        return job not in self.jobs and (job in self.results or self.results.was_imported(job))
+
+    def hidden_rows(self) -> set[JobId]:
+        """Return the entries of the job table that are not jobs to a user, and that listings and counts leave out."""
+        return self.dynamic_schedules.inactive_rows().union(self.restores.rows())
+
+    def finished_step_count(self) -> int:
+        """Count the workflow steps that will not run again but are still stored in the shard.
+
+        Either such a step has succeeded, or its workflow has failed.
+        """
+        steps, live = self.steps, self.jobs.stored_records
+        finished = {job for flow, jobs in steps.jobs.items() if flow in self.dead for job in jobs if job in live}
+        return len(finished.union(steps.completed))
+
+    def info(self, job: JobId, wait: Wait | None = None) -> JobInfo | None:
+        """Return a description of a live job or a dead letter, or None if the shard does not have `job`."""
+        record = self.jobs.find_record(job)
+        if record is None:
+            return None
+        number = self.schedule_table.occurrence_of(record)
+        return describe(record, self.jobs, self.steps, self.queue.policies, self.primary, number, wait)
+
+    # --- applying entries ---------------------------------------------------------------------------------------------
+
     def allows(self, job: JobId, entry: type[Entry]) -> bool:
         """Return whether a log entry of this type may be applied to `job`.
 
@@ -112,14 +205,7 @@ class Shard(JobQueue):
         Raises:
             Bug: `TRANSITIONS` has no row for the state of the job and this entry type.
         """
-        return self._next_state(job, entry) is not None
-
-    def _next_state(self, job: JobId, entry: type[Entry]) -> JobState | None:
-        state = self.state(job)
-        try:
-            return TRANSITIONS[state, entry]
-        except KeyError:
-            raise self._bug(f"cannot apply {entry.__name__} to job {job:032x} in state {state.value}") from None
+        return self.jobs.next_state(job, entry) is not None
 
     def apply(self, entry: Entry) -> None:
         """Apply the next entry of the log.
@@ -144,12 +230,6 @@ class Shard(JobQueue):
         A batch is atomic, so its jobs are added to the shard only when its last entry arrives.
         """
         return list(self._open_batch)
-
-    def _require_transition(self, job: JobId, entry: Entry) -> JobState:
-        next_state = self._next_state(job, type(entry))
-        if next_state is None:
-            raise self._bug(f"the log contains {entry}, which is not valid in the current state of job {job:032x}")
-        return next_state
 
     # --- job life cycle -----------------------------------------------------------------------------------------------
 
@@ -176,34 +256,32 @@ class Shard(JobQueue):
         if header.is_unshared or (entry.jobs and len(entry.jobs[0][1]) > UNPACKED_BYTES):
             self._insert_records(entry)
             return
-        prefix = self.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
-        table = self.delayed if due_at_ms else self.ready
+        prefix = self.jobs.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
+        table = self.jobs.delayed if due_at_ms else self.jobs.ready
         if len(entry.jobs) == 1:  # fast path: a third of the cost of the general case
             ((job, params),) = entry.jobs
-            if job in self:
-                self._require_transition(job, entry)
+            if job in self.jobs:
+                self.jobs.require_transition(job, entry)
             table[job] = prefix + params
-            self.bytes += len(params)
+            self.jobs.bytes += len(params)
             jobs = [job]
         else:
             new = dict(entry.jobs)
             if len(new) < len(entry.jobs):
-                raise self._bug(f"a job id appears twice in {entry}")
-            if not self._contains_none(new):
+                raise self.jobs.bug(f"a job id appears twice in {entry}")
+            if not self.jobs.contains_none(new):
                 for job in new:
-                    self._require_transition(job, entry)
+                    self.jobs.require_transition(job, entry)
             for job, params in new.items():
                 table[job] = prefix + params
-            self.bytes += sum(map(len, new.values()))
+            self.jobs.bytes += sum(map(len, new.values()))
             jobs = list(new)
         if entry.keyed:
-            self.keyed.update(jobs)
+            self.jobs.keyed.update(jobs)
         if due_at_ms:
-            for job in jobs:
-                self._due.push(due_at_ms, job)
-            self._prune_if_needed()
+            self.queue.enqueue_delayed(due_at_ms, jobs)
         else:
-            self._enqueue_ready(header, jobs)
+            self.queue.enqueue_ready(header, jobs)
 
     def _insert_records(self, entry: Put) -> None:
         """Insert the jobs of `entry` into the shard, and create a `JobRecord` for each job.
@@ -215,180 +293,129 @@ class Shard(JobQueue):
         due_at_ms = entry.due_at_ms
         state = _queued_state(entry.header, due_at_ms)
         for job, params in entry.jobs:
-            if job in self:
-                self._require_transition(job, entry)
+            if job in self.jobs:
+                self.jobs.require_transition(job, entry)
             self._import_record(JobRecord(job, entry.header, params, entry.at_ms, state, due_at_ms=due_at_ms))
             if entry.keyed:
-                self.keyed.add(job)
-        self._prune_if_needed()
+                self.jobs.keyed.add(job)
+        self.queue.prune_if_needed()
 
     def _apply_due(self, entry: Due) -> None:
         header_number, group = b"", list[JobId]()  # consecutive jobs with the same header are queued together
         for job in entry.jobs:
-            packed = self.delayed.pop(job, None)
+            packed = self.jobs.delayed.pop(job, None)
             if packed is not None and packed[:4] == header_number:
                 group.append(job)
-                self.ready[job] = packed
+                self.jobs.ready[job] = packed
                 continue
             if group:
-                self._enqueue_ready(self.headers.header_of(header_number), group)
+                self.queue.enqueue_ready(self.jobs.headers.header_of(header_number), group)
                 header_number, group = b"", []
             if packed is not None:
                 header_number, group = packed[:4], [job]
-                self.ready[job] = packed
+                self.jobs.ready[job] = packed
                 continue
-            self._require_transition(job, entry)
-            record = self.records[job]
-            self._set_state(record, JobState.READY)
-            self._enqueue_ready(record.header, [job], record.target)
+            self.jobs.require_transition(job, entry)
+            record = self.jobs.records[job]
+            self.jobs.set_state(record, JobState.READY)
+            self.queue.enqueue_ready(record.header, [job], record.target)
         if group:
-            self._enqueue_ready(self.headers.header_of(header_number), group)
+            self.queue.enqueue_ready(self.jobs.headers.header_of(header_number), group)
 
     def _apply_assigned(self, entry: Assigned) -> None:
         if entry.limiter_states:
-            self.limiter_states.add(entry.limiter_states, entry.at_ms)
-        ready, occurrences, worker = self.ready, self.occurrences, entry.worker
-        in_flight_batches, in_flight_jobs = self.in_flight_batches, self.in_flight_jobs
+            self.queue.limiter_states.add(entry.limiter_states, entry.at_ms)
+        ready, occurrences, worker = self.jobs.ready, self.occurrences, entry.worker
+        in_flight_batches, in_flight_jobs = self.jobs.in_flight_batches, self.jobs.in_flight_jobs
         prefix, in_flight = b"", None  # jobs that were enqueued together have the same prefix
         batched_count = 0
         try:
             for job in entry.jobs:
-                packed = ready.pop(job, None)
-                if packed is None or job in occurrences:
-                    self._assign_record(job, packed, entry)
+                packed = None if job in occurrences else ready.pop(job, None)
+                if packed is None:
+                    self._assign_record(job, entry)
                     continue
                 if in_flight is None or packed[:PREFIX_BYTES] != prefix:
                     prefix = packed[:PREFIX_BYTES]
-                    in_flight = InFlightBatch(*self._read_prefix(prefix), worker)
+                    in_flight = InFlightBatch(*self.jobs.read_prefix(prefix), worker)
                 in_flight_batches[job] = in_flight
                 in_flight_jobs[job] = packed
                 batched_count += 1
         finally:  # replay of a damaged journal skips an invalid entry, so count the jobs that were already assigned
             if batched_count:
-                self._state_counts[JobState.ASSIGNED] += batched_count
-                self.assigned_counts[worker] = self.assigned_counts.get(worker, 0) + batched_count
+                self.jobs.count_assigned(worker, batched_count)
 
-    def _assign_record(self, job: JobId, packed: bytes | None, entry: Assigned) -> None:
-        """Assign a job to a worker, and store the assignment in the job's `JobRecord`.
-
-        Args:
-            packed: The job encoded as bytes, from which a new record is created. None if the job already has a record.
-        """
-        if packed is None:
-            self._require_transition(job, entry)
-            record = self.record_of(job)
-        else:
-            record = self.records[job] = self._unpack(job, packed, JobState.READY)
-            self._state_counts[JobState.READY] += 1
+    def _assign_record(self, job: JobId, entry: Assigned) -> None:
+        """Assign a job to a worker, and store the assignment in the job's `JobRecord`."""
+        self.jobs.require_transition(job, entry)
+        record = self.jobs.record(job) or self.jobs.ensure_record(job)
         record.attempt += 1
-        self._assign_to(record, entry.worker)
-        self._set_state(record, JobState.ASSIGNED)
+        self.jobs.assign_to(record, entry.worker)
+        self.jobs.set_state(record, JobState.ASSIGNED)
 
     def _apply_unassigned(self, entry: Unassigned) -> None:
         for job in entry.jobs:
-            self._require_transition(job, entry)
-            record = self.record_of(job)
+            self.jobs.require_transition(job, entry)
+            record = self.jobs.record_of(job)
             record.attempt -= 1
             self._unassign_for_retry(record, has_started=False)
             # an at-most-once job from an unreachable primary
             if record.target is not None and record.header.scope == "any":
-                self._set_state(record, JobState.DOUBTFUL)
+                self.jobs.set_state(record, JobState.DOUBTFUL)
                 continue
-            self._set_state(record, JobState.READY)
-            self._enqueue_ready(record.header, [job], record.target, front=True)
+            self.jobs.set_state(record, JobState.READY)
+            self.queue.enqueue_ready(record.header, [job], record.target, front=True)
+
+    def _unassign_for_retry(self, record: JobRecord, *, has_started: bool = True) -> None:
+        """Remove a job from its worker so that the job can run again.
+
+        This also updates the counts of the job's concurrency and rate limits.
+        """
+        if self.queue.limiter is not None:
+            self.queue.limiter.release(record.job, will_retry=True, has_started=has_started)
+        if record.job in self.unique.keys:
+            self.unique.check_later(record)
+        self.jobs.unassign(record)
 
     def _apply_doubt_cleared(self, entry: DoubtCleared) -> None:
         for job in entry.jobs:
-            self._require_transition(job, entry)
-            record = self.records[job]
+            self.jobs.require_transition(job, entry)
+            record = self.jobs.records[job]
             record.target = None
             self._queue_by_due_time(record)
 
     def _queue_by_due_time(self, record: JobRecord) -> None:
         """Give an unassigned job the state that matches its due time, and add the job to the queue of that state."""
-        self._set_state(record, _queued_state(record.header, record.due_at_ms))
+        self.jobs.set_state(record, _queued_state(record.header, record.due_at_ms))
         if record.state is JobState.READY:
-            self._enqueue_ready(record.header, [record.job], record.target)
+            self.queue.enqueue_ready(record.header, [record.job], record.target)
         elif record.state is JobState.DELAYED:
-            self._due.push(record.due_at_ms, record.job)
-            self._prune_if_needed()
+            self.queue.enqueue_delayed(record.due_at_ms, [record.job])
         self.steps.update(record)
 
     def _apply_done(self, entry: Done) -> None:
-        self._finish_jobs(entry)
+        self.endings.finish_jobs(entry)
         for job, successor in entry.successors:
-            if job in self:
+            if job in self.jobs:
                 self._supersede(job, successor)
             else:
-                self._add_alias(job, successor)
+                self.endings.add_alias(job, successor)
         if self._open_batch:
             self._close_batch()
 
-    def _finish_jobs(self, entry: Done) -> None:
-        in_flight_batches, in_flight_jobs, occurrences, at_ms = (
-            self.in_flight_batches,
-            self.in_flight_jobs,
-            self.occurrences,
-            entry.at_ms,
-        )
-        group, status = _NO_GROUP, SUCCEEDED.status
-        in_flight: InFlightBatch | None = None  # shared by the jobs in `group`; None if they have records
-        size = 0
-        for job, outcome in zip(entry.jobs, entry.outcomes, strict=True):
-            current = in_flight_batches.pop(job, None)
-            if current is not None:
-                if (
-                    in_flight is None
-                    or outcome.status is not status
-                    or (
-                        current is not in_flight
-                        and (current.header is not in_flight.header or current.worker != in_flight.worker)
-                    )
-                ):
-                    if group.jobs:
-                        self._finish_batch(group, size)
-                    in_flight, size, status = current, 0, outcome.status
-                    group = FinishedBatch([], current.header, current.worker, [], at_ms)
-                group.jobs.append(job)
-                group.outcomes.append(outcome)
-                size += len(in_flight_jobs.pop(job)) - PREFIX_BYTES
-                continue
-            record = self._records.get(job)
-            if (
-                record is None
-                or record.worker is None
-                or record.parent
-                or job in occurrences
-                or record.header.step is not None
-            ):
-                self._finish_batch(group, size)
-                in_flight, size, group = None, 0, _NO_GROUP
-                self._require_transition(job, entry)
-                self._finish(self._ensure_record(job), outcome, at_ms)
-                continue
-            if (
-                in_flight is not None
-                or outcome.status is not status
-                or (record.header is not group.header and not _finish_alike(record.header, group.header))
-                or record.worker != group.worker
-            ):
-                self._finish_batch(group, size)
-                in_flight, size, status = None, 0, outcome.status
-                group = FinishedBatch([], record.header, record.worker, [], at_ms)
-            del self._records[job]
-            group.jobs.append(job)
-            group.outcomes.append(outcome)
-            group.records.append(record)
-            size += record.size
-        self._finish_batch(group, size)
+    def _supersede(self, job: JobId, successor: JobId) -> None:
+        record = self.dead.get(job) or self.jobs.ensure_record(job)
+        record.superseded_by = max(record.superseded_by, successor)  # Any newer job will do, and merges need one rule.
+        if successor:
+            self.unique.mark_superseded(record)
 
     def _apply_retry(self, entry: RetryAt) -> None:
         job = entry.job
-        self._require_transition(job, entry)
-        record = self.records[job]
-        self.limiter_states.add(entry.limiter_states)
-        self._set_state(record, JobState.DELAYED)
-        self.bytes -= record.size
+        self.jobs.require_transition(job, entry)
+        record = self.jobs.records[job]
+        self.queue.limiter_states.add(entry.limiter_states)
+        self.jobs.set_state(record, JobState.DELAYED)
+        self.jobs.bytes -= record.size
         record.tries += entry.uses_retry
         # A run that a stopping worker has given up before its start has the status SKIPPED.
         record.never_expires |= not entry.uses_retry and entry.outcome.status is not Status.SKIPPED
@@ -396,26 +423,25 @@ class Shard(JobQueue):
         record.due_at_ms = entry.due_at_ms
         record.outcome = entry.outcome
         record.progress_version = Version(self.epoch, self.last_index)
-        self.bytes += record.size
+        self.jobs.bytes += record.size
         self._unassign_for_retry(record)
-        self._note_if_misplaced(record)
+        self.queue.note_if_misplaced(record)
         self.steps.update(record)
-        self._due.push(entry.due_at_ms, job)
-        self._prune_if_needed()
+        self.queue.enqueue_delayed(entry.due_at_ms, [job])
 
     def _apply_step_completed(self, entry: StepCompleted) -> None:
         job = entry.job
-        self._require_transition(job, entry)
-        record = self.records[job]
+        self.jobs.require_transition(job, entry)
+        record = self.jobs.records[job]
         step = record.header.step
         if step is None:
-            raise self._bug(f"job {job:032x} is not a workflow step")
-        self.finished.append(FinishedJob(replace(record), entry.outcome, entry.at_ms, None, 0))
-        if self._limiter is not None:
-            self._limiter.release(job)
-        self._unassign(record)
-        self._set_state(record, JobState.COMPLETED)
-        self.bytes -= record.size
+            raise self.jobs.bug(f"job {job:032x} is not a workflow step")
+        self.endings.finished.append(FinishedJob(replace(record), entry.outcome, entry.at_ms, None, 0))
+        if self.queue.limiter is not None:
+            self.queue.limiter.release(job)
+        self.jobs.unassign(record)
+        self.jobs.set_state(record, JobState.COMPLETED)
+        self.jobs.bytes -= record.size
         record.outcome, record.checkpoint = entry.outcome, b""
         record.due_at_ms = record.started_at_ms = 0
         record.progress_version = Version(self.epoch, self.last_index)
@@ -423,54 +449,54 @@ class Shard(JobQueue):
         may_fail = entry.outcome.failure is not None and step.is_result_used is None
         if not (step.each or may_fail or PROVISIONAL in record.header.carried):
             record.params = NO_PARAMS
-        self.bytes += record.size
+        self.jobs.bytes += record.size
         self.steps.update(record)
 
     def _apply_dead_lettered(self, entry: DeadLettered) -> None:
         job = entry.job
-        self._require_transition(job, entry)
-        record = self.records[job]
+        self.jobs.require_transition(job, entry)
+        record = self.jobs.records[job]
         record.tries += 1
-        keyed, origin = job in self.keyed, self.lineage.export([job])
-        ending = self._finish(record, entry.outcome, entry.at_ms)
+        keyed, origin = job in self.jobs.keyed, self.lineage.export([job])
+        ending = self.endings.finish(record, entry.outcome, entry.at_ms)
         self.lineage.import_origins(origin)
-        ending.evicted = self._add_dead_letter(
+        ending.evicted = self.endings.add_dead_letter(
             replace(record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms)
         )
         self._close_batch()
 
     def _apply_cancel_requested(self, entry: CancelRequested) -> None:
-        self._require_transition(entry.job, entry)
-        self.records[entry.job].cancel_requested = True
+        self.jobs.require_transition(entry.job, entry)
+        self.jobs.records[entry.job].cancel_requested = True
 
     def _apply_checkpoint(self, entry: CheckpointSaved) -> None:
-        self._require_transition(entry.job, entry)
-        record = self.record_of(entry.job)
-        self.bytes += len(entry.state) - len(record.checkpoint)
+        self.jobs.require_transition(entry.job, entry)
+        record = self.jobs.record_of(entry.job)
+        self.jobs.bytes += len(entry.state) - len(record.checkpoint)
         record.checkpoint, record.progress_version = entry.state, Version(self.epoch, self.last_index)
         # A job that makes progress between crashes is never poisoned. It still waits after each further crash.
         record.crash_count = min(record.crash_count, 1)
 
     def _apply_replaced(self, entry: Replaced) -> None:
         job, due_at_ms = entry.job, entry.due_at_ms
-        self._require_transition(job, entry)
-        record = self._ensure_record(job)
+        self.jobs.require_transition(job, entry)
+        record = self.jobs.ensure_record(job)
         # The job is queued again only when this entry is committed. No later job may overtake it meanwhile.
-        self._withdraw(record, keeps_position=not due_at_ms)
-        self.bytes -= record.size
+        self.queue.withdraw(record, keeps_position=not due_at_ms)
+        self.jobs.bytes -= record.size
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
         if entry.header is not None:
             record.header, record.tries, record.crash_count, record.never_expires = entry.header, 0, 0, False
-            self._enqueue_unblocked(self.unique.update_header(record))
-        self.bytes += record.size
+            self.queue.enqueue_unblocked(self.unique.update_header(record))
+        self.jobs.bytes += record.size
         record.params_version = Version(self.epoch, self.last_index) if entry.version is None else entry.version
         record.progress_version = NO_VERSION
         self._queue_by_due_time(record)
 
     def _apply_revived(self, entry: Revived) -> None:
         job = entry.job
-        self._require_transition(job, entry)
-        record = self._take_dead_letter(job)
+        self.jobs.require_transition(job, entry)
+        record = self.endings.take_dead_letter(job)
         record.state = JobState.READY
         record.tries, record.never_expires = 0, True
         record.worker = None
@@ -485,20 +511,18 @@ class Shard(JobQueue):
         if entry.log_id:
             self.lineage.import_origins([(job, entry.log_id, self.last_index)])
             self.lineage.absorb([(entry.log_id, self.last_index)])
-        self.records[job] = record
+        self.jobs.add_record(record)
         self.unique.add(record)
-        self._withdraw_blocked(record)
+        self.queue.withdraw_blocked(record)
         self.steps.update(record)
-        self._state_counts[JobState.READY] += 1
-        self.bytes += record.size
         self.results.revive(job)
         if record.keyed:
-            self.keyed.add(job)  # remember the keyed id again when the job finishes for the second time
-        self._enqueue_ready(record.header, [job], record.target)
+            self.jobs.keyed.add(job)  # remember the keyed id again when the job finishes for the second time
+        self.queue.enqueue_ready(record.header, [job], record.target)
 
     def _apply_dead_letter_removed(self, entry: DeadLetterRemoved) -> None:
-        self._require_transition(entry.job, entry)
-        self._remove_dead_letter(entry.job)
+        self.jobs.require_transition(entry.job, entry)
+        self.endings.remove_dead_letter(entry.job)
 
     def _apply_schedule_set(self, entry: ScheduleSet) -> None:
         self.schedule_table.put(entry, Version(self.epoch, self.last_index))
@@ -507,14 +531,14 @@ class Shard(JobQueue):
         self.schedule_table.stop(entry, Version(self.epoch, self.last_index))
 
     def _apply_schedule_advanced(self, entry: ScheduleAdvanced) -> None:
-        self._require_transition(entry.job, entry)
+        self.jobs.require_transition(entry.job, entry)
         self.schedule_table.advance(entry)
         self._insert(Put(entry.header, [(entry.job, NO_PARAMS)], entry.at_ms, log_id=entry.log_id))
 
     def _apply_broadcast(self, entry: BroadcastStarted) -> None:
-        self._require_transition(entry.job, entry)
-        record = self._ensure_record(entry.job)
-        self._set_state(record, JobState.BROADCAST)
+        self.jobs.require_transition(entry.job, entry)
+        record = self.jobs.ensure_record(entry.job)
+        self.jobs.set_state(record, JobState.BROADCAST)
         skipped = Outcome(Status.SKIPPED)
         broadcast = self.broadcasts[entry.job] = BroadcastState({}, dict.fromkeys(entry.skipped, skipped))
         header = record.header
@@ -525,41 +549,39 @@ class Shard(JobQueue):
             child = JobRecord(job, header, record.params, record.enqueued_at_ms, JobState.READY)
             child.parent, child.target = entry.job, member
             if job in self.dead:  # a dead letter of an earlier broadcast with the same keyed id
-                self._remove_dead_letter(job)
+                self.endings.remove_dead_letter(job)
             self.lineage.origins.pop(job, None)
-            self.records[job] = child
-            self._state_counts[JobState.READY] += 1
-            self.bytes += child.size
+            self.jobs.add_record(child)
             broadcast.pending[job] = member
-            self._enqueue_ready(child.header, [job], member)
+            self.queue.enqueue_ready(child.header, [job], member)
 
     # --- membership changes and moves between shards ------------------------------------------------------------------
 
     def _apply_adopted(self, entry: Adopted) -> None:
         for job, attempt in zip(entry.jobs, entry.attempts, strict=True):
-            self._require_transition(job, entry)
-            record = self._ensure_record(job)
+            self.jobs.require_transition(job, entry)
+            record = self.jobs.ensure_record(job)
             record.attempt, record.is_transferring = max(record.attempt, attempt), False
             record.tries = min(record.tries, record.attempt - 1)  # an attempt that two workers ran counts once
             if record.state is JobState.DOUBTFUL:
                 record.target = None  # the worker is known now, so the job is no longer in doubt
-            self._assign_to(record, entry.worker)
-            if self._limiter is not None:
-                self._limiter.adopt(job)
-            self._set_state(record, JobState.ASSIGNED)
+            self.jobs.assign_to(record, entry.worker)
+            if self.queue.limiter is not None:
+                self.queue.limiter.adopt(job)
+            self.jobs.set_state(record, JobState.ASSIGNED)
             self.steps.update(record)
 
     def _apply_orphaned(self, entry: Orphaned) -> None:
         killed = set(entry.killed)
         for job in entry.jobs:
-            self._require_transition(job, entry)
-            record = self.records[job]
+            self.jobs.require_transition(job, entry)
+            record = self.jobs.records[job]
             record.crash_count += job in killed
             record.never_expires = True
             record.started_at_ms = 0
             self._unassign_for_retry(record)
-            self._set_state(record, JobState.READY)
-            self._enqueue_ready(record.header, [job], record.target, front=True)
+            self.jobs.set_state(record, JobState.READY)
+            self.queue.enqueue_ready(record.header, [job], record.target, front=True)
 
     def _apply_primary_rejoined(self, entry: PrimaryRejoined) -> None:
         old, self.primary = self.primary, entry.primary
@@ -576,17 +598,16 @@ class Shard(JobQueue):
 
         These are the jobs that are assigned to the member or reserved for it.
         """
-        if old in self.assigned_counts:
-            self.assigned_counts[new] = self.assigned_counts.pop(old) + self.assigned_counts.get(new, 0)
-        for record in (*self.records.values(), *self.dead.values()):
+        if old in self.jobs.assigned_counts:
+            self.jobs.assigned_counts[new] = self.jobs.assigned_counts.pop(old) + self.jobs.assigned_counts.get(new, 0)
+        for record in (*self.jobs.records.values(), *self.dead.values()):
             if record.worker == old:
                 record.worker = new
             if record.target == old:
                 record.target = new
         for broadcast in self.broadcasts.values():
             broadcast.pending.update({job: new for job, member in broadcast.pending.items() if member == old})
-        self._ready_queues.rename_member(old, new)
-        self.uncommitted.rename_member(old, new)
+        self.queue.rename_member(old, new)
 
     def _retarget_after_restart(self, old: Incarnation) -> None:
         """Update the shard after its primary has restarted.
@@ -597,14 +618,13 @@ class Shard(JobQueue):
         # Fencing tokens are derived from the epoch, and must increase after a restart.
         self.epoch += 1
         # The reserved jobs belong to broadcasts.
-        for record in (*self.records.values(), *self.dead.values()):
+        for record in (*self.jobs.records.values(), *self.dead.values()):
             if record.target == old and record.worker is None:
                 record.target = self.primary
                 broadcast = self.broadcasts.get(record.parent)
                 if broadcast is not None and record.job in broadcast.pending:
                     broadcast.pending[record.job] = self.primary
-        self._ready_queues.rename_member(old, self.primary)
-        self.uncommitted.rename_member(old, self.primary)
+        self.queue.rename_member(old, self.primary)
 
     def _apply_imported(self, entry: Imported) -> None:
         chunk = entry.chunk
@@ -618,9 +638,69 @@ class Shard(JobQueue):
         if imported:
             self.results.mark_imported(imported)
 
+    def import_chunk(self, chunk: Chunk) -> None:
+        """Add the jobs and other state in `chunk`, which comes from another shard, to this shard, and queue the jobs.
+
+        Raises:
+            Bug: A job in the chunk is already in this shard.
+        """
+        if not self.jobs.contains_none(chunk.jobs):
+            raise self.jobs.bug("cannot add a job from another shard: the job is already in this shard")
+        self.epoch = max(self.epoch, chunk.epoch)  # The fencing token of a job must never decrease.
+        if chunk.ready or chunk.records:
+            self.queue.last_import_index = self.last_index
+        ready, delayed = self.jobs.import_packed(chunk)
+        for number, group in groupby(ready, lambda item: item[1][:4]):
+            self.queue.enqueue_ready(self.jobs.headers.header_of(number), [job for job, _ in group])
+        self.queue.due.push_all((int.from_bytes(packed[10:PREFIX_BYTES]), job) for job, packed in delayed)
+        self.unique.add_packed(chunk)
+        for item in chunk.broadcasts:
+            self.broadcasts[item.job] = BroadcastState(dict(item.pending), dict(item.finished))
+        for record in chunk.records:
+            self._import_record(replace(record))
+        if chunk.origins:
+            added = {*chunk.jobs, *[dead.job for dead in chunk.dead]}
+            self.lineage.import_origins([item for item in chunk.origins if item[0] in added])
+        if chunk.known_logs:
+            self.lineage.absorb(chunk.known_logs)
+        for dead in chunk.dead:
+            self.endings.add_dead_letter(replace(dead))
+        self.schedule_table.merge(chunk.schedules, chunk.occurrences)
+        self.queue.limiter_states.add(chunk.limiter_states)
+        self.queue.limiter_states.merge(chunk.limit_histories)
+        if self.queue.limiter is not None:
+            self.queue.limiter.reload_states(
+                [(item.name, item.value) for items in (chunk.limiter_states, chunk.limit_histories) for item in items]
+            )
+        if chunk.restores:
+            self.restores.merge(chunk.restores)
+        self.jobs.keyed.update(chunk.keyed)
+        self.results.merge(chunk.results, chunk.keyed_ids, chunk.tombstones)
+        self.queue.prune_if_needed()
+
+    def _import_record(self, record: JobRecord) -> None:
+        self.jobs.add_record(record)
+        if record.header.task == SCHEDULE_TASK:
+            self.dynamic_schedules.add(record)
+        elif record.header.task == RESTORE_TASK:
+            self.restores.add_row(record)
+        self.unique.add(record)
+        self.queue.withdraw_blocked(record)
+        self.steps.update(record)
+        if record.worker is not None:
+            self.jobs.assign_to(record, record.worker)
+        if self.queue.limiter is not None and (record.worker is not None or record.attempt):
+            self.queue.limiter.adopt(record.job)
+        if record.state is JobState.READY:
+            self.queue.enqueue_ready(record.header, [record.job], record.target)
+        elif record.state is JobState.DELAYED:
+            self.queue.due.push(record.due_at_ms, record.job)
+        if self.name == "own" or record.is_transferring:
+            self.queue.note_if_misplaced(record)
+
     def _import_progress(self, progress: JobProgress) -> None:
-        record = self._ensure_record(progress.job)
-        self.bytes += len(progress.checkpoint) - len(record.checkpoint)
+        record = self.jobs.ensure_record(progress.job)
+        self.jobs.bytes += len(progress.checkpoint) - len(record.checkpoint)
         record.checkpoint, record.progress_version = progress.checkpoint, progress.version
         if record.worker is None:  # The report of a run in progress must still match the attempt number.
             record.tries, record.attempt = progress.tries, max(record.attempt, progress.attempt)
@@ -629,17 +709,17 @@ class Shard(JobQueue):
 
     def _apply_transfer_started(self, entry: TransferStarted) -> None:
         for job in entry.jobs:
-            self._require_transition(job, entry)
-            record = self._ensure_record(job)
-            self._withdraw(record)
+            self.jobs.require_transition(job, entry)
+            record = self.jobs.ensure_record(job)
+            self.queue.withdraw(record)
             record.is_transferring = True
-            self._note_if_misplaced(record)
+            self.queue.note_if_misplaced(record)
 
     def _apply_moved(self, entry: Moved) -> None:
-        if self._can_dispatch:
+        if self.queue.can_dispatch:
             self.moved_jobs += entry.jobs
         for job in entry.jobs:
-            self._require_transition(job, entry)
+            self.jobs.require_transition(job, entry)
         self.remove_jobs(entry.jobs)
         self.results.evict(entry.evicted_results)
 
@@ -650,29 +730,46 @@ class Shard(JobQueue):
         """
         for job in jobs:
             if job in self.dead:
-                self._remove_dead_letter(job)
+                self.endings.remove_dead_letter(job)
                 continue
             self.lineage.origins.pop(job, None)
-            if self._limiter is not None:
-                self._limiter.release(job)
-            packed = self.ready.pop(job, None) or self.delayed.pop(job, None)
+            if self.queue.limiter is not None:
+                self.queue.limiter.release(job)
+            packed = self.jobs.ready.pop(job, None) or self.jobs.delayed.pop(job, None)
             if packed is not None:
-                self.bytes -= len(packed) - PREFIX_BYTES
+                self.jobs.bytes -= len(packed) - PREFIX_BYTES
             else:
-                record = self.records.pop(job)
-                self._unassign(record)
-                self._state_counts[record.state] -= 1
-                self.bytes -= record.size
+                record = self.jobs.records[job]
+                self.jobs.unassign(record)
+                self.jobs.remove_record(record)
                 self.broadcasts.pop(job, None)
-                self._release_next_unique(record)
+                self.queue.release_next_unique(record)
                 self.steps.remove(record)
             self.schedule_table.remove_job(job)
-            self.keyed.discard(job)
+            self.jobs.keyed.discard(job)
 
+    # --- invariants ---------------------------------------------------------------------------------------------------
 
-def _finish_alike(header: Header, other: Header | None) -> bool:
-    """Return whether jobs with different headers, such as jobs with custom ids, can share a `FinishedBatch`."""
-    return other is not None and header.task == other.task and header.result_ttl_ms == other.result_ttl_ms
+    def check(self) -> None:
+        """Raise `Bug` if an invariant of any part does not hold. Do nothing if the shard has not changed."""
+        jobs, queue = self.jobs, self.queue
+        tables: tuple[Sized, ...] = (jobs.ready, jobs.delayed, jobs.in_flight_batches, jobs.stored_records, jobs.dead)
+        sizes = (*map(len, tables), len(queue.ready_queues), len(queue.due), len(queue.uncommitted))
+        state = (self.last_index, jobs.bytes, jobs.count(JobState.RUNNING), *sizes)
+        if state != self._checked_state:
+            for part in (self.schedule_table, jobs, self.endings, queue):
+                part.check()
+            self._check_indexes()
+            self._checked_state = state
+
+    def _check_indexes(self) -> None:
+        if any(not self.jobs.is_live(job) or job in self.jobs.in_flight_batches for job in self.occurrences):
+            raise self.jobs.bug("`occurrences` contains a job that is not live, or is in `in_flight_batches`")
+        if len(self.jobs.present_jobs(self.lineage.origins)) < len(self.lineage.origins):
+            raise self.jobs.bug("`lineage.origins` contains a job that is no longer in the shard")
+        indexed = (*self.unique.keys, *self.unique.superseded, *self.unique.aliases.jobs.values())
+        if any(job not in self.jobs for job in indexed):
+            raise self.jobs.bug("the deduplication index contains a job that is not in the shard")
 
 
 def _queued_state(header: Header, due_at_ms: int) -> JobState:

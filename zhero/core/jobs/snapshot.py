@@ -27,7 +27,7 @@ CHUNK_BYTES = 128 * 1024
 def export_all(shard: Shard, size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
     """Yield all live jobs, dead letters and stored results of `shard` in chunks of about `size_bytes`."""
     builder = ChunkBuilder(shard, size_bytes)
-    yield from _add_jobs(shard, builder, [*shard.live(), *shard.dead])
+    yield from _add_jobs(shard, builder, [*shard.jobs.live(), *shard.dead])
     yield from _add_results(shard, builder, shard.results.jobs())
     yield builder.take()
 
@@ -58,15 +58,15 @@ def drain_jobs(shard: Shard, size_bytes: int, policies: Policies) -> Iterator[Ch
 
 def _iter_urgent(shard: Shard, policies: Policies) -> Iterator[JobId | None]:
     """Yield the ready jobs of all priorities but the lowest, highest first. Yield None when the event loop must run."""
-    headers = shard.headers.by_number
+    headers = shard.jobs.headers.by_number
     priorities = {number.to_bytes(4): priority_of(header, policies) for number, header in enumerate(headers)}
     by_priority: dict[int, list[JobId]] = {priority: [] for priority in priorities.values()}
-    jobs = list(shard.ready) if len(by_priority) > 1 else []
+    jobs = list(shard.jobs.ready) if len(by_priority) > 1 else []
     for first in range(0, len(jobs), SCAN_COUNT):
         if first:
             yield None
         for job in jobs[first : first + SCAN_COUNT]:
-            by_priority[priorities[shard.ready[job][:4]]].append(job)
+            by_priority[priorities[shard.jobs.ready[job][:4]]].append(job)
     for priority in sorted(by_priority, reverse=True)[:-1]:
         yield from by_priority[priority]
 
@@ -76,10 +76,10 @@ def _iter_waiting(shard: Shard) -> Iterator[JobId]:
 
     The caller must remove each job from the shard before it requests the next id.
     """
-    while shard.ready:
-        yield from list(islice(shard.ready, LOOKUP_BATCH_COUNT))
-    yield from shard.take_delayed()
-    yield from list(shard.records)
+    while shard.jobs.ready:
+        yield from list(islice(shard.jobs.ready, LOOKUP_BATCH_COUNT))
+    yield from shard.queue.due.take_all()
+    yield from list(shard.jobs.records)
     yield from list(shard.dead)
 
 
@@ -103,8 +103,8 @@ def export_schedules(shard: Shard) -> Chunk:
     return Chunk(
         schedules=schedules,
         occurrences=[(job, task, number) for job, (task, number) in shard.occurrences.items()],
-        limiter_states=shard.limiter_states.export(),
-        limit_histories=list(shard.limiter_states.histories.values()),
+        limiter_states=shard.queue.limiter_states.export(),
+        limit_histories=list(shard.queue.limiter_states.histories.values()),
         known_logs=list(shard.lineage.known.items()),
         restores=shard.restores.receipts,
     )
@@ -122,11 +122,11 @@ def add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
 
     The per-member jobs of a broadcast are skipped, because they are added together with their parent job.
     """
-    if (packed := shard.ready.get(job)) is not None:
-        builder.add_queued("ready", job, packed, shard.keyed)
-    elif (packed := shard.delayed.get(job)) is not None:
-        builder.add_queued("delayed", job, packed, shard.keyed)
-    elif (record := shard.peek_record(job)) is None:
+    if (packed := shard.jobs.ready.get(job)) is not None:
+        builder.add_queued("ready", job, packed, shard.jobs.keyed)
+    elif (packed := shard.jobs.delayed.get(job)) is not None:
+        builder.add_queued("delayed", job, packed, shard.jobs.keyed)
+    elif (record := shard.jobs.peek_record(job)) is None:
         builder.add_dead_letter(shard.dead[job])
     elif not record.parent:
         builder.add_recorded(job)
@@ -170,7 +170,7 @@ class ChunkBuilder:
         number = self._header_numbers.get(old_number)
         if number is None:
             number = self._header_numbers[old_number] = len(chunk.headers).to_bytes(4)
-            chunk.headers.append(self._shard.headers.header_of(packed))
+            chunk.headers.append(self._shard.jobs.headers.header_of(packed))
         (chunk.ready if table_name == "ready" else chunk.delayed).append(
             (job, packed if number == old_number else number + packed[4:])
         )
@@ -188,12 +188,12 @@ class ChunkBuilder:
         chunk.origins += shard.lineage.export((job,))
         children = shard.broadcasts.get(job)
         for member_job in (job, *(children.pending if children is not None else ())):
-            record = shard.record_of(member_job)
+            record = shard.jobs.record_of(member_job)
             is_running = record.state is JobState.RUNNING
             chunk.records.append(
                 replace(record, state=JobState.ASSIGNED, started_at_ms=0) if is_running else replace(record)
             )
-            if member_job in shard.keyed:
+            if member_job in shard.jobs.keyed:
                 chunk.keyed.append(member_job)
             self.size += _record_size(record)
         if children is not None:

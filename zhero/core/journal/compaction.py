@@ -142,7 +142,7 @@ class Compaction:
             changed.update(dict.fromkeys([item.job for item in entry.chunk.progress]))
             changed.update(dict.fromkeys([job for job, _ in (*entry.chunk.ready, *entry.chunk.delayed)]))
         elif isinstance(entry, PrimaryRejoined | WorkerRejoined):
-            changed.update(dict.fromkeys([*shard.records, *shard.dead]))
+            changed.update(dict.fromkeys([*shard.jobs.records, *shard.dead]))
         else:
             # These change no job. The type checker reports any new entry type here.
             assert_type(entry, ScheduleSet | ScheduleStopped)
@@ -197,13 +197,13 @@ class Compaction:
         changed, results = self._changed, Chunk()
         builder = _JournalChunkBuilder(shard)
         # Queued jobs make up most of a backlog, so write them in bulk.
-        for queue, jobs in ((shard.ready, self._ready), (shard.delayed, self._delayed)):
+        for queue, jobs in ((shard.jobs.ready, self._ready), (shard.jobs.delayed, self._delayed)):
             unchanged = [*filterfalse(changed.__contains__, jobs)] if changed else jobs
             for first in range(0, len(unchanged), BATCH_COUNT):
                 elsewhere = builder.add_queued(queue, unchanged[first : first + BATCH_COUNT])
                 changed.update(dict.fromkeys(elsewhere))
         if changed:
-            present = shard.present_jobs(changed)
+            present = shard.jobs.present_jobs(changed)
             for job in filter(present.__contains__, changed) if present else ():
                 builder.add(job)
             gone = [*filterfalse(present.union(self._ready, self._delayed).__contains__, changed)]
@@ -233,10 +233,10 @@ class Compaction:
         A rewrite gradually copies all jobs, so that old chunks with outdated data can be deleted. If no rewrite is in
         progress, a new rewrite starts only if the journal has too much outdated data.
         """
-        queued = len(shard.ready) + len(shard.delayed)
-        live = shard.bytes + QUEUED_BYTES * queued + RECORD_BYTES * (len(shard) - queued + len(shard.dead))
+        queued = len(shard.jobs.ready) + len(shard.jobs.delayed)
+        live = shard.jobs.bytes + QUEUED_BYTES * queued + RECORD_BYTES * (len(shard) - queued + len(shard.dead))
         if not self._rewrite_from and self._size > 2 * live + SLACK_BYTES:
-            self._to_rewrite = [*shard.dead, *shard.live()]
+            self._to_rewrite = [*shard.dead, *shard.jobs.live()]
             self._rewrite_from, self._size_before = self.next_chunk, self._size
         if self._to_rewrite:
             builder.start_chunk()  # A separate chunk, because the rewrite may repeat jobs of this compaction.
@@ -246,7 +246,7 @@ class Compaction:
                 # Take the newest jobs first: most of the older ones finish before the rewrite reaches them.
                 batch = self._to_rewrite[-BATCH_COUNT:]
                 del self._to_rewrite[-BATCH_COUNT:]
-                for job in builder.add_queued(shard.delayed, builder.add_queued(shard.ready, batch)):
+                for job in builder.add_queued(shard.jobs.delayed, builder.add_queued(shard.jobs.ready, batch)):
                     builder.add(job)
 
 
@@ -278,8 +278,8 @@ class _JournalChunkBuilder:
         found = [(job, packed) for job, packed in zip(jobs, map(queue.get, jobs), strict=True) if packed is not None]
         if found:
             self._grow(sum([len(packed) for _, packed in found]) + 20 * len(found))
-            (self._chunk.ready if queue is self._shard.ready else self._chunk.delayed).extend(found)
-            if keyed := self._shard.keyed:
+            (self._chunk.ready if queue is self._shard.jobs.ready else self._chunk.delayed).extend(found)
+            if keyed := self._shard.jobs.keyed:
                 self._chunk.keyed += [job for job, _ in found if job in keyed]
         return [] if len(found) == len(jobs) else [job for job in jobs if job not in queue]
 
@@ -289,38 +289,38 @@ class _JournalChunkBuilder:
         Jobs that belong to a broadcast are skipped. Use `add_broadcast` for these jobs.
         """
         shard = self._shard
-        packed, is_ready = shard.ready.get(job), True
+        packed, is_ready = shard.jobs.ready.get(job), True
         if packed is None:
-            packed, is_ready = shard.delayed.get(job), False
+            packed, is_ready = shard.jobs.delayed.get(job), False
         if packed is not None:
             self._grow(len(packed) + 20)
             (self._chunk.ready if is_ready else self._chunk.delayed).append((job, packed))
-        elif (record := shard.peek_record(job)) is not None:
+        elif (record := shard.jobs.peek_record(job)) is not None:
             if record.parent or record.state is JobState.BROADCAST:
                 return
             self._grow(RECORD_BYTES + record.size)
             # The record of a job in an in-flight batch is already a new object.
-            self._chunk.records.append(record if job in shard.in_flight_batches else _copy_for_storage(record))
+            self._chunk.records.append(record if job in shard.jobs.in_flight_batches else _copy_for_storage(record))
         elif (dead := shard.dead.get(job)) is not None:
             self._grow(RECORD_BYTES + dead.size)
             self._chunk.dead.append(replace(dead))
             return
         else:
             return
-        if job in shard.keyed:
+        if job in shard.jobs.keyed:
             self._chunk.keyed.append(job)
 
     def add_broadcast(self, job: JobId) -> None:
         """Add a broadcast job and its unfinished per-member jobs to one chunk."""
         shard, broadcast = self._shard, self._shard.broadcasts[job]
         # These jobs must be in the same chunk, because they can only be restored together.
-        records = [_copy_for_storage(shard.records[job_id]) for job_id in (job, *broadcast.pending)]
+        records = [_copy_for_storage(shard.jobs.records[job_id]) for job_id in (job, *broadcast.pending)]
         self._grow(sum([RECORD_BYTES + record.size for record in records]))
         self._chunk.records += records
         self._chunk.broadcasts.append(
             BroadcastRecord(job, list(broadcast.pending.items()), list(broadcast.finished.items()))
         )
-        if job in shard.keyed:
+        if job in shard.jobs.keyed:
             self._chunk.keyed.append(job)
 
     def add_removed(self, jobs: list[JobId]) -> None:

@@ -31,7 +31,7 @@ def applicable_part(entry: Entry, shard: Shard) -> Entry:
     """Return the entry without the jobs for whose state in `shard` it is not valid."""
     if not isinstance(entry, _BATCH_ENTRIES):
         return entry
-    kept = [index for index, job in enumerate(entry.jobs) if _is_valid(entry, shard.state(job))]
+    kept = [index for index, job in enumerate(entry.jobs) if _is_valid(entry, shard.jobs.state(job))]
     jobs = [entry.jobs[index] for index in kept]
     if isinstance(entry, Done):
         return replace(entry, jobs=jobs, outcomes=[entry.outcomes[index] for index in kept])

@@ -292,7 +292,7 @@ class JournalWriter:
 
     def _needs_compaction(self, segment: _Segment, shard: Shard) -> bool:
         compaction = segment.compaction
-        is_large = compaction.bytes >= max(COMPACT_AFTER_BYTES, shard.bytes // 4) and (
+        is_large = compaction.bytes >= max(COMPACT_AFTER_BYTES, shard.jobs.bytes // 4) and (
             compaction.count >= FEW_JOBS_COUNT or compaction.bytes > compaction.count * LARGE_BYTES
         )
         is_over_threshold = is_large or compaction.count >= COMPACT_AFTER_COUNT
@@ -302,7 +302,7 @@ class JournalWriter:
         shard = log.shard
         first_chunk = segment.compaction.next_chunk
         chunks, results = segment.compaction.compact(shard)
-        first, headers = segment.header_count, shard.headers.from_number(segment.header_count)
+        first, headers = segment.header_count, shard.jobs.headers.from_number(segment.header_count)
         segment.header_count += len(headers)
         # A snapshot does not list the shards that were merged into it.
         segment.imported.update(dict.fromkeys(self._sources_of(segment.name)))
@@ -317,7 +317,7 @@ class JournalWriter:
             shard.primary,
             shard.epoch,
             shard.last_index - len(shard.open_batch) if is_in_sync else -1,
-            sorted(shard.requested_replica_counts),
+            sorted(shard.queue.requested_replica_counts),
             list(segment.imported)[-IMPORTED_MAX_COUNT:],
             first,
             headers,

@@ -305,7 +305,7 @@ class Replicas:
             if type(entry) is Put:
                 self._valid_header = entry.header
             replica.shard.apply(entry)
-        replica.shard.finished.clear()
+        replica.shard.endings.finished.clear()
         replica.last_index += len(message.entries)
         if self.has_journal:
             replica.unjournaled_entries += message.entries

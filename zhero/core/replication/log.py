@@ -140,7 +140,7 @@ class ShardLog:
         self._open_put: Put | None = None  # the last entry, if later `Put` entries may be merged into it
         self._open_put_bytes = 0  # size of its arguments; 0 until the first merge
         self.commit_waiters: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # replica count -> (index, callback)
-        shard.waits_for_commit = True
+        shard.queue.waits_for_commit = True
 
     @property
     def primary(self) -> Incarnation:
@@ -244,7 +244,7 @@ class ShardLog:
         """
         self.seal()
         self.journaled_index = self.shard.last_index
-        self.shard.is_journaled = True
+        self.shard.queue.is_journaled = True
 
     def commit_index(self, replica_count: int) -> int:
         """Return the index of the last log entry that is stored in the journal and on `replica_count` backups.
@@ -304,7 +304,7 @@ class ShardLog:
         Use this instead of `when_committed` if the entries are known to be uncommitted.
         """
         if replica_count not in self.commit_waiters:
-            self.shard.requested_replica_counts.add(replica_count)
+            self.shard.queue.requested_replica_counts.add(replica_count)
             self.commit_waiters[replica_count] = deque()
         self.commit_waiters[replica_count].append((self.shard.last_index, callback))
 
@@ -322,7 +322,8 @@ class ShardLog:
 
         Return whether any job or callback was released.
         """
-        has_progressed = bool(self.shard.uncommitted.queues) and self.shard.release_committed(self.commit_index)
+        queue = self.shard.queue
+        has_progressed = bool(queue.uncommitted.queues) and queue.release_committed(self.commit_index)
         for replica_count in list(self.commit_waiters) if self.commit_waiters else ():
             commit_waiters, index = self.commit_waiters[replica_count], self.commit_index(replica_count)
             while commit_waiters and commit_waiters[0][0] <= index:
@@ -364,13 +365,13 @@ class LocalShards:
         """Set the function that decides which jobs of `tasks` are paused. It applies to current and future shards."""
         previous, self._pause = self._pause, (is_paused, tasks)
         for log in self:
-            log.shard.set_paused(is_paused, {*previous[1], *tasks})
+            log.shard.queue.set_paused(is_paused, {*previous[1], *tasks})
 
     def set_policies(self, policies: Policies) -> None:
         """Set the policies of the tasks. They apply to current and future shards."""
         self.policies = policies
         for log in self:
-            log.shard.set_policies(policies)
+            log.shard.queue.set_policies(policies)
 
     def enable_journal(self) -> None:
         """Start journaling the entries of current and future shards."""
@@ -382,7 +383,7 @@ class LocalShards:
         """Stop journaling, and discard the entries that were not written yet."""
         self._has_journal = False
         for log in self:
-            log.journaled_index, log.unjournaled_entries, log.shard.is_journaled = None, [], False
+            log.journaled_index, log.unjournaled_entries, log.shard.queue.is_journaled = None, [], False
 
     def wait_for_journal(self, *, enabled: bool) -> None:
         """Set whether commits wait for the journal, for current and future shards."""
@@ -414,8 +415,8 @@ class LocalShards:
         log.journal_is_late = self._journal_is_late
         if log.journaled_index is None:
             self.prepare(log)
-        log.shard.set_paused(*self._pause)
-        log.shard.set_policies(self.policies)
+        log.shard.queue.set_paused(*self._pause)
+        log.shard.queue.set_policies(self.policies)
         if self.on_new is not None:
             self.on_new(log)
         return log
@@ -455,22 +456,22 @@ class LocalShards:
     def find_job(self, job: JobId) -> ShardLog | None:
         """Return the log whose shard has `job` as a live job or a dead letter, or None."""
         for log in self.logs:
-            if job in log.shard:
+            if job in log.shard.jobs:
                 return log
         return None
 
     @property
     def has_queued(self) -> bool:
         """Whether jobs may be waiting for a worker slot or a permit."""
-        return self.own.shard.has_queued or (self.delayed is not None and self.delayed.shard.has_queued)
+        return self.own.shard.queue.has_queued or (self.delayed is not None and self.delayed.shard.queue.has_queued)
 
     @property
     def jobs_count(self) -> int:
-        return len(self.own.shard) + (0 if self.delayed is None else len(self.delayed.shard))
+        return len(self.own.shard.jobs) + (0 if self.delayed is None else len(self.delayed.shard.jobs))
 
     @property
     def jobs_bytes(self) -> int:
-        return self.own.shard.bytes + (0 if self.delayed is None else self.delayed.shard.live_bytes)
+        return self.own.shard.jobs.bytes + (0 if self.delayed is None else self.delayed.shard.live_bytes)
 
 
 def summarize(shards: LocalShards) -> tuple[ShardSummary, ...]:

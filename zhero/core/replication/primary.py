@@ -152,7 +152,7 @@ class Replicator:
 
     def _choose_backups(self, log: ShardLog, now_ms: int) -> None:
         """Add the backups that the ranking has chosen, and remove the others as soon as that is safe."""
-        log.chosen_replica_counts = set(log.shard.requested_replica_counts)
+        log.chosen_replica_counts = set(log.shard.queue.requested_replica_counts)
         backups = log.backups
         gone = [incarnation for incarnation in backups if incarnation not in self._member_list]
         for incarnation in gone:
@@ -176,7 +176,7 @@ class Replicator:
         log.has_chosen_backups = is_chosen and not (choice.silent or choice.stalled)
 
     def _wanted_count(self, log: ShardLog) -> int:
-        return max([self._limits.backups, *log.shard.requested_replica_counts])
+        return max([self._limits.backups, *log.shard.queue.requested_replica_counts])
 
     def _set_commit_rules(self, log: ShardLog, choice: BackupChoice) -> None:
         """Decide whose acknowledgements count, so that an additional backup cannot commit in place of a better one."""

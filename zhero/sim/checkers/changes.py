@@ -147,7 +147,7 @@ class ChangeChecker:
         """Return an error if a primary has a stale state although the newer state still exists, or else None."""
         for node in live_nodes:
             for log in node.engine.shards:
-                finished = [job for job in log.shard.live() if job in self._completions]
+                finished = [job for job in log.shard.jobs.live() if job in self._completions]
                 for subject in (*self._lineages, *finished):
                     change = self._find_newer(log, subject)
                     if change is not None and not self._find_loss(change, now_us):
@@ -286,9 +286,9 @@ def _read(shard: Shard, subject: Subject) -> Hashable | None:
     if isinstance(subject, _SchedulePart):
         records = stored_records(shard, subject.name) or [ScheduleRecord(subject.name)]
         return _part_of(records[0], subject) if shard.name == "delayed" and len(records) == 1 else None
-    if not shard.is_live(subject):
+    if not shard.jobs.is_live(subject):
         return None
-    record = shard.peek_record(subject)
+    record = shard.jobs.peek_record(subject)
     if record is None or (record.params_version == NO_VERSION and not record.checkpoint):
         info = shard.info(subject)
         return None if info is None else info.params

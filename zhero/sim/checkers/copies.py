@@ -56,7 +56,7 @@ def jobs_in_memory(node: SimNode) -> set[JobId]:
     """Return the unfinished jobs and dead letters in a process's shards and complete replicas."""
     shards = [log.shard for log in node.engine.shards]
     shards += [replica.shard for _, replica in node.engine.replicas if replica.is_in_sync]
-    return {job for shard in shards for job in (*shard.live(), *shard.dead)}
+    return {job for shard in shards for job in (*shard.jobs.live(), *shard.dead)}
 
 
 def _jobs_in_chunk(chunk: Chunk) -> list[JobId]:

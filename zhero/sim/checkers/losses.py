@@ -128,7 +128,7 @@ class LossChecker:
         """Yield the unfinished jobs that at least one node is able to run, except for the jobs of schedules."""
         for node in live_nodes:
             for log in node.engine.shards:
-                for job in list(log.shard.live()):
+                for job in list(log.shard.jobs.live()):
                     info = log.shard.info(job)
                     if info is None or info.number or info.task == SCHEDULE_TASK:
                         continue
@@ -149,14 +149,14 @@ class LossChecker:
         """Return whether the job is still queued on its primary although no live node is able to run the job."""
         primary = self._find_primary(live_nodes, job)
         log = None if primary is None else primary.engine.shards.find_job(job)
-        if primary is None or log is None or log.shard.state(job) is JobState.DEAD:
+        if primary is None or log is None or log.shard.jobs.state(job) is JobState.DEAD:
             return False
         return not self._can_progress(live_nodes, primary, job)
 
     def _is_dead_again(self, primary: SimNode, history: JobHistory) -> bool:
         """Return whether the job is a dead letter, and a fault may have undone a successful call to retry it."""
         log = primary.engine.shards.find_job(history.job)
-        dead = log is not None and log.shard.state(history.job) is JobState.DEAD
+        dead = log is not None and log.shard.jobs.state(history.job) is JobState.DEAD
         # The retry is undone if the node that handled the request was no longer the primary, or if the primary died
         # before it replicated the retry.
         return dead and self._may_forget_revival(history)
@@ -195,13 +195,15 @@ def _waits_for_others(shard: Shard, job: JobId) -> bool:
     Such a step has already completed, or is waiting for other steps. In addition, either its workflow has failed, or
     some other step of the workflow is neither waiting nor completed.
     """
-    record = shard.peek_record(job)
+    record = shard.jobs.peek_record(job)
     if record is None or record.header.step is None or record.state not in _IDLE_STEP_STATES:
         return False
     flow = record.header.step.flow
-    if shard.state(flow) is JobState.DEAD:
+    if shard.jobs.state(flow) is JobState.DEAD:
         return True
     others = [
-        step_record for step_job in shard.steps.jobs[flow] if (step_record := shard.peek_record(step_job)) is not None
+        step_record
+        for step_job in shard.steps.jobs[flow]
+        if (step_record := shard.jobs.peek_record(step_job)) is not None
     ]
     return any(step_record.state not in _IDLE_STEP_STATES for step_record in others)

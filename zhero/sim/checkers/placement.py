@@ -78,7 +78,7 @@ class PlacementChecker:
         """
         if self._expects_spread(zone, at_us):
             logs = [log for node in self._live_nodes() if node.engine.me.zone == zone for log in node.engine.shards]
-            histories = [self._histories.jobs.get(job) for log in logs for job in log.shard.live()]
+            histories = [self._histories.jobs.get(job) for log in logs for job in log.shard.jobs.live()]
             self._check_copies_outside(
                 zone, [item.job for item in histories if item is not None and item.accepted_us and not item.runs]
             )

@@ -80,7 +80,7 @@ def _find_duplicate_primaries(live_nodes: list[SimNode]) -> dict[tuple[str, ...]
     found: dict[tuple[str, ...], JobId | None] = {}
     for node in live_nodes:
         for log in node.engine.shards:
-            for job in () if log.role is not Role.SERVING else log.shard.live():
+            for job in () if log.role is not Role.SERVING else log.shard.jobs.live():
                 other = primaries.setdefault(job, node)
                 if other is not node and _know_each_other(node, other):
                     found["P2: a job has two primaries:", *sorted((node.address, other.address))] = job

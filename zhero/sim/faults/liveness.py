@@ -434,4 +434,4 @@ def _may_start(node: SimNode) -> bool:
 
 def _has_backlog(node: SimNode) -> bool:
     """Return whether the node has more ready jobs than it can run at once."""
-    return sum(len(log.shard.ready) for log in node.engine.shards) > node.observed.capacity
+    return sum(len(log.shard.jobs.ready) for log in node.engine.shards) > node.observed.capacity

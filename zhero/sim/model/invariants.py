@@ -149,7 +149,7 @@ class ReplicaChecker:
             return
         for log in changed:
             replica = self._replicas[log]
-            replica.finished.clear()
+            replica.endings.finished.clear()
             self._compare(log.name, log.shard, replica)
         self._entries.clear()
         current_logs = list(self._engine.shards)
@@ -157,17 +157,20 @@ class ReplicaChecker:
         self._puts = {log: put for log, put in self._puts.items() if log in current_logs}
 
     def _compare(self, name: str, shard: Shard, replica: Shard) -> None:
-        numbered_alike = shard.headers.from_number(0) == replica.headers.from_number(0)
+        numbered_alike = shard.jobs.headers.from_number(0) == replica.jobs.headers.from_number(0)
         for attribute in ("ready", "delayed"):
-            primary_jobs, replica_jobs = getattr(shard, attribute), getattr(replica, attribute)
+            primary_jobs, replica_jobs = getattr(shard.jobs, attribute), getattr(replica.jobs, attribute)
             if numbered_alike and primary_jobs == replica_jobs:
                 continue
             if _queued(shard, primary_jobs) != _queued(replica, replica_jobs):
                 raise InvariantViolation(f"shard {name} and its replica differ in `{attribute}`")
-        for attribute in ("schedules", "occurrences", "broadcasts", "keyed", "bytes", "last_index"):
-            if getattr(shard, attribute) != getattr(replica, attribute):
+        for attribute in ("schedules", "occurrences", "broadcasts", "jobs.keyed", "jobs.bytes", "last_index"):
+            if attrgetter(attribute)(shard) != attrgetter(attribute)(replica):
                 raise InvariantViolation(f"shard {name} and its replica differ in `{attribute}`")
-        for primary_jobs, replica_jobs in ((shard.peek_records(), replica.peek_records()), (shard.dead, replica.dead)):
+        for primary_jobs, replica_jobs in (
+            (shard.jobs.peek_records(), replica.jobs.peek_records()),
+            (shard.dead, replica.dead),
+        ):
             job = _first_difference(primary_jobs, replica_jobs)
             if job is not None:
                 raise InvariantViolation(
@@ -181,7 +184,7 @@ def _queued(shard: Shard, queue: dict[JobId, bytes]) -> dict[JobId, tuple[Header
     """Return the header and the encoded data of each job in `queue`, keyed by job id."""
     # A queued job stores only the number of its header. Look up the header itself, because a shard and its replica can
     # use different numbers for the same header.
-    headers = shard.headers.from_number(0)
+    headers = shard.jobs.headers.from_number(0)
     return {job: (headers[int.from_bytes(packed[:4])], packed[4:]) for job, packed in queue.items()}
 
 

@@ -326,7 +326,11 @@ class JobModel:
                     known.task,
                 )
         shards = [log.shard for log in self._engine.shards]
-        actual = (sum(map(len, shards)), sum(len(shard.dead) for shard in shards), sum(shard.bytes for shard in shards))
+        actual = (
+            sum(map(len, shards)),
+            sum(len(shard.dead) for shard in shards),
+            sum(shard.jobs.bytes for shard in shards),
+        )
         expected = (len(state.live), len(state.dead), state.bytes)
         if actual != expected:
             raise InvariantViolation(
@@ -340,7 +344,7 @@ class JobModel:
             InvariantViolation: The job is in two shards.
         """
         states = [
-            job_state for log in self._engine.shards if (job_state := log.shard.state(job)) is not JobState.ABSENT
+            job_state for log in self._engine.shards if (job_state := log.shard.jobs.state(job)) is not JobState.ABSENT
         ]
         if len(states) > 1:
             raise InvariantViolation("P1: a job is in two shards", job)

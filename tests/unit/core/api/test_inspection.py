@@ -287,7 +287,7 @@ def test_finishing_a_job_with_a_custom_id_frees_the_job_metadata() -> None:
         node.ask(Enqueue("mail", [(job, NO_PARAMS)], delay_ms=number, keyed=True, key=str(number)))
         node.tick(number + 1)
         node.finished(job)
-    assert [header.key for log in node.engine.shards for header in log.shard.headers.from_number(0)] == []
+    assert [header.key for log in node.engine.shards for header in log.shard.jobs.headers.from_number(0)] == []
 
 
 # --- results ----------------------------------------------------------------------------------------------------------

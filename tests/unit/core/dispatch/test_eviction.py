@@ -71,7 +71,7 @@ def peak_bytes_until_finished(cluster: Cluster, flow: JobId) -> int:
 
     def has_finished() -> bool:
         sizes.append(total_bytes(owner))
-        return not delayed.shard.is_live(flow)
+        return not delayed.shard.jobs.is_live(flow)
 
     cluster.until(has_finished, 120_000)
     return max(sizes)

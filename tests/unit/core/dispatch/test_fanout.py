@@ -274,10 +274,10 @@ def test_broadcast_whose_last_child_finished_before_a_handoff_finishes_when_the_
     fanout = FanOut(MemberList(ME), node.engine.shards)
     log.append(Done([child_job_id(job, ME.incarnation.node)], [SUCCESS], 0))
     log.become(Role.HANDING_OFF)
-    (finished,) = log.shard.finished
+    (finished,) = log.shard.endings.finished
     assert isinstance(finished, FinishedJob)
     fanout.handle_job_finished(log, finished)
-    assert log.shard.state(job) is JobState.BROADCAST
+    assert log.shard.jobs.state(job) is JobState.BROADCAST
     for role in (Role.VERIFYING, Role.PREPARING, Role.SERVING):
         log.become(role)
     fanout.handle_shard_resumed(log, 0)

@@ -184,5 +184,5 @@ def test_workflow_results_are_unaffected_by_faults(seed: int, inject_fault: Call
     for peer in live(cluster):
         for log in peer.engine.shards:
             shard = log.shard
-            assert {flow for flow in shard.steps.jobs if shard.state(flow) is not JobState.DEAD} == set()
-            assert set(shard.records) <= {job for jobs in shard.steps.jobs.values() for job in jobs}
+            assert {flow for flow in shard.steps.jobs if shard.jobs.state(flow) is not JobState.DEAD} == set()
+            assert set(shard.jobs.records) <= {job for jobs in shard.steps.jobs.values() for job in jobs}

@@ -60,14 +60,14 @@ def test_many_due_jobs_become_ready_over_several_loop_iterations() -> None:
     (log,) = (log for log in node.engine.shards if log.name == "delayed")
     node.tick(101)
     iterations = 1
-    while log.shard.count(JobState.DELAYED):
+    while log.shard.jobs.count(JobState.DELAYED):
         deadline_ms = node.engine.deadline_ms()
         assert deadline_ms is not None
         assert deadline_ms <= node.now_ms
         node.tick(0)
         iterations += 1
     assert iterations > 2
-    assert log.shard.count(JobState.READY) == count
+    assert log.shard.jobs.count(JobState.READY) == count
 
 
 @pytest.mark.parametrize("delay_ms", [1, 2, 10, 999, 86_400_000])

@@ -600,7 +600,7 @@ def test_outdated_scheduled_job_is_dropped_when_two_clusters_merge(ahead_ms: int
     behind.do(partial(behind.engine.set_capacity, 0))
     cluster.run(10_000)
     assert behind.engine.shards.delayed is not None
-    (job,) = behind.engine.shards.delayed.shard.ready
+    (job,) = behind.engine.shards.delayed.shard.jobs.ready
     ref = behind.ask(AwaitResult(job))
     cluster.run(10)
     before = len(cluster.started_runs)

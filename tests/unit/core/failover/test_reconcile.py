@@ -24,7 +24,7 @@ def test_waiting_broadcast_gets_the_outcomes_of_the_members_that_ran_it_elsewher
     result = StoredResult(job, SUCCEEDED, 2_000, 60_000, [(OTHER, SUCCEEDED)])
     merge(log, Chunk(results=[result]), ShardId("delayed", OTHER, 1), 3_000)
     assert log.shard.results.child_outcomes(job) == {OTHER: SUCCEEDED}
-    assert [finished.child_outcomes for finished in log.shard.finished] == [{OTHER: SUCCEEDED}]
+    assert [finished.child_outcomes for finished in log.shard.endings.finished] == [{OTHER: SUCCEEDED}]
 
 
 def test_merged_schedule_keeps_the_higher_run_number():

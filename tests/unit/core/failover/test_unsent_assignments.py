@@ -23,7 +23,7 @@ def test_job_that_waits_for_its_preload_uses_no_attempt(task: str, event: str) -
     cluster.run(1_100)
     jobs = primary.put(task, params=PARAMS)
     cluster.run(100)  # The peers of this cluster never complete a preload.
-    assert primary.engine.shards.own.shard.assigned_counts == {worker.incarnation: 1}
+    assert primary.engine.shards.own.shard.jobs.assigned_counts == {worker.incarnation: 1}
     departing, survivor = (primary, worker) if event == "primary leaves" else (worker, primary)
     if event != "worker dies":
         departing.ask_and_wait(Leave(5_000))

@@ -37,7 +37,7 @@ def test_broadcast_that_was_on_its_way_to_a_leaving_member_is_skipped(
     log.append(BroadcastStarted(JOB, [PRIMARY, WORKER], [], 1_000))
     log.append(Assigned([child], WORKER))
     if has_started:
-        log.shard.mark_started(child, 1_000)
+        log.shard.jobs.mark_started(child, 1_000)
     requeue_jobs_of(log, WORKER, 2_000, final_state=MemberState.LEFT, is_progress_unknown=is_progress_unknown)
     assert log.shard.broadcasts[JOB].finished[WORKER].status is status
 
@@ -56,7 +56,7 @@ def test_job_waits_only_if_it_may_have_killed_two_workers(task: str, final_state
     for _ in range(2):
         log.append(Assigned([JOB], WORKER))
         requeue_jobs_of(log, WORKER, 2_000, final_state=final_state)
-    assert log.shard.state(JOB) is state
+    assert log.shard.jobs.state(JOB) is state
 
 
 def test_job_that_only_its_worker_knows_raises_the_epoch_of_the_new_shard() -> None:
@@ -64,5 +64,5 @@ def test_job_that_only_its_worker_knows_raises_the_epoch_of_the_new_shard() -> N
     run = Run(JOB, TaskSpec("t").header(), NO_PARAMS, attempt=1, tries=1, epoch=7, enqueued_at_ms=1_000)
     source = ShardId("own", Incarnation(NodeId((3).to_bytes(16)), 1, 0), 1)
     adopt_reported(log, WORKER, [ActiveAssignment(run, started=True)], [], source, 2_000)
-    assert log.shard.state(JOB) is JobState.ASSIGNED
+    assert log.shard.jobs.state(JOB) is JobState.ASSIGNED
     assert log.shard.epoch > run.epoch

@@ -85,7 +85,7 @@ def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
     shard.apply(put(A, at_ms=5, due_at_ms=9, params=b"params"))
     shard.apply(Due([A]))
     shard.apply(Assigned([A], ME))
-    shard.mark_started(A, 12)
+    shard.jobs.mark_started(A, 12)
     shard.apply(RetryAt(A, FAILED, 30, uses_retry=True))
     shard.apply(Due([A]))
     shard.apply(Assigned([A], ME))
@@ -106,9 +106,9 @@ def test_shard_stays_consistent_after_a_log_entry_refers_to_an_unknown_job(entry
     with pytest.raises(Bug):  # as in a damaged journal that lost the entry for B
         shard.apply(Assigned([A, B], OTHER))
     shard.check()
-    assert shard.assigned_counts == {OTHER: 1}
+    assert shard.jobs.assigned_counts == {OTHER: 1}
     shard.apply(entry)
-    assert not shard.assigned_counts
+    assert not shard.jobs.assigned_counts
 
 
 def test_context_headers_are_freed_when_their_jobs_finish() -> None:
@@ -116,33 +116,37 @@ def test_context_headers_are_freed_when_their_jobs_finish() -> None:
     traced = replace(MAIL, carried=(("trace", "ab"),))
     shard.apply(put(A, B, header=traced, params=b"12345"))
     shard.apply(put(C, header=traced, due_at_ms=9, params=b"123"))
-    assert shard.take(9, ME, ALL) == [A, B]
-    assert shard.bytes == 5 + 5 + 3 + 3 * len("traceab")
+    assert shard.queue.take(9, ME, ALL) == [A, B]
+    assert shard.jobs.bytes == 5 + 5 + 3 + 3 * len("traceab")
     shard.apply(Assigned([A, B], ME))
-    assert shard.record_of(A).header is shard.record_of(C).header is traced
-    assert shard.headers.from_number(0) == []  # the header table never shrinks, so it must not get this header
+    assert shard.jobs.record_of(A).header is shard.jobs.record_of(C).header is traced
+    assert shard.jobs.headers.from_number(0) == []  # the header table never shrinks, so it must not get this header
     shard.apply(Done([A, B], [SUCCEEDED, CANCELLED], 4))
     shard.apply(Due([C]))
     shard.apply(Assigned([C], ME))
     shard.apply(Done([C], [SUCCEEDED], 5))
-    assert (len(shard), shard.bytes) == (0, 0)
+    assert (len(shard), shard.jobs.bytes) == (0, 0)
 
 
 def test_shard_updates_its_size_and_job_counts_when_jobs_change_state() -> None:
     shard = new_shard()
     shard.apply(put(A, B, params=b"12345"))
     shard.apply(put(C, due_at_ms=9, params=b"123"))
-    assert (len(shard), shard.bytes) == (3, 13)
-    assert (shard.count(JobState.READY), shard.count(JobState.DELAYED)) == (2, 1)
+    assert (len(shard), shard.jobs.bytes) == (3, 13)
+    assert (shard.jobs.count(JobState.READY), shard.jobs.count(JobState.DELAYED)) == (2, 1)
     shard.apply(Assigned([A, B], ME))
-    shard.mark_started(A, 2)
-    assert (shard.count(JobState.READY), shard.count(JobState.ASSIGNED), shard.count(JobState.RUNNING)) == (0, 1, 1)
+    shard.jobs.mark_started(A, 2)
+    assert (
+        shard.jobs.count(JobState.READY),
+        shard.jobs.count(JobState.ASSIGNED),
+        shard.jobs.count(JobState.RUNNING),
+    ) == (0, 1, 1)
     shard.apply(DeadLettered(A, FAILED, 3))
-    assert (len(shard), shard.bytes, shard.count(JobState.DEAD)) == (2, 8, 1)
+    assert (len(shard), shard.jobs.bytes, shard.jobs.count(JobState.DEAD)) == (2, 8, 1)
     shard.apply(Revived(A))
-    assert (len(shard), shard.bytes, shard.count(JobState.DEAD)) == (3, 13, 0)
+    assert (len(shard), shard.jobs.bytes, shard.jobs.count(JobState.DEAD)) == (3, 13, 0)
     shard.apply(Done([B, C], [SUCCEEDED, CANCELLED], 4))
-    assert (len(shard), shard.bytes, list(shard.live())) == (1, 5, [A])
+    assert (len(shard), shard.jobs.bytes, list(shard.jobs.live())) == (1, 5, [A])
 
 
 def test_attempts_and_retries_are_counted_separately() -> None:
@@ -172,13 +176,13 @@ def test_attempt_reported_by_two_primaries_counts_once() -> None:
 def test_job_rejected_by_a_worker_returns_to_the_front_of_the_queue() -> None:
     shard = new_shard()
     shard.apply(put(A, B, C))
-    assert shard.take(2, ME, ALL) == [A, B]
+    assert shard.queue.take(2, ME, ALL) == [A, B]
     shard.apply(Assigned([A, B], OTHER))
     shard.apply(Unassigned([B]))
     info = shard.info(B)
     assert info is not None
     assert (info.attempt, info.node, info.state) == (0, None, JobState.READY)
-    assert shard.take(3, ME, ALL) == [B, C]
+    assert shard.queue.take(3, ME, ALL) == [B, C]
 
 
 def test_delayed_jobs_become_due_in_time_order() -> None:
@@ -187,22 +191,22 @@ def test_delayed_jobs_become_due_in_time_order() -> None:
     shard.apply(put(B, due_at_ms=10))
     shard.apply(put(C, due_at_ms=20))
     shard.apply(Done([C], [CANCELLED], 5))
-    assert shard.next_due_ms() == 10
-    assert shard.take_due(9) == []
-    assert shard.take_due(30) == [B, A]
+    assert shard.queue.due.first_due_at_ms() == 10
+    assert shard.queue.take_due(9) == []
+    assert shard.queue.take_due(30) == [B, A]
     shard.apply(Due([B, A]))
-    assert shard.next_due_ms() is None
-    assert shard.take(9, ME, ALL) == [B, A]
+    assert shard.queue.due.first_due_at_ms() is None
+    assert shard.queue.take(9, ME, ALL) == [B, A]
 
 
 def test_cancelled_job_is_not_dispatched() -> None:
     shard = new_shard()
     shard.apply(put(A, B))
     shard.apply(Done([A], [CANCELLED], 5))
-    assert shard.waiting_work() == {("mail", "", "default"): 1}
-    assert shard.take(9, ME, ALL) == [B]
+    assert shard.queue.waiting_work() == {("mail", "", "default"): 1}
+    assert shard.queue.take(9, ME, ALL) == [B]
     shard.apply(Assigned([B], ME))
-    assert shard.waiting_work() == {}
+    assert shard.queue.waiting_work() == {}
 
 
 def test_repeated_cancellation_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,7 +225,7 @@ def test_repeated_cancellation_leaks_no_memory(monkeypatch: pytest.MonkeyPatch) 
         shard.apply(Done([job], [CANCELLED], 1))
         shard.apply(put(job, due_at_ms=10**9))
         shard.apply(Done([job], [CANCELLED], 1))
-        shard.finished.clear()
+        shard.endings.finished.clear()
     used_bytes = stop_tracing()
     assert used_bytes < 40_000
     assert len(shard) == 2
@@ -238,7 +242,7 @@ def test_replaying_entries_on_a_replica_leaks_no_memory(monkeypatch: pytest.Monk
         replica.apply(Due([job]))
         replica.apply(Assigned([job], ME))
         replica.apply(Done([job], [SUCCEEDED], 5))
-        replica.finished.clear()
+        replica.endings.finished.clear()
     used_bytes = stop_tracing()
     assert used_bytes < 40_000
     replica.check()
@@ -251,9 +255,9 @@ def test_jobs_due_together_keep_their_order() -> None:
     shard.apply(put(C, header=other, due_at_ms=5))
     shard.apply(put(D, due_at_ms=5))
     shard.apply(Due([A, C, B, D]))
-    assert shard.count(JobState.READY) == 4
-    assert shard.take(9, ME, {("mail", "", "default")}) == [A, B, D]
-    assert shard.take(9, ME, {("other", "", "default")}) == [C]
+    assert shard.jobs.count(JobState.READY) == 4
+    assert shard.queue.take(9, ME, {("mail", "", "default")}) == [A, B, D]
+    assert shard.queue.take(9, ME, {("other", "", "default")}) == [C]
 
 
 # --- finished jobs ----------------------------------------------------------------------------------------------------
@@ -263,9 +267,9 @@ def test_report_of_a_finished_job_includes_its_start_time_and_outcome() -> None:
     shard = new_shard()
     shard.apply(put(A))
     shard.apply(Assigned([A], ME))
-    shard.mark_started(A, 7)
+    shard.jobs.mark_started(A, 7)
     shard.apply(Done([A], [SUCCEEDED], 9))
-    (finished,) = shard.finished
+    (finished,) = shard.endings.finished
     assert isinstance(finished, FinishedBatch)
     assert [(item.job, item.started_at_ms) for item in finished.records] == [(A, 7)]
     assert (finished.outcomes, finished.at_ms) == ([SUCCEEDED], 9)
@@ -279,12 +283,12 @@ def test_finished_jobs_are_reported_separately_if_their_workers_or_tasks_differ(
     shard.apply(put(D, header=Header("other", result_ttl_ms=0)))
     shard.apply(Assigned([A, C, D], ME))
     shard.apply(Assigned([B], OTHER))
-    shard.mark_started(A, 7)
+    shard.jobs.mark_started(A, 7)
     shard.apply(Done([A, B, C, D], [SUCCEEDED, SUCCEEDED, FAILED, FAILED], 9))
-    reported = [(*item.outcomes, item.jobs) for item in shard.finished if isinstance(item, FinishedBatch)]
+    reported = [(*item.outcomes, item.jobs) for item in shard.endings.finished if isinstance(item, FinishedBatch)]
     # A and B ran on different workers
     assert reported == [(SUCCEEDED, [A]), (SUCCEEDED, [B]), (FAILED, [C]), (FAILED, [D])]
-    assert (len(shard), shard.bytes, shard.assigned_counts) == (0, 0, {})
+    assert (len(shard), shard.jobs.bytes, shard.jobs.assigned_counts) == (0, 0, {})
     assert [shard.results.outcome(job) for job in (A, B, C, D)] == [SUCCEEDED, SUCCEEDED, FAILED, None]
     assert D in shard.results
     shard.results.expire(9 + TOMBSTONE_MIN_MS)
@@ -299,10 +303,10 @@ def test_jobs_finishing_together_keep_their_own_results(has_started, last) -> No
     shard.apply(put(A, B, C, D))
     shard.apply(Assigned([A, B, C, D], ME))
     if has_started:
-        shard.mark_started(A, 7)
+        shard.jobs.mark_started(A, 7)
     outcomes = [*[replace(SUCCEEDED, result=bytes([item])) for item in range(3)], last]
     shard.apply(Done([A, B, C, D], outcomes, 9))
-    assert [item.outcomes for item in shard.finished] == [outcomes]
+    assert [item.outcomes for item in shard.endings.finished] == [outcomes]
     assert [shard.results.outcome(job) for job in (A, B, C, D)] == [None, *outcomes[1:]]
     shard.results.drop(B)
     reported = Chunk()
@@ -318,18 +322,22 @@ def test_no_record_object_is_allocated_for_jobs_that_succeed_on_the_first_attemp
     shard.apply(put(C, D))
     shard.apply(Assigned([A, B], ME))
     shard.apply(Assigned([C, D], ME))
-    assert [shard.state(job) for job in (A, D)] == [JobState.ASSIGNED, JobState.ASSIGNED]
-    assert (list(shard.in_flight_batches), list(shard.peek_records()), shard.assigned_counts) == (
+    assert [shard.jobs.state(job) for job in (A, D)] == [JobState.ASSIGNED, JobState.ASSIGNED]
+    assert (list(shard.jobs.in_flight_batches), list(shard.jobs.peek_records()), shard.jobs.assigned_counts) == (
         [A, B, C, D],
         [A, B, C, D],
         {ME: 4},
     )
     shard.check()
     shard.apply(Done([A, B, C], [SUCCEEDED] * 3, 9))
-    (finished,) = shard.finished
+    (finished,) = shard.endings.finished
     assert isinstance(finished, FinishedBatch)
     assert (finished.jobs, finished.worker, finished.records) == ([A, B, C], ME, [])
-    assert (list(shard.in_flight_batches), shard.assigned_counts, shard.results.outcome(C)) == ([D], {ME: 1}, SUCCEEDED)
+    assert (list(shard.jobs.in_flight_batches), shard.jobs.assigned_counts, shard.results.outcome(C)) == (
+        [D],
+        {ME: 1},
+        SUCCEEDED,
+    )
     shard.check()
 
 
@@ -337,14 +345,18 @@ def test_job_record_is_created_on_demand() -> None:
     shard = new_shard()
     shard.apply(put(A, B, C))
     shard.apply(Assigned([B, A], ME))
-    peeked = shard.peek_records()
-    assert list(shard.in_flight_batches) == [B, A]  # peeking creates no records
+    peeked = shard.jobs.peek_records()
+    assert list(shard.jobs.in_flight_batches) == [B, A]  # peeking creates no records
     shard.apply(Unassigned([A]))
-    assert not shard.in_flight_batches
-    assert shard.records[B] == peeked[B]
-    assert (shard.records[A].state, shard.records[A].attempt, shard.assigned_counts) == (JobState.READY, 0, {ME: 1})
+    assert not shard.jobs.in_flight_batches
+    assert shard.jobs.records[B] == peeked[B]
+    assert (shard.jobs.records[A].state, shard.jobs.records[A].attempt, shard.jobs.assigned_counts) == (
+        JobState.READY,
+        0,
+        {ME: 1},
+    )
     shard.apply(Assigned([C], OTHER))
-    assert list(shard.records) == [B, A, C]
+    assert list(shard.jobs.records) == [B, A, C]
     shard.apply(Done([B, C], [SUCCEEDED] * 2, 9))
     assert len(shard) == 1
     shard.check()
@@ -381,7 +393,7 @@ def test_oldest_dead_letter_is_evicted_and_reported() -> None:
     for job in (B, A, C):
         shard.apply(DeadLettered(job, FAILED, 1))
     assert list(shard.dead) == [A, C]
-    evicted = [finished.evicted and finished.evicted.job for finished in shard.finished]
+    evicted = [finished.evicted and finished.evicted.job for finished in shard.endings.finished]
     assert evicted == [None, None, B]
 
 
@@ -389,16 +401,16 @@ def test_custom_id_is_remembered_through_a_failure_and_a_retry() -> None:
     shard = new_shard(id_ttl_ms=10**6)
     shard.apply(Put(MAIL, [(A, b"")], 1, keyed=True))
     shard.apply(put(B))
-    assert shard.keyed == {A}
+    assert shard.jobs.keyed == {A}
     shard.apply(Assigned([A, B], ME))
     shard.apply(DeadLettered(A, FAILED, 10))
     shard.apply(DeadLettered(B, FAILED, 10))
     for job in (A, B):
         shard.results.drop(job)  # drop the outcome so that only the keyed id remains
-    assert (shard.keyed, A in shard.results, B in shard.results) == (set(), True, False)
+    assert (shard.jobs.keyed, A in shard.results, B in shard.results) == (set(), True, False)
     shard.apply(Revived(A))
     shard.apply(Revived(B))
-    assert shard.keyed == {A}
+    assert shard.jobs.keyed == {A}
     shard.apply(Done([A], [CANCELLED], 90))
     shard.results.expire(189)
     shard.results.drop(A)
@@ -410,7 +422,7 @@ def test_custom_id_is_remembered_through_a_failure_and_a_retry() -> None:
 
 def start_broadcast(shard: Shard, job: JobId = A, members: tuple[Incarnation, ...] = (ME, OTHER)) -> list[JobId]:
     shard.apply(put(job, header=CLEAN, params=b"12"))
-    assert shard.take_broadcasts(ALL) == [job]
+    assert shard.queue.ready_queues.take_broadcasts(ALL) == [job]
     shard.apply(BroadcastStarted(job, list(members), [], 2))
     return [child_job_id(job, member.node) for member in members]
 
@@ -418,10 +430,10 @@ def start_broadcast(shard: Shard, job: JobId = A, members: tuple[Incarnation, ..
 def test_child_job_is_dispatched_only_to_its_member() -> None:
     shard = new_shard()
     local_child, remote_child = start_broadcast(shard)
-    assert shard.state(A) is JobState.BROADCAST
-    assert shard.take(9, ME, ALL) == [local_child]
-    assert shard.take(9, OTHER, ALL) == [remote_child]
-    assert shard.bytes == 6
+    assert shard.jobs.state(A) is JobState.BROADCAST
+    assert shard.queue.take(9, ME, ALL) == [local_child]
+    assert shard.queue.take(9, OTHER, ALL) == [remote_child]
+    assert shard.jobs.bytes == 6
     info = shard.info(local_child)
     assert info is not None
     assert (info.parent, info.node, info.scope) == (A, ME, "all")
@@ -430,14 +442,14 @@ def test_child_job_is_dispatched_only_to_its_member() -> None:
 def test_retried_child_job_still_runs_only_on_its_member() -> None:
     shard = new_shard()
     local_child, _ = start_broadcast(shard)
-    shard.take(9, ME, ALL)
+    shard.queue.take(9, ME, ALL)
     shard.apply(Assigned([local_child], ME))
     shard.apply(RetryAt(local_child, FAILED, 5, uses_retry=True))
     shard.apply(Due([local_child]))
-    assert shard.take(9, ME, ALL) == [local_child]
+    assert shard.queue.take(9, ME, ALL) == [local_child]
     shard.apply(Assigned([local_child], ME))
     shard.apply(Unassigned([local_child]))
-    assert shard.take(9, ME, ALL) == [local_child]
+    assert shard.queue.take(9, ME, ALL) == [local_child]
 
 
 def test_broadcast_records_the_outcome_of_each_child() -> None:
@@ -449,16 +461,16 @@ def test_broadcast_records_the_outcome_of_each_child() -> None:
     shard.apply(Done([local_child], [SUCCEEDED], 5))
     assert shard.broadcasts[A].pending == {}
     shard.apply(Done([A], [FAILED], 5))
-    assert shard.finished[-1].child_outcomes == {OTHER: FAILED, ME: SUCCEEDED}
+    assert shard.endings.finished[-1].child_outcomes == {OTHER: FAILED, ME: SUCCEEDED}
     assert shard.results.child_outcomes(A) == {OTHER: FAILED, ME: SUCCEEDED}
-    assert shard.state(remote_child) is JobState.DEAD
+    assert shard.jobs.state(remote_child) is JobState.DEAD
 
 
 def test_merging_a_shard_adds_the_missing_results_of_child_jobs() -> None:
     shard = new_shard()
     shard.apply(put(A, B, C, header=CLEAN))
     shard.apply(Done([A], [FAILED], 5))
-    finished = shard.finished[-1]
+    finished = shard.endings.finished[-1]
     assert shard.results.child_outcomes(A) == finished.child_outcomes == {}
     results = [StoredResult(A, FAILED, 5, 1_000, [(ME, FAILED)])]
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(results=results)))
@@ -476,8 +488,8 @@ def test_retrying_a_failed_broadcast_child_creates_a_standalone_job_on_the_same_
     info = shard.info(local_child)
     assert info is not None
     assert info.parent == NO_JOB
-    assert shard.take(9, OTHER, ALL) == [child_job_id(A, OTHER.node)]
-    assert shard.take(9, ME, ALL) == [local_child]
+    assert shard.queue.take(9, OTHER, ALL) == [child_job_id(A, OTHER.node)]
+    assert shard.queue.take(9, ME, ALL) == [local_child]
 
 
 def test_repeated_broadcast_replaces_the_failed_child_job_of_the_earlier_broadcast() -> None:
@@ -487,7 +499,7 @@ def test_repeated_broadcast_replaces_the_failed_child_job_of_the_earlier_broadca
     shard.apply(DeadLettered(child, FAILED, 5))
     shard.apply(Done([A], [FAILED], 5))
     assert start_broadcast(shard, members=(ME,)) == [child]
-    assert (shard.state(child), shard.count(JobState.DEAD)) == (JobState.READY, 0)
+    assert (shard.jobs.state(child), shard.jobs.count(JobState.DEAD)) == (JobState.READY, 0)
 
 
 # --- schedules --------------------------------------------------------------------------------------------------------
@@ -506,7 +518,7 @@ def test_one_log_entry_both_advances_the_schedule_and_enqueues_its_job() -> None
     shard.apply(ScheduleAdvanced(TICK, OCCURRENCE, 8, 1001, 0))
     schedule = shard.schedules["tick"]
     assert (schedule.number, schedule.running, schedule.is_waiting) == (8, OCCURRENCE, False)
-    assert shard.state(OCCURRENCE) is JobState.READY
+    assert shard.jobs.state(OCCURRENCE) is JobState.READY
     info = shard.info(OCCURRENCE)
     assert info is not None
     assert (info.number, info.enqueued_at_ms) == (8, 1001)
@@ -523,7 +535,7 @@ def test_finishing_a_scheduled_run_sets_the_next_due_time() -> None:
     shard.apply(DeadLettered(OCCURRENCE, FAILED, 1600))
     schedule = shard.schedules["tick"]
     assert (schedule.is_waiting, schedule.due_at_ms, shard.occurrences) == (True, 1701, {})
-    assert shard.finished[-1].number == 8
+    assert shard.endings.finished[-1].number == 8
 
 
 @pytest.mark.parametrize(("end_ms", "due_ms"), [(1001, 1100), (1099, 1100), (1100, 1200), (1101, 1200), (9999, 10000)])
@@ -558,11 +570,11 @@ def test_child_job_of_a_periodic_broadcast_has_the_run_number_of_its_parent() ->
     shard.apply(Assigned([child], ME))
     shard.apply(DeadLettered(child, FAILED, 1005))
     shard.apply(Done([job], [FAILED], 1005))
-    assert [finished.number for finished in shard.finished] == [8, 8]
+    assert [finished.number for finished in shard.endings.finished] == [8, 8]
     assert (shard.schedules["clean"].is_waiting, shard.schedules["clean"].due_at_ms) == (True, 1100)
     shard.apply(Revived(child))
     shard.apply(Done([child], [CANCELLED], 1010))
-    assert shard.finished[-1].number == 0
+    assert shard.endings.finished[-1].number == 0
 
 
 def test_schedule_update_that_is_out_of_order_raises_an_internal_error() -> None:
@@ -588,25 +600,25 @@ def test_schedule_update_that_is_out_of_order_raises_an_internal_error() -> None
 
 def test_consistency_check_detects_each_kind_of_corruption() -> None:
     def lose_a_job(shard: Shard) -> None:
-        del shard.ready[A]
+        del shard.jobs.ready[A]
 
     def count_bytes_twice(shard: Shard) -> None:
-        shard.bytes += 1
+        shard.jobs.bytes += 1
 
     def take_without_entry(shard: Shard) -> None:
-        shard.take(1, ME, ALL)
+        shard.queue.take(1, ME, ALL)
 
     def take_due_without_entry(shard: Shard) -> None:
-        shard.take_due(10**9)
+        shard.queue.take_due(10**9)
 
     def store_twice(shard: Shard) -> None:
-        shard.delayed[A] = shard.ready[A]
+        shard.jobs.delayed[A] = shard.jobs.ready[A]
 
     def clear_worker(shard: Shard) -> None:
-        shard.records[C].worker = None
+        shard.jobs.records[C].worker = None
 
     def add_unknown_keyed_id(shard: Shard) -> None:
-        shard.keyed.add(JobId(99))
+        shard.jobs.keyed.add(JobId(99))
 
     def add_unknown_occurrence(shard: Shard) -> None:
         shard.occurrences[JobId(99)] = ("tick", 7)
@@ -623,7 +635,7 @@ def test_consistency_check_detects_each_kind_of_corruption() -> None:
     ):
         shard = shard_with_schedule()
         shard.apply(put(C))
-        shard.apply(Assigned(shard.take(1, ME, ALL), ME))
+        shard.apply(Assigned(shard.queue.take(1, ME, ALL), ME))
         shard.apply(put(A))
         shard.apply(put(B, due_at_ms=50))
         Shard.apply(shard, CancelRequested(C))  # a new entry that `check` has not seen yet
@@ -636,7 +648,7 @@ def test_consistency_check_detects_a_job_removed_without_a_log_entry() -> None:
     shard = new_shard()
     shard.apply(put(A, B))
     shard.check()
-    del shard.ready[A]
+    del shard.jobs.ready[A]
     with pytest.raises(Bug):
         shard.check()
 
@@ -648,6 +660,6 @@ def test_jobs_with_custom_ids_finish_in_one_batch_but_keep_their_own_options() -
         shard.apply(replace(put(job, header=header), keyed=True))
     shard.apply(Assigned([A, B, C], ME))
     shard.apply(Done([A, B, C], [SUCCEEDED] * 3, 9))
-    batches = [item for item in shard.finished if isinstance(item, FinishedBatch)]
+    batches = [item for item in shard.endings.finished if isinstance(item, FinishedBatch)]
     assert [[record.header.key for record in batch.records] for batch in batches] == [["a", "b"], ["c"]]
     assert [shard.results.outcome(job) for job in (A, B, C)] == [SUCCEEDED, SUCCEEDED, None]

@@ -96,18 +96,18 @@ def shard_with_job_in(state: JobState, *, is_step: bool = False) -> Shard:
     for entry in ENTRIES_TO_REACH[state]:
         shard.apply(replace(entry, header=STEP) if is_step and isinstance(entry, Put) else entry)
     if state is JobState.RUNNING:
-        shard.mark_started(JOB, 5)
+        shard.jobs.mark_started(JOB, 5)
     shard.check()
-    assert shard.state(JOB) is state
+    assert shard.jobs.state(JOB) is state
     return shard
 
 
 def assert_rejected(shard: Shard, entry: Entry) -> None:
     """Assert that applying `entry` raises `Bug` and leaves the job unchanged."""
-    state, info = shard.state(JOB), shard.info(JOB)
+    state, info = shard.jobs.state(JOB), shard.info(JOB)
     with pytest.raises(Bug, match=f"{JOB:032x}"):
         shard.apply(entry)
-    assert (shard.state(JOB), shard.info(JOB)) == (state, info)
+    assert (shard.jobs.state(JOB), shard.info(JOB)) == (state, info)
     shard.check()
 
 
@@ -121,11 +121,11 @@ def test_each_transition_leads_to_the_state_given_in_the_transition_table(state:
     assert shard.allows(JOB, kind)
     shard.apply(ENTRIES[kind])
     shard.check()
-    assert shard.state(JOB) is TRANSITIONS[state, kind]
+    assert shard.jobs.state(JOB) is TRANSITIONS[state, kind]
 
 
 def test_job_added_with_a_due_time_is_delayed() -> None:
-    assert shard_with_job_in(JobState.DELAYED).state(JOB) is JobState.DELAYED
+    assert shard_with_job_in(JobState.DELAYED).jobs.state(JOB) is JobState.DELAYED
 
 
 def test_job_recovered_after_a_failover_still_waits_for_its_due_time() -> None:
@@ -133,9 +133,9 @@ def test_job_recovered_after_a_failover_still_waits_for_its_due_time() -> None:
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[replace(DOUBTFUL_RECORD, due_at_ms=50)])))
     shard.apply(DoubtCleared([JOB]))
     shard.check()
-    assert shard.state(JOB) is JobState.DELAYED
-    assert shard.take_due(49) == []
-    assert shard.take_due(50) == [JOB]
+    assert shard.jobs.state(JOB) is JobState.DELAYED
+    assert shard.queue.take_due(49) == []
+    assert shard.queue.take_due(50) == [JOB]
 
 
 def test_step_in_doubt_still_waits_for_its_dependencies() -> None:
@@ -144,8 +144,8 @@ def test_step_in_doubt_still_waits_for_its_dependencies() -> None:
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[step])))
     shard.apply(DoubtCleared([JOB]))
     shard.check()
-    assert shard.state(JOB) is JobState.WAITING
-    assert shard.take_due(2 * NEVER_MS) == []
+    assert shard.jobs.state(JOB) is JobState.WAITING
+    assert shard.queue.take_due(2 * NEVER_MS) == []
 
 
 def test_job_is_not_requeued_if_its_former_primary_might_still_start_it() -> None:
@@ -154,7 +154,7 @@ def test_job_is_not_requeued_if_its_former_primary_might_still_start_it() -> Non
     shard.apply(Imported(ShardId("own", OTHER, 1), Chunk(records=[assigned])))
     shard.apply(Unassigned([JOB]))
     shard.check()
-    assert shard.state(JOB) is JobState.DOUBTFUL
+    assert shard.jobs.state(JOB) is JobState.DOUBTFUL
 
 
 @pytest.mark.parametrize(("state", "kind"), [row for row, to in TRANSITIONS.items() if to is None])
@@ -175,5 +175,5 @@ def test_undefined_state_transition_raises_an_internal_error(state: JobState, ki
 def test_only_an_assigned_job_can_start() -> None:
     for state in JobState:
         shard = shard_with_job_in(state)
-        assert (shard.mark_started(JOB, 8) is not None) is (state is JobState.ASSIGNED)
+        assert (shard.jobs.mark_started(JOB, 8) is not None) is (state is JobState.ASSIGNED)
         shard.check()

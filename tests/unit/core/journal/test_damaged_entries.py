@@ -31,14 +31,14 @@ def rebuild(entries, due_at_ms=0):
     ],
 )
 def test_entry_applies_to_the_remaining_job(entry, due_at_ms, state):
-    assert rebuild([entry], due_at_ms).state(JOB) is state
+    assert rebuild([entry], due_at_ms).jobs.state(JOB) is state
 
 
 def test_finished_job_keeps_its_own_outcome():
     shard = rebuild([Assigned([JOB], NODE), Done(BOTH, [Outcome(Status.CANCELLED), SUCCEEDED], 2_000)])
-    assert not shard.is_live(JOB)
+    assert not shard.jobs.is_live(JOB)
     assert shard.results.outcome(JOB).status is Status.SUCCEEDED
 
 
 def test_adopted_job_keeps_its_own_attempt():
-    assert rebuild([Adopted(BOTH, [7, 3], NODE)]).records[JOB].attempt == 3
+    assert rebuild([Adopted(BOTH, [7, 3], NODE)]).jobs.records[JOB].attempt == 3

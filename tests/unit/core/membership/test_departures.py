@@ -60,7 +60,7 @@ def test_at_most_once_job_runs_if_its_worker_leaves_before_the_assignment_arrive
     cluster.run(2_000)
     cluster.cut("a", "b", both=False)
     jobs = primary.put("once")
-    cluster.until(lambda: any(log.shard.is_assigned(jobs[0]) for log in primary.engine.shards))
+    cluster.until(lambda: any(log.shard.jobs.is_assigned(jobs[0]) for log in primary.engine.shards))
     leaver.ask_and_wait(Leave(0))
     other.do(partial(other.engine.set_capacity, 1))
     assert primary.outcomes(jobs) == {"succeeded": 1}

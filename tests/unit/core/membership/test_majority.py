@@ -220,7 +220,9 @@ def test_jobs_survive_when_their_primary_restarts_without_a_journal() -> None:
     old = cluster.peers.pop("a")
     cluster.start("a", "b", "c", node=old.incarnation.node)
     cluster.run(10_000)
-    stored = {job for peer in cluster.peers.values() if peer.running for job in peer.engine.shards.own.shard.live()}
+    stored = {
+        job for peer in cluster.peers.values() if peer.running for job in peer.engine.shards.own.shard.jobs.live()
+    }
     assert stored == set(jobs)
     assert [peer.is_owner for peer in cluster.peers.values() if peer.running].count(True) == 1
 

@@ -42,11 +42,15 @@ def test_jobs_added_in_one_loop_iteration_share_one_log_entry() -> None:
     jobs = [job for _ in range(3) for job in put(log)]
     assert sizes(log.unsent_entries) == [3]
     assert log.last_index == 1
-    assert list(log.shard.ready) == jobs
+    assert list(log.shard.jobs.ready) == jobs
     replica = Shard("own", ME, 1, Limits())
     for entry in log.unsent_entries:
         replica.apply(entry)
-    assert (replica.ready, replica.bytes, replica.last_index) == (log.shard.ready, log.shard.bytes, log.last_index)
+    assert (replica.jobs.ready, replica.jobs.bytes, replica.last_index) == (
+        log.shard.jobs.ready,
+        log.shard.jobs.bytes,
+        log.last_index,
+    )
 
 
 def test_jobs_go_into_a_new_log_entry_after_the_previous_entry_is_closed() -> None:

@@ -400,7 +400,7 @@ def test_jobs_in_every_state_survive_failover() -> None:
     states = {job: [item.state(job) for item in shards.values() if job in item] for job in [*jobs, JobId(5)]}
     assert all(len(found) == 1 for job, found in states.items() if job != jobs[-1]), states
     assert [states[job] for job in jobs[5:7]] == [[JobState.DELAYED]] * 2
-    assert JobId(5) in shards["delayed"].keyed
+    assert JobId(5) in shards["delayed"].jobs.keyed
 
 
 # --- full backups -----------------------------------------------------------------------------------------------------

@@ -88,16 +88,16 @@ def shard_state(shard: Shard) -> tuple[object, ...]:
     for job in shard.results.jobs():
         shard.results.export(job, remembered)
     return (
-        sorted((job, shard.headers.header_of(stored), stored[4:]) for job, stored in shard.ready.items()),
-        sorted((job, shard.headers.header_of(stored), stored[4:]) for job, stored in shard.delayed.items()),
-        sorted(shard.records.items()),
+        sorted((job, shard.jobs.headers.header_of(stored), stored[4:]) for job, stored in shard.jobs.ready.items()),
+        sorted((job, shard.jobs.headers.header_of(stored), stored[4:]) for job, stored in shard.jobs.delayed.items()),
+        sorted(shard.jobs.records.items()),
         sorted(shard.dead.items()),
         sorted(shard.schedules.items()),
-        sorted(shard.keyed),
+        sorted(shard.jobs.keyed),
         sorted((item.job, item.outcome.status.value, item.at_ms, item.ttl_ms) for item in remembered.results),
         sorted(remembered.keyed_ids),
-        shard.limiter_states.until_ms,
-        shard.limiter_states.histories,
+        shard.queue.limiter_states.until_ms,
+        shard.queue.limiter_states.histories,
         shard.last_index,
         shard.epoch,
     )
@@ -263,7 +263,7 @@ def test_stale_chunks_are_eventually_removed(tmp_path: Path) -> None:
             recorder.wait(persist.ticket)
             counts.append(chunks_count(copy_files(tmp_path, tmp_path / "now")))
         assert counts[-1] <= max(counts) < 50  # about 400 were written
-        left = list(primary.log.shard.ready)
+        left = list(primary.log.shard.jobs.ready)
         assert len(left) == backlog
         persist = primary.apply(Assigned(left, INCARNATION), Done(left, [SUCCEEDED] * len(left), NOW_MS))
         assert persist is not None
@@ -283,11 +283,11 @@ def test_queued_jobs_are_restored_in_order(tmp_path: Path) -> None:
             assert persist is not None
             recorder.append(persist)
         recorder.wait(7)
-    order = list(primary.log.shard.ready)
+    order = list(primary.log.shard.jobs.ready)
     with opened(tmp_path) as recorder:
         restored = rebuilt(recorder.journal)
-        assert list(restored.ready) == order
-        assert restored.take(100, INCARNATION, {work_of(HEADER, {})}) == order
+        assert list(restored.jobs.ready) == order
+        assert restored.queue.take(100, INCARNATION, {work_of(HEADER, {})}) == order
 
 
 def test_damaged_chunk_is_reported_and_others_are_read(tmp_path: Path) -> None:
@@ -360,7 +360,7 @@ def summary_of(journal: Journal) -> dict[str, Counter[str]]:
         shard.import_chunk(segment.contents)
         for entry in segment.entries:
             shard.apply(entry)
-        infos = [shard.info(job) for job in (*shard.ready, *shard.delayed, *shard.records, *shard.dead)]
+        infos = [shard.info(job) for job in (*shard.jobs.ready, *shard.jobs.delayed, *shard.jobs.records, *shard.dead)]
         counts = found[segment.shard_id.name] = Counter(
             f"{item.task} {item.state.value} {unpackb(item.params)}" for item in infos if item is not None
         )
@@ -370,7 +370,7 @@ def summary_of(journal: Journal) -> dict[str, Counter[str]]:
         )
         outcomes = map(shard.results.outcome, shard.results.jobs())
         counts.update(f"{item.status.value} {item.result!r}" for item in outcomes if item is not None)
-        counts["keyed"] = len(shard.keyed)
+        counts["keyed"] = len(shard.jobs.keyed)
     return found
 
 
@@ -537,7 +537,7 @@ def test_jobs_with_missing_or_corrupt_metadata_are_not_restored(tmp_path: Path, 
     with opened(tmp_path, now_ms=NOW_MS + 10) as recorder:
         assert "headers of 7000 jobs are missing" in recorder.journal.damage
         restored = rebuilt(recorder.journal)
-        infos = [info for job in restored.ready if (info := restored.info(job)) is not None]
+        infos = [info for job in restored.jobs.ready if (info := restored.info(job)) is not None]
         assert Counter(item.task for item in infos) == {"a": 7_000, "c": 7_000}
         assert all(item.params == item.task.encode() for item in infos)
 
@@ -1079,4 +1079,4 @@ def test_compaction_keeps_rate_limiter_state(tmp_path: Path, monkeypatch: pytest
         recorder.wait(1)
     with opened(tmp_path) as recorder:
         assert recorder.journal.contents.segments[0].entries == []
-        assert rebuilt(recorder.journal).limiter_states.until_ms == {("send_email()", b""): NOW_MS + 9_000}
+        assert rebuilt(recorder.journal).queue.limiter_states.until_ms == {("send_email()", b""): NOW_MS + 9_000}
