@@ -39,11 +39,10 @@ from .faults.killers import KillerJob
 from .faults.liveness import LivenessPhase
 from .faults.outages import OutageInjector
 from .features import ALL_FEATURES, Feature, draw_features
-from .processes.address import SimAddress
+from .processes.address import SimAddress, draw_zones
 from .processes.callers import SimClient, SimLocalCaller
 from .processes.node import SimNode, SimObserver
 from .processes.pools import draw_pools
-from .processes.zones import draw_zones
 from .scenario import LARGE_CLUSTER_COUNT, DiskScenario, Scenario
 from .tasks import ENQUEUED_TASKS, SimTask
 from .trace import InvariantViolation, TraceStep

@@ -18,8 +18,7 @@ from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..limits import LARGE_BYTES
 from ..membership.majority import Majority
-from ..membership.member_list import MemberList
-from ..membership.slot_pools import SlotPool
+from ..membership.member_list import MemberList, SlotPool
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
 from ..schema.effects import Outbox

@@ -17,8 +17,7 @@ from collections import Counter
 from collections.abc import Container, Iterable
 
 from ..lazy_dataclass import dataclass
-from ..membership.member_list import Member
-from ..membership.slot_pools import SlotPool, WorkerKey
+from ..membership.member_list import Member, SlotPool, WorkerKey
 from ..replication.log import LocalShards
 from ..schema.ids import JobId
 from ..schema.members import Incarnation

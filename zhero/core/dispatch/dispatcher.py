@@ -34,8 +34,7 @@ from ...errors import Bug
 from ..limits import LARGE_BYTES
 from ..membership.lifecycle import SERVING_STAGES
 from ..membership.majority import Majority
-from ..membership.member_list import Member, MemberList
-from ..membership.slot_pools import SlotPool, WorkerKey
+from ..membership.member_list import Member, MemberList, SlotPool, WorkerKey
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.codec import ReadParam

@@ -13,7 +13,7 @@ Each slot pool has its own flow control.
 
 from __future__ import annotations
 
-from ..membership.slot_pools import SlotPool
+from ..membership.member_list import SlotPool
 from ..schema.effects import Outbox
 from ..schema.members import Incarnation
 from ..schema.messages import WindowUpdate

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ..membership.member_list import MemberList
-from ..membership.slot_pools import SlotPool
+from ..membership.member_list import MemberList, SlotPool
 from ..replication.log import LocalShards
 from ..schema.members import Incarnation
 from ..schema.values import WorkKey

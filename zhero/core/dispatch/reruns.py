@@ -1,6 +1,6 @@
 """When and where a job runs again after its worker has died. `jobs/crashes.py` has the rules and defines *suspect*.
 
-Any such job may kill its next worker too. The job therefore goes to the worker whose loss costs least (`risks.py`).
+Any such job may kill its next worker too. The job therefore goes to the worker whose loss costs least (`Risk`).
 
 Suspects start one at a time, so that a further death shows which of them is guilty, and so that several guilty jobs
 cannot kill all hosts at once. They are transferred to the delayed shard, so that the owner can decide this alone.
@@ -10,22 +10,20 @@ A job that cannot start yet is *held* in its shard. It stays ready, but is in no
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from ..jobs.crashes import is_suspect, scaled_by_deaths
 from ..jobs.shard import Shard
-from ..membership.member_list import Member, MemberList
-from ..membership.slot_pools import SlotPool
+from ..membership.member_list import DepartedMember, Member, MemberList, SlotPool
 from ..replication.log import LocalShards, summarize
 from ..replication.roles import Role
-from ..schema.ids import JobId
-from ..schema.members import Incarnation, MemberState
+from ..schema.ids import JobId, NodeId
+from ..schema.members import Incarnation, MemberState, ShardSummary
 from ..schema.pending_work import PendingWork
 from ..schema.policies import work_of
 from ..schema.records import JobRecord
 from ..schema.values import WorkKey
-from .risks import Risk, assess_risks
 
 POLL_MS = 250
 """How often the primary checks whether a held job can start."""
@@ -39,6 +37,63 @@ The wait must end, because the first suspect may run forever, or may wait for th
 """
 PATIENCE_FACTOR = 4
 """How long a suspect that is due waits for a safer worker than those that are free."""
+TAKEOVER_MS = 2_000
+"""How long after a death the backups are assumed to have the dead member's jobs, whatever their heartbeats show."""
+
+
+class Risk(NamedTuple):
+    """The reasons against giving a job to a worker, most important first.
+
+    A job that kills its worker may also kill the worker's host, because a container that exhausts its memory is killed
+    as a whole. The members of one host therefore share their risks.
+
+    Attributes:
+        may_be_dead: Whether the worker may have died already. A job that is sent to it would count a death in vain.
+        has_last_copy: Whether jobs would be lost with the worker.
+        has_last_delayed_copy: Whether these jobs include the delayed shard.
+    """
+
+    may_be_dead: bool
+    has_last_copy: bool
+    has_last_delayed_copy: bool
+
+
+def assess_risks(members: MemberList, now_ms: int) -> dict[Incarnation, Risk]:
+    """Return the risk of each member, from the shard summaries in the member list."""
+    dead = [departed for departed in members.departed.values() if departed.state is MemberState.DEAD]
+    died_at_ms = {departed.info.host: departed.since_ms for departed in dead}
+    # If the cluster has only ever had one host, its members die separately, or else no choice would help.
+    is_one_host = len({*died_at_ms, *[member.info.host for member in members]}) == 1
+
+    def unit_of(member: Member) -> object:
+        return member.incarnation if is_one_host else member.info.host
+
+    last_copies: dict[object, bool] = {}  # unit -> whether it has the last copy of the delayed shard
+    for summary, nodes in _copies(members, dead, now_ms):
+        holders = [member for member in map(members.get_by_node, nodes) if member is not None]
+        units = set(map(unit_of, holders))
+        if summary.jobs and len(units) == 1 and not any(member.info.durable_disk for member in holders):
+            (unit,) = units
+            last_copies[unit] = last_copies.get(unit, False) or summary.shard_id.name == "delayed"
+    risks: dict[Incarnation, Risk] = {}
+    for member in members:
+        is_silent = not is_one_host and member.last_seen_at_ms <= died_at_ms.get(member.info.host, -1)
+        may_be_dead = member is not members.local and (is_silent or member.state is MemberState.SUSPECT)
+        unit = unit_of(member)
+        risks[member.incarnation] = Risk(may_be_dead, unit in last_copies, last_copies.get(unit, False))
+    return risks
+
+
+def _copies(
+    members: MemberList, dead: Iterable[DepartedMember], now_ms: int
+) -> Iterator[tuple[ShardSummary, tuple[NodeId, ...]]]:
+    """Yield each shard with the nodes that have a copy of it."""
+    for member in members:
+        for summary in member.shards:
+            yield summary, (member.incarnation.node, *summary.backups)
+    for departed in dead:
+        for summary in departed.shards if now_ms < departed.since_ms + TAKEOVER_MS else ():
+            yield summary, summary.backups
 
 
 class _Trial(NamedTuple):

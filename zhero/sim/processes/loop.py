@@ -7,16 +7,83 @@ is paused, or if its loop has been blocked for `STUCK_AFTER_MS`.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
+from random import Random
+from typing import Protocol
 
 from ...core.limits import STUCK_AFTER_MS
-from .alarm import SimScheduler
+from ..environment.clock import SimClock
 
 HEARTBEATS_MAX_COUNT = 1_000
 """The maximum number of heartbeats queued for a stalled loop. Further heartbeats are dropped."""
 _IDLE_INTERVAL_US = 250_000  # an idle loop runs at least this often
 _STUCK_US = STUCK_AFTER_MS * 990  # slightly less than the limit, because the node's clock may run fast
 _RECORDED_STALL_MIN_US = 2_000_000  # shorter stalls are not recorded
+
+
+class SimScheduler(Protocol):
+    """The parts of a simulation that timers and event loops need."""
+
+    rng: Random
+    now_us: int
+    coverage: Counter[str]
+
+    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
+
+
+class SimAlarm:
+    """The deadline timer of one simulated node.
+
+    To test the engine, the timer sometimes fires a little early, a little late, or twice.
+
+    Args:
+        clock: The node's clock, on which deadlines are measured.
+        submit: Runs an action on the node's event loop.
+        tick: The action to run at the deadline.
+    """
+
+    def __init__(
+        self,
+        simulation: SimScheduler,
+        clock: SimClock,
+        submit: Callable[[Callable[[], None]], None],
+        tick: Callable[[], None],
+    ) -> None:
+        self._simulation = simulation
+        self._clock = clock
+        self._submit = submit
+        self._tick = tick
+        self._at_ms: int | None = None
+        self._number = 0
+
+    def set(self, deadline_ms: int | None) -> None:
+        """Replace the current deadline. None cancels the timer."""
+        if deadline_ms == self._at_ms:
+            return
+        self._at_ms = deadline_ms
+        self._number += 1
+        if deadline_ms is None:
+            return
+        simulation, number = self._simulation, self._number
+        at_us = self._clock.true_us(deadline_ms)
+        chance = simulation.rng.random()
+        if chance < 0.03:
+            simulation.coverage["tick early"] += 1
+            at_us -= simulation.rng.randint(1, 5_000)
+        elif chance < 0.15:
+            simulation.coverage["tick late"] += 1
+            at_us += simulation.rng.randint(1, 20_000)
+        simulation.call_later(max(0, at_us - simulation.now_us), lambda: self._submit(lambda: self._fire(number)))
+
+    def _fire(self, number: int) -> None:
+        if number != self._number:
+            return
+        self._at_ms = None
+        self._tick()
+        if self._simulation.rng.random() < 0.03:
+            self._simulation.coverage["tick twice"] += 1
+            self._tick()
 
 
 class SimLoop:

@@ -75,10 +75,9 @@ from ..scenario import Scenario
 from ..tasks import SimTask
 from ..trace import InvariantViolation, TraceStep
 from ..workload import SimOptions
-from .alarm import SimAlarm
 from .executor import SimExecutor
 from .heartbeat import SimHeartbeat
-from .loop import SimLoop
+from .loop import SimAlarm, SimLoop
 from .observed import ObservedState
 from .pools import SimPools
 from .sockets import SimSockets
