@@ -1,8 +1,8 @@
 """The engine: the interface between the pure core and the runtime that drives it.
 
 The engine takes inputs (frames, calls, run reports and the time) and returns effects. It has no socket, clock, thread
-or log. `components.py` builds its parts, `message_router.py` maps messages to their handlers, and this module decides
-in which order the parts work.
+or log. `components.py` and `api/context.py` build its parts, and `message_router.py` maps messages to their handlers.
+This module decides in which order the parts work: `Engine.process_pending` for the cluster, and `JobPipeline` for jobs.
 
 The runtime, which is the ZeroMQ driver or the simulator, must:
 
@@ -115,7 +115,7 @@ class Engine:
         self._pause_checked_at_ms = -1
         self._seeds, self._has_older_local_node = seeds, has_older_local_node
         if not journal:
-            self._context.membership.start(seeds, has_older_local_node, now_ms)
+            self._context.membership.joining.start(seeds, has_older_local_node, now_ms)
 
     # --- input ----------------------------------------------------------------------------------------------------
 
@@ -311,7 +311,7 @@ class Engine:
 
     def set_seeds(self, endpoints: Sequence[str], now_ms: int) -> list[Effect]:
         """Update the addresses of the nodes to join."""
-        return self._cluster_input(now_ms, self._context.membership.update_seeds, endpoints, now_ms)
+        return self._cluster_input(now_ms, self._context.membership.joining.update_seeds, endpoints, now_ms)
 
     def handle_connection_lost(self, incarnation: Incarnation, now_ms: int) -> list[Effect]:
         """Handle a hint that an established connection to a member was lost."""
@@ -347,7 +347,7 @@ class Engine:
         self._components.recovery.restore(contents)
         self._context.members.pauses.merge(contents.metadata.pauses, now_ms)
         self._components.task_tables.refresh(now_ms)
-        self._context.membership.start(self._seeds, self._has_older_local_node, now_ms)
+        self._context.membership.joining.start(self._seeds, self._has_older_local_node, now_ms)
         return self._process_all(now_ms)
 
     def handle_persisted(self, ticket: int, now_ms: int, *, more: bool = False) -> list[Effect]:
@@ -421,11 +421,7 @@ class Engine:
         context.membership.tick(now_ms)
         context.replicas.expire(context.members, now_ms)
         context.journal.tick(now_ms)
-        for log, lost in context.dispatcher.tick(now_ms):
-            context.dispositions.handle_returned(
-                log, self.me.incarnation, context.assignments.take_rejected(lost), now_ms
-            )
-            context.dispositions.handle_missing(log, self.me.incarnation, lost, now_ms)
+        context.reports.check_assignments(now_ms)
         if context.outbox.is_empty and not self._is_due(now_ms):
             return self.process_pending(now_ms)  # Only link or failure detector timers were due.
         self._components.apply_member_changes(now_ms)
@@ -600,7 +596,7 @@ class Engine:
             self._components.task_tables.report_missing()
             self._components.named_queues.report_unserved()
         self._components.draining.process_pending(now_ms)
-        self._components.calls.process_pending(now_ms)
+        self._components.calls.cluster.process_pending(now_ms)
         self._pending_work.journal = True
 
     def _has_stable_primaries(self) -> bool:

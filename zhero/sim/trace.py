@@ -243,7 +243,6 @@ def format_value(value: Any, max_items: int = _LIST_MAX_COUNT) -> str:
 
 
 def _differs_from_default(value: Any, data_field: Any) -> bool:
-    """Return whether a dataclass field differs from its default."""
     return bool(getattr(value, data_field.name) != data_field.default)
 
 

@@ -1,7 +1,7 @@
 """The handlers of API calls, such as enqueue and cancel. Calls come from the application, clients and other members.
 
 `calls.py` receives every call and passes it to a handler: `enqueue_calls.py`, `job_calls.py`, `schedule_calls.py` or
-`cluster_calls.py`. The handlers answer through `replies.py`.
+`cluster_calls.py`. The handlers reach the lower layers through `context.py`, and answer through `replies.py`.
 
 - `admission.py` checks new jobs against the limits and appends them to a shard.
 - `routing.py` forwards a call to the job's primary, or to the owner.

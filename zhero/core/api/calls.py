@@ -84,7 +84,7 @@ class Calls:
         jobs = self.jobs = JobCalls(context, routing, replies)
         enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies)
         schedules = ScheduleCalls(context, replies)
-        cluster = self._cluster = ClusterCalls(context, inspection, exports, task_tables, routing, replies)
+        cluster = self.cluster = ClusterCalls(context, inspection, exports, task_tables, routing, replies)
         self.history = HistoryCalls(context.members, cluster.gather)
         self.transfers = Transfers(context, self.reroute)
         self._restores = Restores(context, admission, replies, task_tables)
@@ -174,7 +174,7 @@ class Calls:
         if type(message.call) not in _FAST_PATH_CALLS:
             self._outbox.pending_work.cluster = True
         if isinstance(message.call, CLUSTER_QUERIES):
-            self._cluster.answer_member(sender, message, now_ms)
+            self.cluster.answer_member(sender, message, now_ms)
         elif isinstance(message.call, AskHistory):
             self.history.ask(PeerCaller(sender, message.ref), message.call, now_ms)
         else:
@@ -185,7 +185,7 @@ class Calls:
         members.
         """
         if not self.routing.handle_response(sender, message, now_ms):
-            self._cluster.gather.handle_response(sender, message, now_ms)
+            self.cluster.gather.handle_response(sender, message, now_ms)
             self._outbox.pending_work.cluster = True
 
     def _handle_forwarded(self, caller: PeerCaller, call: Call, now_ms: int) -> None:
@@ -264,13 +264,9 @@ class Calls:
         else:
             self.jobs.route(caller, CancelJob(job, is_resent=True) if cancel else AwaitResult(job), now_ms)
 
-    def process_pending(self, now_ms: int) -> None:
-        """Answer the cluster-wide queries that are complete or have timed out."""
-        self._cluster.process_pending(now_ms)
-
     def tick(self, now_ms: int) -> None:
         """Time out the enqueue calls that wait for replication, and continue job listings and restores."""
-        self._cluster.pages.tick(now_ms)
+        self.cluster.pages.tick(now_ms)
         self._replies.tick(now_ms)
         self._exports.tick(now_ms)
         self._restores.tick(now_ms)
@@ -281,7 +277,7 @@ class Calls:
         if self._exports.by_id or (delayed is not None and delayed.shard.restores.indexed):
             others += [self._exports.deadline_ms(), self._restores.deadline_ms()]
         return earliest(
-            self.routing.deadline_ms(), self._cluster.gather.deadline_ms(), self._cluster.pages.deadline_ms(), *others
+            self.routing.deadline_ms(), self.cluster.gather.deadline_ms(), self.cluster.pages.deadline_ms(), *others
         )
 
     @property
@@ -305,4 +301,4 @@ class Calls:
         answers that have arrived so far.
         """
         self.routing.reset_after_rejoin(now_ms)
-        self._cluster.gather.reset_after_rejoin()
+        self.cluster.gather.reset_after_rejoin()

@@ -114,7 +114,7 @@ def _earlier_duplicate(shard: Shard, job: JobId) -> Wait | None:
 
 
 def _hold(shard: Shard, job: JobId) -> Wait | None:
-    if job in shard.queue.held:
+    if job in shard.queue.parked:
         return Wait("crashed")
     return Wait("moving") if job in shard.queue.misplaced or shard.jobs.is_transferring(job) else None
 

@@ -228,7 +228,7 @@ class Dispatcher:
             for log, job, worker, index in postponed:
                 self._start_if_assigned(log, job, worker, index)
         if self.reruns.poll_at_ms is not None:
-            self.reruns.release_held(now_ms)
+            self.reruns.release_parked(now_ms)
         self._admit_limited(now_ms)
         waiting = self._waiting_work()
         if waiting and self._lifecycle.stage in SERVING_STAGES:
@@ -670,7 +670,7 @@ class Dispatcher:
     def deadline_ms(self) -> int | None:
         """Return the next time at which the dispatcher has work, or None.
 
-        The work is to stop waiting for a busy worker, to start a rate-limited or held job, or to check for lost
+        The work is to stop waiting for a busy worker, to start a rate-limited or parked job, or to check for lost
         assignments.
         """
         wake_at_ms = None if self.is_unconfirmed else self._fairness_wait_until_ms

@@ -398,7 +398,6 @@ class WorkflowRunner:
     def _finish_without_run(
         self, log: ShardLog, graph: WorkflowGraph, job: JobId, outcome: Outcome, now_ms: int
     ) -> None:
-        """Finish a job of a workflow with `outcome`, without running it."""
         # The transition table requires an assignment first, so the primary assigns the job to itself.
         attempt = log.shard.jobs.record_of(job).attempt + 1
         log.append(Adopted([job], [attempt], self._member_list.local.incarnation))

@@ -5,7 +5,7 @@ Any such job may kill its next worker too. The job therefore goes to the worker 
 Suspects start one at a time, so that a further death shows which of them is guilty, and so that several guilty jobs
 cannot kill all hosts at once. They are transferred to the delayed shard, so that the owner can decide this alone.
 
-A job that cannot start yet is *held* in its shard. It stays ready, but is in no ready queue and has no permits.
+A job that cannot start yet is *parked* in its shard. It stays ready, but is in no ready queue and has no permits.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ..schema.records import JobRecord
 from ..schema.values import WorkKey
 
 POLL_MS = 250
-"""How often the primary checks whether a held job can start."""
+"""How often the primary checks whether a parked job can start."""
 # The following durations are multiples of `crash_delay`.
 ALONE_FACTOR = 2
 """How long a suspect runs before the next suspect may start on another host."""
@@ -128,42 +128,42 @@ class Reruns:
         self._crashed_at_ms: int | None = None  # when a suspect last killed its worker
         self._risks: dict[Incarnation, Risk] = {}
         self._risks_at_ms = -1
-        self.poll_at_ms: int | None = None  # None if no job is held, and no suspect is running
+        self.poll_at_ms: int | None = None  # None if no job is parked, and no suspect is running
 
     def handle_suspect_crashed(self, now_ms: int) -> None:
         """Start no further suspect until the worker that has just died is replaced, or has had time to restart."""
         self._crashed_at_ms = now_ms
 
     def place(self, shard: Shard, record: JobRecord, default: SlotPool, now_ms: int) -> SlotPool | None:
-        """Return the worker for a job that was just taken from the ready queues, or hold the job and return None.
+        """Return the worker for a job that was just taken from the ready queues, or park the job and return None.
 
         `default` is the worker that load balancing has chosen.
         """
         worker = self._choose(record, default, now_ms)
         self.poll_at_ms = self.poll_at_ms or now_ms + POLL_MS
         if worker is None:
-            shard.queue.hold(record.job)
+            shard.queue.park(record.job)
         elif is_suspect(record):
             self._trials[record.job] = _Trial(shard, record.attempt + 1, now_ms)
         return worker
 
-    def release_held(self, now_ms: int) -> None:
-        """Return the held jobs that may be able to start to the ready queues, and forget the runs that have ended."""
+    def release_parked(self, now_ms: int) -> None:
+        """Return the parked jobs that may be able to start to the ready queues, and forget the runs that have ended."""
         is_due = self.poll_at_ms is not None and now_ms >= self.poll_at_ms
         for shard in [log.shard for log in self._shards if log.role is Role.SERVING]:
-            for job in reversed(list(shard.queue.held)) if is_due else ():
+            for job in reversed(list(shard.queue.parked)) if is_due else ():
                 if not (shard.queue.is_ready(job) and is_suspect(shard.jobs.record_of(job))):
-                    shard.queue.release_held(job)
-            if not shard.queue.held:
+                    shard.queue.release_parked(job)
+            if not shard.queue.parked:
                 continue
-            job = next(iter(shard.queue.held))
+            job = next(iter(shard.queue.parked))
             if not shard.queue.is_ready(job) or self._may_release(shard.jobs.record_of(job), now_ms):
-                shard.queue.release_held(job)
+                shard.queue.release_parked(job)
             elif is_due:
-                shard.queue.held.move_to_end(job)  # the next job may suit other workers
+                shard.queue.parked.move_to_end(job)  # the next job may suit other workers
         if is_due:
             self._risks.clear()
-            is_busy = any(log.shard.queue.held for log in self._shards) or (
+            is_busy = any(log.shard.queue.parked for log in self._shards) or (
                 self._trials and self._running_trials(now_ms)
             )
             self.poll_at_ms = now_ms + POLL_MS if is_busy else None

@@ -104,6 +104,13 @@ class ReportRouter:
         if self._assignments.handle_cannot_stop(job):
             self._waiters.handle_cannot_cancel(job)
 
+    def check_assignments(self, now_ms: int) -> None:
+        """Ask the workers about overdue assignments, and requeue those that this node itself does not have."""
+        local = self._member_list.local.incarnation
+        for log, lost in self._dispatcher.tick(now_ms):
+            self._dispositions.handle_returned(log, local, self._assignments.take_rejected(lost), now_ms)
+            self._dispositions.handle_missing(log, local, lost, now_ms)
+
     def repeat_local_reports(self, now_ms: int) -> None:
         """Repeat the starts and results that the new primary of a shard, which may be this node, has not received."""
         for report in self._assignments.send_repeated_starts(now_ms):

@@ -92,7 +92,6 @@ class Waiters:
         return [*compress(zip(jobs, outcomes, strict=True), map(self.by_job.__contains__, jobs))]
 
     def is_awaited(self, job: JobId) -> bool:
-        """Return whether any caller is waiting for `job`."""
         return job in self.by_job
 
     def take_waiters(self, log: ShardLog) -> list[tuple[Caller, JobId, bool]]:

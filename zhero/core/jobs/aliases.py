@@ -13,7 +13,6 @@ _ID_BYTES = 16
 
 
 def unpack_aliases(aliases: bytes) -> list[JobId]:
-    """Return the ids in `aliases`."""
     return [JobId(int.from_bytes(aliases[at : at + _ID_BYTES])) for at in range(0, len(aliases), _ID_BYTES)]
 
 

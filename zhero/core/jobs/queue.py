@@ -6,7 +6,7 @@
 - On the primary, jobs that have just become ready wait in `UncommittedJobs` until their log entry is committed.
 - Jobs with limits wait for permits in the `Limiter`.
 - Jobs whose arguments match a pause rule are set aside, so that other jobs of their task can run.
-- Jobs whose worker has died are *held* while it is not safe to start them (`dispatch/reruns.py`).
+- Jobs whose worker has died are *parked* while it is not safe to start them (`dispatch/reruns.py`).
 - Jobs that need the owner, but are in a node's own shard, are *misplaced* and wait for their transfer.
 - All other ready jobs wait for a worker in `ReadyQueues`.
 
@@ -101,7 +101,7 @@ class JobQueue:
         self.ready_queues = ReadyQueues(self.is_ready)
         self._is_paused: IsPaused | None = None
         self._paused: dict[JobId, None] = {}  # ready jobs that are paused; may include stale ids
-        self.held: OrderedDict[JobId, None] = OrderedDict()  # may include stale ids
+        self.parked: OrderedDict[JobId, None] = OrderedDict()  # may include stale ids
         self.coordinated_tasks: set[str] = set()  # the tasks whose policy needs the owner
         self.misplaced: OrderedDict[JobId, None] = OrderedDict()  # oldest first; may include stale ids
         self._keeps_jobs = shard.name == "delayed"  # whether the jobs of `coordinated_tasks` are dispatched here
@@ -154,15 +154,15 @@ class JobQueue:
         self.limiter.take_back(refused)
         return list(taken)
 
-    def hold(self, job: JobId) -> None:
+    def park(self, job: JobId) -> None:
         """Set aside a job that was just taken, instead of assigning it. It returns its permits but keeps its turn."""
         if self.limiter is not None:
             self.limiter.release(job, will_retry=True, has_started=False)
-        self.held[job] = None
+        self.parked[job] = None
 
-    def release_held(self, job: JobId) -> None:
-        """Return a held job to the front of its queue, unless the job is no longer ready."""
-        del self.held[job]
+    def release_parked(self, job: JobId) -> None:
+        """Return a parked job to the front of its queue, unless the job is no longer ready."""
+        del self.parked[job]
         if self.is_ready(job):
             self._push(self._records[job].header, [job], None, front=True)
 
@@ -265,7 +265,7 @@ class JobQueue:
         The counts can include cancelled jobs.
         """
         waiting = self.ready_queues.waiting()
-        self.has_queued = bool(waiting or self.held) or self.limiter is not None
+        self.has_queued = bool(waiting or self.parked) or self.limiter is not None
         return waiting
 
     def blocked_work(self) -> dict[WorkKey, int]:
@@ -302,7 +302,7 @@ class JobQueue:
         for group in self.uncommitted:
             work, count = work_of(group.header, self.policies), len(group.jobs)
             yield work, (0, count, 0, 0) if is_paused(work) else (count, 0, 0, 0)
-        for job in filter(self.is_ready, self.held):
+        for job in filter(self.is_ready, self.parked):
             yield work_of(self._jobs.header_of(job), self.policies), (0, 0, 1, 0)
         for job in filter(self.is_ready, self._paused):
             yield work_of(self._jobs.header_of(job), self.policies), (0, 1, 0, 0)
@@ -454,7 +454,7 @@ class JobQueue:
         With `keeps_position`, the job blocks the later jobs of its FIFO limits until it is queued again.
         """
         header = record.header
-        self.held.pop(record.job, None)
+        self.parked.pop(record.job, None)
         self.ready_queues.discard(work_of(header, self.policies), priority_of(header, self.policies), record.job)
         if self.limiter is not None:
             self.limiter.withdraw(record.job, keeps_position=keeps_position)
@@ -673,6 +673,6 @@ class JobQueue:
             ready.difference_update(self.limiter)
         if ready:
             ready.difference_update(self.ready_queues if self.has_queued else (), self._paused, self.misplaced)
-            ready.difference_update(self.held, *[group.jobs for group in self.uncommitted])
+            ready.difference_update(self.parked, *[group.jobs for group in self.uncommitted])
         if ready and self.can_dispatch:
             raise self._jobs.bug(f"these ready jobs are in no queue and would never run: {sorted(ready)}")

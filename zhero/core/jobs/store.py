@@ -241,7 +241,6 @@ class JobStore:
         return JobState.DEAD if job in self.dead else JobState.ABSENT
 
     def count(self, state: JobState) -> int:
-        """Return the number of jobs in `state`."""
         if state is JobState.READY:
             return len(self.ready) + self._state_counts[state]
         if state is JobState.DELAYED:

@@ -262,7 +262,6 @@ class _JournalChunkBuilder:
         self._removed: list[JobId] = []
 
     def start_chunk(self) -> None:
-        """Start a new chunk."""
         chunk = JournalChunk(Chunk(), [])
         self.chunks.append(chunk)
         self._chunk, self._removed = chunk.contents, chunk.removed

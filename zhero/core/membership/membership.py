@@ -18,7 +18,7 @@ node stops monitoring them: it would otherwise report healthy members as dead or
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice
 from random import Random
@@ -116,10 +116,10 @@ class Membership:
         self.detector = FailureDetector(member_list, self._swim, profile, outbox, rng, now_ms)
         self._responsiveness = Responsiveness(member_list, self.link, profile, outbox)
         self.reachability = Reachability(member_list.local.incarnation.node, profile, outbox)
-        self._joining = Joining(member_list, self._swim, self.detector, profile, outbox, rng, on_joined, limits)
-        self._release_gate = ReleaseGate(self._joining, outbox)
+        self.joining = Joining(member_list, self._swim, self.detector, profile, outbox, rng, on_joined, limits)
+        self._release_gate = ReleaseGate(self.joining, outbox)
         self.departures = Departures(member_list, self._swim, self.link, outbox)
-        self.founding = self._joining.founding
+        self.founding = self.joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
         self._leave_messages: list[tuple[Incarnation, MemberUpdates]] = []
         self._handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
@@ -139,13 +139,6 @@ class Membership:
         self._gossip_types = frozenset(self._handlers)
 
     # --- input ----------------------------------------------------------------------------------------------------
-
-    def start(self, seeds: Sequence[str], has_older_local_node: bool, now_ms: int) -> None:
-        """Start looking for other members. See `Joining.start`."""
-        self._joining.start(seeds, has_older_local_node, now_ms)
-
-    def update_seeds(self, seeds: Sequence[str], now_ms: int) -> None:
-        self._joining.update_seeds(seeds, now_ms)
 
     def handle_connection_lost(self, incarnation: Incarnation, now_ms: int) -> None:
         if not self._swim.has_left:
@@ -182,7 +175,7 @@ class Membership:
         self._pending_work.cluster = True
         if departed is not None:
             self._handle_updates_about_self(frame, now_ms)  # both nodes may have declared each other dead
-            self._joining.notify_dead_sender(departed, now_ms)
+            self.joining.notify_dead_sender(departed, now_ms)
             if departed.state is MemberState.DEAD:
                 self._check_reachability(departed.info, frame, now_ms)
             else:
@@ -252,7 +245,7 @@ class Membership:
         if self._swim.has_left:
             self.departures.notify_new_members(message.updates)
         else:
-            self._joining.handle_sync(sender, message, now_ms)
+            self.joining.handle_sync(sender, message, now_ms)
 
     def _handle_updates(self, sender: Incarnation, message: MemberUpdates, now_ms: int) -> None:
         if leaver_of(message) is not None:
@@ -275,7 +268,7 @@ class Membership:
         # A second process with the node id of a member also leaves, after it was rejected.
         if update.join_number and self._member_list.get_by_node(sender.node) is None:
             self._swim.add_tombstone(update, now_ms)
-            self._joining.handle_seed_left(now_ms)
+            self.joining.handle_seed_left(now_ms)
 
     def _handle_updates_about_self(self, frame: Frame, now_ms: int) -> None:
         """Apply the updates about this node's own state in a frame from a non-member. Ignore all other updates."""
@@ -306,7 +299,7 @@ class Membership:
         )
         is_suspected = any(update.state is MemberState.SUSPECT for update in about_self)
         if sender_update is not None and is_suspected and sender not in self._member_list.departed:
-            self._joining.introduce_to(sender_update.member)
+            self.joining.introduce_to(sender_update.member)
 
     @property
     def has_leave_messages(self) -> bool:
@@ -369,7 +362,7 @@ class Membership:
                 offset_ms if member.clock_offset_ms is None else min(offset_ms, member.clock_offset_ms + drift_ms)
             )
         self.detector.record_contact(member, now_ms)
-        self._joining.compare_views(member, now_ms)
+        self.joining.compare_views(member, now_ms)
         if heartbeat.join_number != member.join_number and heartbeat.join_number:
             self._member_list.set_counters(member, member.refute_count, heartbeat.join_number)
             self._pending_work.cluster = True
@@ -442,7 +435,7 @@ class Membership:
     @property
     def is_member(self) -> bool:
         """Whether this node has joined a cluster or started one."""
-        return self._joining.is_member
+        return self.joining.is_member
 
     @property
     def is_unconfirmed(self) -> bool:
@@ -454,7 +447,7 @@ class Membership:
 
     def _reset_after_rejoin(self, previous: Incarnation, now_ms: int) -> None:
         self.detector.reset_after_rejoin(now_ms)
-        self._joining.reset_after_rejoin(now_ms)
+        self.joining.reset_after_rejoin(now_ms)
         self.majority.reset_after_rejoin()
         self._request_tasks_at_ms.clear()
         self._on_rejoined(previous, now_ms)
@@ -466,7 +459,7 @@ class Membership:
             unstarted: The assigned jobs that this node has returned without starting them.
         """
         self.departures.leave(unstarted)
-        self._joining.withdraw()
+        self.joining.withdraw()
 
     def statuses(self, owner: Incarnation | None, degraded: int, now_ms: int) -> list[MemberStatus]:
         """Return the status of each member, in the order of joining."""
@@ -504,7 +497,7 @@ class Membership:
             return
         self.detector.tick(now_ms)
         self._swim.tick(now_ms)
-        self._joining.tick(now_ms)
+        self.joining.tick(now_ms)
         self.majority.tick(now_ms)
         self.departures.tick(now_ms)
 
@@ -515,7 +508,7 @@ class Membership:
         """
         self.majority.update_lease(now_ms)
         self.detector.process_pending()
-        self._joining.process_pending()
+        self.joining.process_pending()
         self._responsiveness.forget_departed()
         if len(self._request_tasks_at_ms) > len(self._member_list.others):
             for incarnation in [
@@ -529,7 +522,7 @@ class Membership:
         return earliest(
             self.detector.deadline_ms(),
             self._swim.deadline_ms(),
-            self._joining.deadline_ms(),
+            self.joining.deadline_ms(),
             self.majority.deadline_ms(),
             self.departures.deadline_ms(),
             self.link.deadline_ms(),

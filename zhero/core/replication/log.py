@@ -172,7 +172,6 @@ class ShardLog:
 
     @property
     def last_index(self) -> int:
-        """The index of the last entry."""
         return self.shard.last_index
 
     def become(self, role: Role) -> None:

@@ -63,7 +63,6 @@ class DiskHistory:
         self.losses.append(DiskLoss(address, at_us, since_us))
 
     def addresses_that_may_have_lost(self, history: JobHistory) -> set[str]:
-        """Return the addresses whose disks may have lost the job."""
         since_us = history.accepted_us
         later_losses = [loss for loss in self.losses if loss.at_us >= since_us]
         has_total_loss = any(not loss.since_us for loss in later_losses)

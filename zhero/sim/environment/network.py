@@ -423,7 +423,6 @@ class SimSubscription:
         self._dial_later(_REDIAL_US)
 
     def close(self) -> None:
-        """Cancel the subscription."""
         if self._closed:
             return
         self._closed = True

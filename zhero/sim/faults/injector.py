@@ -80,7 +80,6 @@ class FaultInjector:
         }
 
     def start(self) -> None:
-        """Start injecting faults."""
         self._active = True
         for kind, mean_ms in self._simulation.scenario.faults.items():
             self._schedule_next(kind, mean_ms)

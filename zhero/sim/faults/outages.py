@@ -70,7 +70,6 @@ class OutageInjector:
         }
 
     def start(self) -> None:
-        """Start injecting outages."""
         self._active = True
         if self._simulation.disks is not None:
             self._coverage["world with disks"] += 1

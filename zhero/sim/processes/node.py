@@ -296,7 +296,6 @@ class SimNode:
 
     @property
     def incarnation(self) -> Incarnation:
-        """The node's current incarnation."""
         return self.engine.me.incarnation
 
     # --- journal ------------------------------------------------------------------------------------------------------
