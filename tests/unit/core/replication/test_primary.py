@@ -397,7 +397,7 @@ def test_jobs_in_every_state_survive_failover() -> None:
     cluster.kill("a")
     cluster.run(5_000)
     shards = {log.name: log.shard for log in b.engine.shards}
-    states = {job: [item.state(job) for item in shards.values() if job in item] for job in [*jobs, JobId(5)]}
+    states = {job: [item.jobs.state(job) for item in shards.values() if job in item] for job in [*jobs, JobId(5)]}
     assert all(len(found) == 1 for job, found in states.items() if job != jobs[-1]), states
     assert [states[job] for job in jobs[5:7]] == [[JobState.DELAYED]] * 2
     assert JobId(5) in shards["delayed"].jobs.keyed
