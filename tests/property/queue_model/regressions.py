@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from zhero.core.api import admission, policies, tasks, unique
+from zhero.core.api import admission, tasks, unique
+from zhero.core.api.tasks import current_policies
 from zhero.core.dispatch import dispositions, failure_handlers, limit_pauses, step_results
 from zhero.core.dispatch.host_limits import HostLimits
 from zhero.core.dispatch.unique import UniqueUpkeep
@@ -40,12 +41,12 @@ add_to_line, replace_job, take_from = FifoOrder.add, unique.Replaced, ReadyQueue
 
 
 def keep_first_limits(member_list: Any, previous: Any) -> Any:
-    current = policies.current_policies(member_list, previous)
+    current = current_policies(member_list, previous)
     return {task: policy._replace(limits=previous.get(task, policy).limits) for task, policy in current.items()}
 
 
 def keep_first_queue(member_list: Any, previous: Any) -> Any:
-    current = policies.current_policies(member_list, previous)
+    current = current_policies(member_list, previous)
     return {task: policy._replace(queue=previous.get(task, policy).queue) for task, policy in current.items()}
 
 
