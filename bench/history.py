@@ -22,7 +22,8 @@ from pathlib import Path
 from typing import Any
 
 import zhero
-from zhero.history.records import POSITION_SHIFT, Batch, Search
+from zhero.codec.values import encode
+from zhero.history.records import POSITION_SHIFT, Batch, Search, pack_details, unpack_details
 from zhero.history.service import HISTORY_FILE, HistoryConfig
 from zhero.history.store import Store
 from zhero.history.terms import field_hash, words_of
@@ -45,6 +46,7 @@ def fill(file: Path, count: int) -> None:
     """Add `count` older copies of the file's only job, each for another customer."""
     with closing(Store(file, HistoryConfig().retention_s, HISTORY_BYTES)) as store:
         (model,) = store.search(Search(1)).batch.rows
+        details = unpack_details(model.details)
         for first in range(1, count + 1, 10_000):
             rows = [
                 replace(
@@ -53,6 +55,9 @@ def fill(file: Path, count: int) -> None:
                     job=number.to_bytes(16),
                     words=words_of([model.task], [number + 10**7, "ann@example.com"]),
                     fields=field_hash("customer", number + 10**7) + model.fields[8:],
+                    details=pack_details(
+                        replace(details, params=encode({"customer": number + 10**7, "to": "ann@example.com"}, "params"))
+                    ),
                 )
                 for number in range(first, min(first + 10_000, count + 1))
             ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 
 import zhero
 from zhero import errors, testing
@@ -131,3 +132,15 @@ def test_every_class_in_the_errors_module_is_public() -> None:
 def test_every_public_class_and_function_is_documented() -> None:
     exports = [(name, getattr(zhero, name)) for name in PUBLIC if not name.startswith("__")]
     assert [name for name, value in exports if not (value.__doc__ or "").strip()] == []
+
+
+def test_public_objects_show_no_internal_types() -> None:
+    internal = re.compile(r"\b(Call|Answer|Channel|Enqueue|JobId|JobInfo|JobOptions|TaskSpec|Handler|Welcome)\b")
+    classes = [value for name in PUBLIC if inspect.isclass(value := getattr(zhero, name))]
+    members = [(cls, *member) for cls in (*classes, testing.TestNode) for member in inspect.getmembers(cls)]
+    assert [
+        f"{cls.__name__}.{name}"
+        for cls, name, value in members
+        if not name.startswith("_")
+        and internal.search(str(getattr(getattr(value, "fget", value), "__annotations__", "")))
+    ] == []

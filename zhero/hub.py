@@ -56,7 +56,7 @@ from .tasks.task import Task
 from .tasks.template import HubBase, template_for
 from .tasks.times import time_left_ms
 from .views.exports import ExportSummary, ImportSummary
-from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView
+from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView, to_cluster_view, to_stats_view
 
 
 class Hub(HubBase):
@@ -692,14 +692,14 @@ class Hub(HubBase):
 
         The attribute `silent` of the result names the members that did not reply.
         """
-        return StatsView.of(await self._channel.request(GetStats(), Stats))
+        return to_stats_view(await self._channel.request(GetStats(), Stats))
 
     async def status(self) -> ClusterView:
         """Return a snapshot of the cluster: its members, its elected leader (`owner`), and the length of each queue.
 
         The attribute `silent` of the snapshot names the members that did not reply.
         """
-        return ClusterView.of(await self._channel.request(GetStatus(), ClusterStatus))
+        return to_cluster_view(await self._channel.request(GetStatus(), ClusterStatus))
 
     # --- backup and restore ---------------------------------------------------------------------------------------
 

@@ -25,7 +25,7 @@ from typing import Any, Self, TypeVar, cast
 from ._version import __version__
 from .channel import Channel, channel_of
 from .cluster.secrets import permissions_warning
-from .core.limits import BOUNDS, PROFILES
+from .core.limits import PROFILES
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
 from .core.schema.releases import UNSUPPORTED_RELEASE
 from .core.schema.schedules import SCHEDULE_TASK
@@ -54,6 +54,7 @@ from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
 from .settings.process_kind import wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
+from .settings.units import parse_duration
 from .tasks import parsers
 from .tasks.decorator import task
 from .tasks.draft import Draft
@@ -66,8 +67,8 @@ from .tasks.schedule_jobs import run_schedule_job
 from .tasks.starts import bind_limits, permit_tasks_for
 from .tasks.task import Task
 from .tasks.template import definition_of
-from .views.events import BUFFER_MAX_COUNT, Events, to_public_event
-from .views.models import MemberView
+from .views.events import BUFFER_MAX_COUNT, Events, EventStream, to_public_event
+from .views.models import MemberView, to_member_view
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -233,7 +234,7 @@ class Node(Hub):
         self._inbox: InboxReader | None = None
         self._lifecycle = Lifecycle(self.name, self.settings.drain_timeout, self._open, self._on_fork)
         self._own_channel = self._create_channel()
-        self._events: weakref.WeakSet[Events] = weakref.WeakSet()
+        self._events: weakref.WeakSet[EventStream] = weakref.WeakSet()
         source = self.settings.tasks or () if tasks is None else tasks
         is_collection = isinstance(source, Iterable) and not isinstance(source, str | Mapping)
         self.set_tasks(cast("Iterable[Any]", source) if is_collection else [source])
@@ -606,7 +607,7 @@ class Node(Hub):
         return found.result(MEMBERS_TIMEOUT_S)
 
     def _member_views(self, driver: Driver) -> list[MemberView]:
-        return [MemberView.of(status, driver.incarnation) for status in driver.members()]
+        return [to_member_view(status, driver.incarnation) for status in driver.members()]
 
     @property
     def owner(self) -> MemberView | None:
@@ -643,14 +644,14 @@ class Node(Hub):
             NotRunning: The node is not running.
         """
         driver = self._running()
-        events = Events(buffer)
+        events = EventStream(buffer)
         if driver.is_on_loop:
             self._subscribe(driver, events)
         else:
             driver.loop.call_soon_threadsafe(self._subscribe, driver, events)
         return events
 
-    def _subscribe(self, driver: Driver, events: Events) -> None:
+    def _subscribe(self, driver: Driver, events: EventStream) -> None:
         if self not in running_nodes:
             events.end()
         else:
@@ -712,12 +713,13 @@ def _with_failure_tasks(tasks: Iterable[Task]) -> list[Task]:
 
 
 def _parse_drain_timeout(timeout: object) -> float:
-    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-    if not isinstance(seconds, int | float) or isinstance(seconds, bool) or math.isnan(seconds):
+    seconds = parse_duration(timeout)
+    if seconds is None or math.isnan(seconds):
         raise ConfigError(
             f"drain_timeout = {timeout!r}: must be a number of seconds or a timedelta; the node keeps running"
         )
-    return min(max(0.0, seconds), BOUNDS["drain_timeout"][1])
+    max_s: float = settings.SETTINGS["drain_timeout"].kind.schema["maximum"]
+    return min(max(0.0, seconds), max_s)
 
 
 @task(name="runAction", description="call a function that was registered with @node.action")

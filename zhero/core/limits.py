@@ -1,7 +1,7 @@
 """Limits and timing parameters, with their units.
 
 `Limits` bounds the memory of an engine: every container in the core is bounded by one of its fields or by a constant.
-`Profile` holds the timing of failure detection. `BOUNDS` holds the allowed range of each numeric user setting.
+`Profile` holds the timing of failure detection.
 """
 
 from __future__ import annotations
@@ -250,22 +250,3 @@ ENTRIES_MAX_COUNT = 10_000
 
 PORT_COUNT = 32
 """The default size of the port range of the nodes that share a `bind`. Each node needs two ports."""
-
-BOUNDS: dict[str, tuple[float, float]] = {
-    "port_count": (2, 2_000),
-    "workers": (0, 10_000),
-    "backups": (0, BACKUPS_MAX),
-    "quorum": (0, MEMBERS_MAX_COUNT),
-    "accept_timeout": (0.1, 3600),
-    "solo_after": (0, 3600),
-    "crash_delay": (0.1, 3600),
-    "drain_timeout": (0, 24 * 3600),
-    "max_running": (0, RUNNING_MAX_COUNT),
-    "max_jobs": (1, 100_000_000),
-    "max_bytes": (1, 1024 * 1024 * MIB),
-    "id_ttl": (1, 10 * 365 * 24 * 3600),
-    "max_payload": (1, PAYLOAD_MAX_BYTES),
-    "history": (0, 10 * 365 * 24 * 3600),
-    "history_bytes": (MIB, 1024 * 1024 * MIB),
-}
-"""The minimum and maximum of each numeric setting. Times are in seconds."""

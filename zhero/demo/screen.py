@@ -12,7 +12,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Protocol
 
-from ..views.log import printable
+from ..diagnostics.logger import printable
 from .snapshot import MEMBER_COLUMNS, DemoSnapshot
 
 if TYPE_CHECKING:

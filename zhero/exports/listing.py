@@ -12,7 +12,7 @@ from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.search import TextSearch
 from ..core.schema.values import JobInfo, JobState
-from ..views.models import JobView, JobViews
+from ..views.models import JobViews, to_job_view
 from .from_journals import StoppedCluster
 
 
@@ -38,9 +38,9 @@ def list_jobs(cluster: StoppedCluster, task: str | None, text: str, limit: int |
     infos.sort(key=attrgetter("sort_key"))
     views = JobViews((), [], len(infos), "more" if limit is not None and len(infos) > limit else None)
     for info in infos[:limit]:
-        view = JobView.of(info)
+        view = to_job_view(info)
         if view.id in views:  # jobs of different tasks can have the same caller-chosen id
-            view = JobView.of(replace(info, key=""))
+            view = to_job_view(replace(info, key=""))
         views[view.id] = replace(view, reason=None)  # No node is running.
     return views
 

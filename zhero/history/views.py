@@ -14,7 +14,7 @@ from ..core.schema.ids import JobId, display_id
 from ..core.schema.values import Failure
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
-from ..views.attempts import AttemptView, StepView
+from ..views.attempts import AttemptView, to_step_view
 from ..views.models import JobView, as_finished, error_fields, to_datetime, to_json_value
 from ..views.redaction import HIDDEN
 from . import counts
@@ -179,7 +179,7 @@ def job_view(row: Row) -> JobView:
         number=details.number,
         ended_at=ended_at,
         queue_name=row.queue,
-        step=None if details.step is None else StepView.of(details.step),
+        step=None if details.step is None else to_step_view(details.step),
         result=_decode(details.result),
         is_truncated=details.is_cut,
         can_run_again=details.is_exact

@@ -14,7 +14,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId
 from ..core.schema.values import JobInfo
 from ..errors import JobNotFound
-from ..views.models import JobView, JobViews, to_json_value
+from ..views.models import JobView, JobViews, to_job_view, to_json_value
 
 T = TypeVar("T")
 
@@ -103,7 +103,7 @@ async def group_failures(dead_letters: JobViews) -> FailureGroups:
 
 def has_error(job: JobInfo, error: str | None) -> bool:
     """Return whether a failed job belongs to a group with this `FailureGroup.error`. None matches every error."""
-    return error is None or error_pattern(JobView.of(job)) == error.rstrip()
+    return error is None or error_pattern(to_job_view(job)) == error.rstrip()
 
 
 async def apply_to_all(jobs: Sequence[JobInfo], error: str | None, action: Callable[[JobId], Awaitable[bool]]) -> int:

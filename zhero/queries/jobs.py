@@ -23,7 +23,7 @@ from ..core.schema.requests import (
 from ..core.schema.values import JobInfo, SortKey
 from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history import queries as history_queries
-from ..views.models import JobView, JobViews
+from ..views.models import JobView, JobViews, to_job_view
 from .failures import apply_to_all, has_error
 from .filters import check_text
 
@@ -149,9 +149,9 @@ async def _build_views(
         if info.node is not None and names is None:
             status = await channel.request(GetStatus(), ClusterStatus)
             names = {member.member.incarnation: member.member.name for member in status.members}
-        view = JobView.of(info, names)
+        view = to_job_view(info, names)
         if view.id in views:  # jobs of different tasks can have the same caller-chosen id
-            view = JobView.of(replace(info, key=""), names)
+            view = to_job_view(replace(info, key=""), names)
         views[view.id] = view
 
 

@@ -21,7 +21,7 @@ from ..core.schema.values import JobInfo, JobState
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 from ..errors import JobNotFound
 from ..views.attempts import StepView
-from ..views.models import JobView, to_json_value
+from ..views.models import JobView, to_job_view, to_json_value
 from ..views.reasons import WaitReason
 from .search import FindJob, ReadHistory
 
@@ -192,7 +192,7 @@ def _stored_step(info: JobInfo, spec: StepSpec, finished: _Job | None) -> Workfl
     state = stage or ("succeeded" if info.state is JobState.COMPLETED else "failed")
     if finished is not None and finished.step.state == state:
         return finished.step
-    job = JobView.of(replace(info, step=None))
+    job = to_job_view(replace(info, step=None))
     if info.state is JobState.WAITING:  # Such a step shows the error of its workflow.
         job = replace(job, error=None)
     return _step_of(job, spec, state)

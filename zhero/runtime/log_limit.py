@@ -14,9 +14,10 @@ from collections.abc import Callable
 
 from ..core.schema.events import EngineEvent, JobFinished, PeerMisbehaved
 from ..core.schema.members import Incarnation
+from ..diagnostics.logger import printable
 from ..views.event_table import RATE_LIMITED_EVENTS
 from ..views.failure_reports import JOB_FINISHED, report_finished
-from ..views.log import format_event, printable
+from ..views.log import format_event
 
 WINDOW_S = 60.0
 LINES_MAX_COUNT = 1_000

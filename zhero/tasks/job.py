@@ -28,9 +28,8 @@ from ..errors import JobNotFound, NotAccepted, NotReached, TaskInvalid
 from ..history import queries as history_queries
 from ..queries.jobs import queued_view
 from ..runtime.execution.context import RUNNING
-from ..views.finished import finished_view
-from ..views.models import JobView
-from ..views.outcomes import Outcomes, error_from_outcome
+from ..views.models import JobView, as_finished
+from ..views.outcomes import Outcomes, error_from_outcome, to_outcomes
 from ..views.refusals import error_from_refusal
 from .times import timeout_s
 
@@ -139,7 +138,7 @@ class Job(Generic[R_co]):
                 f'task {self.task} has scope "any", so its job runs on only one node: use result() instead of '
                 "outcomes()"
             )
-        return Outcomes.of(ended.children, self.id, self.task, self.load)
+        return to_outcomes(ended.children, self.id, self.task, self.load)
 
     async def cancel(self) -> bool:
         """Cancel the job.
@@ -168,7 +167,8 @@ class Job(Generic[R_co]):
             # The history has dropped the job, or its worker runs a release without a history.
             with suppress(TimeoutError):
                 async with asyncio.timeout(STORED_OUTCOME_WAIT_S):
-                    return finished_view(self.id, self.task, (await self._request_outcome()).outcome, None)
+                    outcome = (await self._request_outcome()).outcome
+                return as_finished(JobView(self.id, self.task), outcome.status_name, outcome.failure)
             raise
         return await history_queries.with_attempts(self._channel.ask, view)
 
@@ -216,7 +216,7 @@ class Job(Generic[R_co]):
             with suppress(JobNotFound, NotReached):
                 if (view := await self._queued_view()).state == "dead":
                     return view
-        return finished_view(self.id, self.task, outcome, previous)
+        return as_finished(previous or JobView(self.id, self.task), outcome.status_name, outcome.failure)
 
     def wait_accepted(self, timeout: float | timedelta | None = None) -> None:
         """Block until the cluster has accepted a job from `enqueue_soon`. Call this in a thread with no event loop.
@@ -334,7 +334,7 @@ class Job(Generic[R_co]):
         if type(ended) is not JobResult:
             raise error_for(ended)
         if ended.children is not None:
-            return cast("R_co", Outcomes.of(ended.children, self.id, self.task, self.load))
+            return cast("R_co", to_outcomes(ended.children, self.id, self.task, self.load))
         if ended.outcome.status is not Status.SUCCEEDED or ended.outcome.failure is not None:
             raise error_from_outcome(ended.outcome, self.id, self.label)
         sent = decode(ended.outcome.result)

@@ -28,7 +28,7 @@ from ..core.schema.values import FAILURE_PARAMETERS, FailureHandler, Queue
 from ..diagnostics.logger import LOG
 from ..runtime import cron
 from ..runtime.execution.backoff import Backoff, to_ms
-from ..settings.sizes import parse_size
+from ..settings.units import parse_size
 from .times import duration_ms
 
 _BUILT_IN_NAMES = frozenset(queue.value for queue in Queue)

@@ -53,7 +53,7 @@ class StepView:
     is_element: bool = False
     is_cleanup: bool = False
 
-    @classmethod
-    def of(cls, step: StepSpec) -> StepView:
-        """Create a `StepView` from the engine's description of a step."""
-        return cls(step.number, step.needs, step.each, step.is_element, step.is_cleanup)
+
+def to_step_view(step: StepSpec) -> StepView:
+    """Create a `StepView` from the engine's description of a step."""
+    return StepView(step.number, step.needs, step.each, step.is_element, step.is_cleanup)

@@ -16,7 +16,7 @@ from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.releases import UNSUPPORTED_RELEASE
 from ..core.schema.values import Outcome, Status
 from ..runtime.cron import format_timestamp, split_zone
-from .models import LossView
+from .models import to_loss_view
 from .pauses import format_where
 
 SEEDS_SHOWN_COUNT = 5
@@ -248,7 +248,7 @@ def _functions_advice(event: engine.TaskMixed) -> str:
 def _loss_text(event: engine.ShardLost) -> str:
     loss = event.loss
     fields = f"node={loss.name} node_id={loss.member.node.hex()[:8]} shard={loss.shard_id.name}"
-    return f"{fields} jobs={'unknown' if loss.jobs is None else loss.jobs}: {LossView.of(loss).explanation}"
+    return f"{fields} jobs={'unknown' if loss.jobs is None else loss.jobs}: {to_loss_view(loss).explanation}"
 
 
 _DERIVED: dict[str, Callable[[Any], object]] = {

@@ -234,19 +234,6 @@ class Events:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._wakeup: asyncio.Event | None = None
 
-    def push(self, event: Event) -> None:
-        """Append an event to the stream. The node calls this method on its own event loop."""
-        with self._lock:
-            if len(self._unread) == self._unread.maxlen:
-                self._dropped += 1
-            self._unread.append(event)
-        self._wake_reader()
-
-    def end(self) -> None:
-        """End the stream. The reader still receives the unread events."""
-        self._ended = True
-        self._wake_reader()
-
     def take(self) -> list[Event]:
         """Remove and return all unread events without waiting.
 
@@ -277,6 +264,23 @@ class Events:
             if self._ended:
                 raise StopAsyncIteration
             await self._wakeup.wait()
+
+
+class EventStream(Events):
+    """An `Events` iterator with the methods by which the node feeds it."""
+
+    def push(self, event: Event) -> None:
+        """Append an event to the stream. The node calls this method on its own event loop."""
+        with self._lock:
+            if len(self._unread) == self._unread.maxlen:
+                self._dropped += 1
+            self._unread.append(event)
+        self._wake_reader()
+
+    def end(self) -> None:
+        """End the stream. The reader still receives the unread events."""
+        self._ended = True
+        self._wake_reader()
 
     def _wake_reader(self) -> None:
         if self._loop is not None and self._wakeup is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Self
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.constraints import ALL_TASKS, LimitSpec
@@ -42,22 +41,22 @@ class LimitView:
     waiting: int
     opens_at: datetime | None
 
-    @classmethod
-    def of(cls, usage: LimitUsage, waiting: int) -> Self:
-        """Create a `LimitView` from the engine's description of a limit, and the number of jobs that it blocks."""
-        limit = usage.limit
-        return cls(
-            name=limit.name,
-            tasks=tuple(sorted(task for task in usage.tasks if not is_internal_task(task))),
-            max_running=limit.running or None,
-            rate=format_rate(limit),
-            by=limit.by or None,
-            in_order=limit.in_order,
-            per=limit.per or "cluster",
-            running=usage.running,
-            waiting=waiting,
-            opens_at=in_zone(usage.opens_at_ms, "UTC") if usage.opens_at_ms else None,
-        )
+
+def to_limit_view(usage: LimitUsage, waiting: int) -> LimitView:
+    """Create a `LimitView` from the engine's description of a limit, and the number of jobs that it blocks."""
+    limit = usage.limit
+    return LimitView(
+        name=limit.name,
+        tasks=tuple(sorted(task for task in usage.tasks if not is_internal_task(task))),
+        max_running=limit.running or None,
+        rate=format_rate(limit),
+        by=limit.by or None,
+        in_order=limit.in_order,
+        per=limit.per or "cluster",
+        running=usage.running,
+        waiting=waiting,
+        opens_at=in_zone(usage.opens_at_ms, "UTC") if usage.opens_at_ms else None,
+    )
 
 
 def format_rate(limit: LimitSpec) -> str | None:

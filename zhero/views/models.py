@@ -24,9 +24,9 @@ from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Sco
 from ..core.schema.workflows import is_never
 from ..errors import TaskInvalid
 from ..runtime.cron import in_zone, split_zone
-from .attempts import AttemptView, StepView
-from .limits import LimitView
-from .pauses import PauseView
+from .attempts import AttemptView, StepView, to_step_view
+from .limits import LimitView, to_limit_view
+from .pauses import PauseView, to_pause_view
 from .queues import QueueView, queue_views
 from .reasons import WaitReason, reason_of
 from .redaction import Redactor, redact_params, safe_repr
@@ -116,56 +116,6 @@ class JobView:
     is_truncated: bool = False
     can_run_again: bool = False
 
-    @classmethod
-    def of(cls, info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
-        """Create a `JobView` from the engine's internal description of a job.
-
-        Args:
-            info: The engine's description of the job.
-            names: A map from each member's identity (`Incarnation`) to the member's name.
-        """
-        queue = QUEUE_BY_STATE.get(info.state)
-        failure = info.outcome.failure if info.outcome is not None else None
-        params, progress = decode_dict(info.params) or {}, info.progress
-        # The sensitive arguments of a dynamic schedule are those of the jobs that it enqueues.
-        arguments = _schedule_arguments(params) if info.task == SCHEDULE_TASK else params
-        if info.sensitive and (failure is not None or progress is not None):
-            # The worker has not redacted these texts if a deploy marked the argument as sensitive after they were made.
-            redact = Redactor(arguments, info.sensitive).redact
-            if failure is not None:
-                failure = Failure(failure.kind, redact(failure.message), redact(failure.traceback))
-            if progress is not None:
-                progress = Progress(progress.done, progress.total, redact(progress.text))
-        if info.sensitive:
-            arguments.update(redact_params(arguments, info.sensitive))
-        return cls(
-            id=display_id(info.job, info.key),
-            name=info.task,
-            scope=info.scope,
-            params=params,
-            state=info.state.value,
-            queue=queue.value if queue is not None else None,
-            priority=info.priority,
-            attempt=info.attempt,
-            tries=info.tries,
-            enqueued_at=to_datetime(info.enqueued_at_ms),
-            run_at=None if is_never(info.run_at_ms) else to_datetime(info.run_at_ms),
-            started_at=to_datetime(info.started_at_ms),
-            node=_member_name(info.node, names or {}) if info.node is not None else None,
-            parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
-            number=info.number,
-            status=info.outcome.status_name if info.outcome is not None else None,
-            **error_fields(failure),
-            ended_at=to_datetime(info.ended_at_ms),
-            progress=progress,
-            waits_for=info.waits_for,
-            reason=reason_of(info),
-            step=None if info.step is None else StepView.of(info.step),
-            queue_name=info.queue,
-            expires_at=to_datetime(info.expires_at_ms),
-            omitted_params_bytes=info.omitted_params_bytes,
-        )
-
     def to_dict(self) -> dict[str, Any]:
         """Return the job as a JSON-compatible dict.
 
@@ -173,6 +123,56 @@ class JobView:
         their `repr`.
         """
         return _fields_to_dict(self)
+
+
+def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
+    """Create a `JobView` from the engine's internal description of a job.
+
+    Args:
+        info: The engine's description of the job.
+        names: A map from each member's identity (`Incarnation`) to the member's name.
+    """
+    queue = QUEUE_BY_STATE.get(info.state)
+    failure = info.outcome.failure if info.outcome is not None else None
+    params, progress = decode_dict(info.params) or {}, info.progress
+    # The sensitive arguments of a dynamic schedule are those of the jobs that it enqueues.
+    arguments = _schedule_arguments(params) if info.task == SCHEDULE_TASK else params
+    if info.sensitive and (failure is not None or progress is not None):
+        # The worker has not redacted these texts if a deploy marked the argument as sensitive after they were made.
+        redact = Redactor(arguments, info.sensitive).redact
+        if failure is not None:
+            failure = Failure(failure.kind, redact(failure.message), redact(failure.traceback))
+        if progress is not None:
+            progress = Progress(progress.done, progress.total, redact(progress.text))
+    if info.sensitive:
+        arguments.update(redact_params(arguments, info.sensitive))
+    return JobView(
+        id=display_id(info.job, info.key),
+        name=info.task,
+        scope=info.scope,
+        params=params,
+        state=info.state.value,
+        queue=queue.value if queue is not None else None,
+        priority=info.priority,
+        attempt=info.attempt,
+        tries=info.tries,
+        enqueued_at=to_datetime(info.enqueued_at_ms),
+        run_at=None if is_never(info.run_at_ms) else to_datetime(info.run_at_ms),
+        started_at=to_datetime(info.started_at_ms),
+        node=_member_name(info.node, names or {}) if info.node is not None else None,
+        parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
+        number=info.number,
+        status=info.outcome.status_name if info.outcome is not None else None,
+        **error_fields(failure),
+        ended_at=to_datetime(info.ended_at_ms),
+        progress=progress,
+        waits_for=info.waits_for,
+        reason=reason_of(info),
+        step=None if info.step is None else to_step_view(info.step),
+        queue_name=info.queue,
+        expires_at=to_datetime(info.expires_at_ms),
+        omitted_params_bytes=info.omitted_params_bytes,
+    )
 
 
 def as_finished(view: JobView, status: str, failure: Failure | None) -> JobView:
@@ -266,40 +266,40 @@ class MemberView:
     answered: bool = True
     queues: Mapping[str, int] = field(default_factory=dict[str, int], hash=False)
 
-    @classmethod
-    def of(cls, status: MemberStatus, me: Incarnation | None = None, silent: Collection[str] = ()) -> MemberView:
-        """Create a `MemberView` from the engine's internal description of a member.
-
-        Args:
-            status: The engine's description of the member.
-            me: The identity of the local node, which is used to set `is_me`. None if there is no local node.
-            silent: The names of members that did not reply to the status query.
-        """
-        member = status.member
-        return cls(
-            id=member.incarnation.node.hex(),
-            name=member.name,
-            endpoint=member.endpoint,
-            pid=member.pid,
-            version=member.version,
-            owner=status.owner,
-            slots=status.slots,
-            busy=status.busy,
-            tasks=tuple(status.tasks),
-            standing=status.state.value,
-            joined=status.join_number,
-            lagging=status.lagging,
-            silent_ms=status.silent_ms,
-            is_me=member.incarnation == me,
-            degraded=status.degraded,
-            fenced=status.fenced,
-            answered=member.name not in silent,
-            queues={name or "*": slots for name, slots in (status.pools or {"": status.slots}).items() if slots},
-        )
-
     def to_dict(self) -> dict[str, Any]:
         """Return the member as a JSON-compatible dict."""
         return _fields_to_dict(self)
+
+
+def to_member_view(status: MemberStatus, me: Incarnation | None = None, silent: Collection[str] = ()) -> MemberView:
+    """Create a `MemberView` from the engine's internal description of a member.
+
+    Args:
+        status: The engine's description of the member.
+        me: The identity of the local node, which is used to set `is_me`. None if there is no local node.
+        silent: The names of members that did not reply to the status query.
+    """
+    member = status.member
+    return MemberView(
+        id=member.incarnation.node.hex(),
+        name=member.name,
+        endpoint=member.endpoint,
+        pid=member.pid,
+        version=member.version,
+        owner=status.owner,
+        slots=status.slots,
+        busy=status.busy,
+        tasks=tuple(status.tasks),
+        standing=status.state.value,
+        joined=status.join_number,
+        lagging=status.lagging,
+        silent_ms=status.silent_ms,
+        is_me=member.incarnation == me,
+        degraded=status.degraded,
+        fenced=status.fenced,
+        answered=member.name not in silent,
+        queues={name or "*": slots for name, slots in (status.pools or {"": status.slots}).items() if slots},
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,25 +326,25 @@ class PlanView:
     tz: str | None = None
     next_at: datetime | None = None
 
-    @classmethod
-    def of(cls, info: ScheduleInfo) -> PlanView:
-        """Create a `PlanView` from the engine's internal description of a schedule."""
-        is_cron = info.frequency_ms == CRON_FREQUENCY_MS
-        cron, zone = split_zone(info.cron) if is_cron else (None, None)
-        return cls(
-            name=info.task,
-            frequency_ms=0 if is_cron else info.frequency_ms,
-            number=info.number,
-            due_in_ms=info.due_in_ms,
-            stopped=info.stopped,
-            cron=cron,
-            tz=zone,
-            next_at=_to_zoned_datetime(info.next_at_ms, zone) if info.next_at_ms and zone else None,
-        )
-
     def to_dict(self) -> dict[str, Any]:
         """Return the schedule as a JSON-compatible dict."""
         return _fields_to_dict(self)
+
+
+def to_plan_view(info: ScheduleInfo) -> PlanView:
+    """Create a `PlanView` from the engine's internal description of a schedule."""
+    is_cron = info.frequency_ms == CRON_FREQUENCY_MS
+    cron, zone = split_zone(info.cron) if is_cron else (None, None)
+    return PlanView(
+        name=info.task,
+        frequency_ms=0 if is_cron else info.frequency_ms,
+        number=info.number,
+        due_in_ms=info.due_in_ms,
+        stopped=info.stopped,
+        cron=cron,
+        tz=zone,
+        next_at=_to_zoned_datetime(info.next_at_ms, zone) if info.next_at_ms and zone else None,
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -366,12 +366,6 @@ class LossView:
     at: datetime
     awaits_journal: bool
 
-    @classmethod
-    def of(cls, loss: ShardLoss) -> LossView:
-        """Create a `LossView` from the engine's internal record of a lost shard."""
-        at = _EPOCH + timedelta(milliseconds=loss.at_ms)
-        return cls(loss.name, loss.shard_id.name, loss.jobs, at, loss.awaits_journal)
-
     @property
     def explanation(self) -> str:
         """What has happened, and what an operator can expect."""
@@ -387,6 +381,12 @@ class LossView:
         if self.awaits_journal:
             return f"{what}; the jobs continue if a dead node returns with its durable disk, and are lost otherwise"
         return f"{what}; the jobs are lost unless the node returns with its memory or its journal"
+
+
+def to_loss_view(loss: ShardLoss) -> LossView:
+    """Create a `LossView` from the engine's internal record of a lost shard."""
+    at = _EPOCH + timedelta(milliseconds=loss.at_ms)
+    return LossView(loss.name, loss.shard_id.name, loss.jobs, at, loss.awaits_journal)
 
 
 @dataclass(frozen=True, slots=True)
@@ -434,30 +434,6 @@ class ClusterView:
     limits: tuple[LimitView, ...] = ()
     named_queues: Mapping[str, QueueView] = field(default_factory=dict[str, QueueView])
 
-    @classmethod
-    def of(cls, status: ClusterStatus) -> ClusterView:
-        """Create a `ClusterView` from the engine's internal description of the cluster."""
-        return cls(
-            members=tuple(MemberView.of(member, silent=status.unreachable) for member in status.members),
-            queues=cast("dict[QueueName, int]", dict(status.queues)),
-            dead=status.dead,
-            plans=tuple(PlanView.of(plan) for plan in status.schedules),
-            missing=tuple(status.missing),
-            uptime_ms=status.uptime_ms,
-            degraded=sum(member.degraded for member in status.members if member.state in _ACTIVE_STATES),
-            silent=tuple(status.unreachable),
-            mixed=tuple(status.mixed),
-            pauses=tuple(PauseView.of(pause) for pause in status.pauses),
-            waits_ms=status.waits_ms,
-            limited=dict(status.limited),
-            losses=tuple(LossView.of(loss) for loss in status.losses),
-            unreachable_nodes={info.name: info.endpoint for info in status.unreachable_nodes},
-            held=status.held,
-            named_queues=queue_views(status),
-            full_disks=tuple(status.full_disks),
-            limits=tuple(LimitView.of(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
-        )
-
     @property
     def owner(self) -> MemberView | None:
         """The owner, which manages the delayed queue, or None while the owner is unknown."""
@@ -466,6 +442,30 @@ class ClusterView:
     def to_dict(self) -> dict[str, Any]:
         """Return the cluster status as a JSON-compatible dict."""
         return _fields_to_dict(self)
+
+
+def to_cluster_view(status: ClusterStatus) -> ClusterView:
+    """Create a `ClusterView` from the engine's internal description of the cluster."""
+    return ClusterView(
+        members=tuple(to_member_view(member, silent=status.unreachable) for member in status.members),
+        queues=cast("dict[QueueName, int]", dict(status.queues)),
+        dead=status.dead,
+        plans=tuple(to_plan_view(plan) for plan in status.schedules),
+        missing=tuple(status.missing),
+        uptime_ms=status.uptime_ms,
+        degraded=sum(member.degraded for member in status.members if member.state in _ACTIVE_STATES),
+        silent=tuple(status.unreachable),
+        mixed=tuple(status.mixed),
+        pauses=tuple(to_pause_view(pause) for pause in status.pauses),
+        waits_ms=status.waits_ms,
+        limited=dict(status.limited),
+        losses=tuple(to_loss_view(loss) for loss in status.losses),
+        unreachable_nodes={info.name: info.endpoint for info in status.unreachable_nodes},
+        held=status.held,
+        named_queues=queue_views(status),
+        full_disks=tuple(status.full_disks),
+        limits=tuple(to_limit_view(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -490,21 +490,21 @@ class StatsView:
     lost_shards: int = 0
     unreachable_nodes: int = 0
 
-    @classmethod
-    def of(cls, stats: Stats) -> StatsView:
-        """Create a `StatsView` from the engine's internal counters."""
-        return cls(
-            totals=dict(stats.totals),
-            tasks={task: dict(counts) for task, counts in stats.tasks.items()},
-            dropped=dict(stats.dropped),
-            silent=tuple(stats.unreachable),
-            lost_shards=stats.lost_shards,
-            unreachable_nodes=stats.unreachable_nodes,
-        )
-
     def to_dict(self) -> dict[str, Any]:
         """Return the counters as a JSON-compatible dict."""
         return _fields_to_dict(self)
+
+
+def to_stats_view(stats: Stats) -> StatsView:
+    """Create a `StatsView` from the engine's internal counters."""
+    return StatsView(
+        totals=dict(stats.totals),
+        tasks={task: dict(counts) for task, counts in stats.tasks.items()},
+        dropped=dict(stats.dropped),
+        silent=tuple(stats.unreachable),
+        lost_shards=stats.lost_shards,
+        unreachable_nodes=stats.unreachable_nodes,
+    )
 
 
 View = (

@@ -91,33 +91,6 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
     def __init__(self, members: Mapping[str, MemberOutcome[R_co]]) -> None:
         self._members = dict(members)
 
-    @classmethod
-    def of(
-        cls, parts: Sequence[ChildResult], job_id: str, task: str, load: Callable[[Any], Any] | None = None
-    ) -> Outcomes[Any]:
-        """Create the `Outcomes` of a broadcast job from the results of the individual members.
-
-        Args:
-            parts: The result of the job on each member.
-            job_id: The id of the broadcast job.
-            task: The name of the task.
-            load: A function that converts each decoded result to the task's return type.
-        """
-        name_counts = Counter(part.member.name for part in parts)
-        members: dict[str, MemberOutcome[Any]] = {}
-        for part in parts:
-            name, outcome = part.member.name, part.outcome
-            if name_counts[name] > 1:
-                name = f"{name}-{part.member.incarnation.node.hex()[:8]}"
-            if outcome.status is Status.SUCCEEDED and outcome.failure is None:
-                value = decode(outcome.result)
-                members[name] = MemberOutcome(name, outcome.status.value, value if load is None else load(value))
-            else:
-                status = outcome.status_name
-                error = None if status == "skipped" else _error_on_member(name, outcome, job_id, task)
-                members[name] = MemberOutcome(name, status, None, error)
-        return Outcomes(members)
-
     def __getitem__(self, member: str) -> MemberOutcome[R_co]:
         return self._members[member]
 
@@ -151,3 +124,30 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
         return {
             name: cast("R_co", member.value) for name, member in self._members.items() if member.status == succeeded
         }
+
+
+def to_outcomes(
+    parts: Sequence[ChildResult], job_id: str, task: str, load: Callable[[Any], Any] | None = None
+) -> Outcomes[Any]:
+    """Create the `Outcomes` of a broadcast job from the results of the individual members.
+
+    Args:
+        parts: The result of the job on each member.
+        job_id: The id of the broadcast job.
+        task: The name of the task.
+        load: A function that converts each decoded result to the task's return type.
+    """
+    name_counts = Counter(part.member.name for part in parts)
+    members: dict[str, MemberOutcome[Any]] = {}
+    for part in parts:
+        name, outcome = part.member.name, part.outcome
+        if name_counts[name] > 1:
+            name = f"{name}-{part.member.incarnation.node.hex()[:8]}"
+        if outcome.status is Status.SUCCEEDED and outcome.failure is None:
+            value = decode(outcome.result)
+            members[name] = MemberOutcome(name, outcome.status.value, value if load is None else load(value))
+        else:
+            status = outcome.status_name
+            error = None if status == "skipped" else _error_on_member(name, outcome, job_id, task)
+            members[name] = MemberOutcome(name, status, None, error)
+    return Outcomes(members)

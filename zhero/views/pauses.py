@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Any, Self
+from typing import Any
 
 from ..codec.values import decode_dict
 from ..core.lazy_dataclass import dataclass
@@ -35,18 +35,18 @@ class PauseView:
     limit: str | None = None
     queue: str | None = None
 
-    @classmethod
-    def of(cls, pause: Pause) -> Self:
-        """Create a `PauseView` from the engine's internal record of a pause rule."""
-        until = in_zone(pause.until_ms, "UTC") if pause.until_ms else None
-        queue = pause.task.removeprefix(QUEUE_PAUSE_PREFIX) if pause.task.startswith(QUEUE_PAUSE_PREFIX) else None
-        return cls(
-            pause.task, decode_dict(pause.where) or {}, in_zone(pause.at_ms, "UTC"), until, pause.limit or None, queue
-        )
-
     def __str__(self) -> str:
         jobs = f"{self.name} ({_format_params(self.where)})" if self.where else self.name
         return jobs if self.limit is None else f"{jobs} [TooMany, limit {self.limit}]"
+
+
+def to_pause_view(pause: Pause) -> PauseView:
+    """Create a `PauseView` from the engine's internal record of a pause rule."""
+    until = in_zone(pause.until_ms, "UTC") if pause.until_ms else None
+    queue = pause.task.removeprefix(QUEUE_PAUSE_PREFIX) if pause.task.startswith(QUEUE_PAUSE_PREFIX) else None
+    return PauseView(
+        pause.task, decode_dict(pause.where) or {}, in_zone(pause.at_ms, "UTC"), until, pause.limit or None, queue
+    )
 
 
 def format_where(where: bytes) -> str:

@@ -12,6 +12,7 @@ import pytest
 from zhero.cli.generate import generate, to_snake_case
 from zhero.cli.main import main
 from zhero.errors import TaskInvalid
+from zhero.tasks.template import definition_of
 
 Capture = pytest.CaptureFixture[str]
 
@@ -45,7 +46,7 @@ def test_generated_task_sets_only_non_default_options(
 ) -> None:
     file, _ = generate("sayHello", scope, frequency_ms, tmp_path / "tasks")
     assert f"\n{decorator}\nasync def say_hello() -> None:\n" in file.read_text()
-    spec = runpy.run_path(str(file))["say_hello"].spec
+    spec = definition_of(runpy.run_path(str(file))["say_hello"]).spec
     assert (spec.name, spec.scope, spec.frequency_ms) == ("say_hello", scope, frequency_ms)
 
 

@@ -56,7 +56,7 @@ from zhero.tasks.decorator import task
 from zhero.tasks.draft import Draft
 from zhero.tasks.job import Job
 from zhero.tasks.job_options import NO_OPTIONS
-from zhero.views.outcomes import Outcomes
+from zhero.views.outcomes import Outcomes, to_outcomes
 
 TIMEOUT_S = 5.0
 
@@ -291,7 +291,7 @@ def test_error_explains_why_an_interrupted_at_most_once_job_is_not_retried(hub: 
 
 
 def test_broadcast_error_names_the_member_that_died_before_finishing_the_job() -> None:
-    outcomes = Outcomes.of([child_result("a", 1, SUCCEEDED), child_result("b", 2, Outcome(Status.LOST))], "17", "tick")
+    outcomes = to_outcomes([child_result("a", 1, SUCCEEDED), child_result("b", 2, Outcome(Status.LOST))], "17", "tick")
     error = outcomes.failed["b"]
     assert type(error) is JobLost
     assert str(error) == "tick is lost: b died or left before it finished the job (job 17)"
@@ -360,7 +360,7 @@ def test_broadcast_result_has_an_outcome_per_member(hub: FakeHub) -> None:
 
 
 def test_outcomes_distinguish_members_with_the_same_name(hub: FakeHub) -> None:
-    outcomes = Outcomes.of(
+    outcomes = to_outcomes(
         [child_result("web", 0xA1, SUCCEEDED), child_result("web", 0xB2, SUCCEEDED), child_result("db", 3, SUCCEEDED)],
         "",
         "",
@@ -370,10 +370,10 @@ def test_outcomes_distinguish_members_with_the_same_name(hub: FakeHub) -> None:
 
 def test_broadcast_is_ok_if_a_member_succeeded_and_no_member_failed() -> None:
     skipped = child_result("b", 2, Outcome(Status.SKIPPED))
-    assert Outcomes.of([child_result("a", 1, SUCCEEDED), skipped], "", "").ok
-    assert not Outcomes.of([skipped], "", "").ok
-    assert not Outcomes.of([], "", "").ok
-    assert Outcomes.of([child_result("a", 1, Outcome(Status.SUCCEEDED, ENCODED_NONE))], "", "").results() == {"a": None}
+    assert to_outcomes([child_result("a", 1, SUCCEEDED), skipped], "", "").ok
+    assert not to_outcomes([skipped], "", "").ok
+    assert not to_outcomes([], "", "").ok
+    assert to_outcomes([child_result("a", 1, Outcome(Status.SUCCEEDED, ENCODED_NONE))], "", "").results() == {"a": None}
 
 
 def test_outcomes_method_rejects_a_job_that_is_not_a_broadcast(hub: FakeHub) -> None:

@@ -21,6 +21,7 @@ from zhero.views.events import (
     Event,
     Events,
     EventsDropped,
+    EventStream,
     JobEvent,
     MemberEvent,
     NodeEvent,
@@ -204,7 +205,7 @@ def test_every_final_job_status_has_a_matching_event_type(status: Status) -> Non
 
 def test_stream_yields_events_in_order_until_it_ends() -> None:
     async def main() -> None:
-        events = Events()
+        events = EventStream()
         for number in range(3):
             events.push(event(number))
         events.end()
@@ -215,7 +216,7 @@ def test_stream_yields_events_in_order_until_it_ends() -> None:
 
 def test_waiting_reader_wakes_up_when_an_event_arrives() -> None:
     async def main() -> None:
-        events = Events()
+        events = EventStream()
         waiting = asyncio.ensure_future(read(events, 2))
         for number in range(2):
             await asyncio.sleep(0)
@@ -235,7 +236,7 @@ def test_waiting_reader_wakes_up_when_an_event_arrives() -> None:
 
 def test_full_buffer_drops_oldest_events_and_counts_them() -> None:
     async def main() -> None:
-        events = Events(buffer=3)
+        events = EventStream(buffer=3)
         for number in range(10):
             events.push(event(number))
         assert await read(events, 4) == [EventsDropped(7), event(7), event(8), event(9)]
@@ -246,7 +247,7 @@ def test_full_buffer_drops_oldest_events_and_counts_them() -> None:
 
 
 def test_take_method_returns_unread_events_without_waiting() -> None:
-    events = Events(buffer=2)
+    events = EventStream(buffer=2)
     assert events.take() == []
     for number in range(3):
         events.push(event(number))
@@ -256,12 +257,12 @@ def test_take_method_returns_unread_events_without_waiting() -> None:
 
 def test_zero_buffer_size_is_rejected() -> None:
     with pytest.raises(ValueError, match="buffer"):
-        Events(0)
+        EventStream(0)
 
 
 def test_reader_in_another_thread_misses_no_event() -> None:
     async def main() -> None:
-        events = Events()
+        events = EventStream()
         count = 5_000
 
         def push() -> None:

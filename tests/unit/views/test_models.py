@@ -16,7 +16,15 @@ from zhero.core.schema.members import Incarnation, MemberInfo, MemberState
 from zhero.core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from zhero.core.schema.schedules import CRON_FREQUENCY_MS
 from zhero.core.schema.values import Failure, JobInfo, JobState, Outcome, Status
-from zhero.views.models import ClusterView, JobView, MemberView, PlanView, StatsView, to_json_value
+from zhero.views.models import (
+    JobView,
+    MemberView,
+    to_cluster_view,
+    to_job_view,
+    to_json_value,
+    to_plan_view,
+    to_stats_view,
+)
 
 INCARNATION = Incarnation(NodeId(bytes(range(16))), 1_700_000_000_000, 0)
 MEMBER = MemberInfo(INCARNATION, "web-1", "tcp://127.0.0.1:7040", 42, "0.1.0")
@@ -47,7 +55,7 @@ def info(**changes: Any) -> JobInfo:
 
 
 def test_waiting_job_has_no_run_details() -> None:
-    view = JobView.of(info())
+    view = to_job_view(info())
     assert replace(view, reason=None) == JobView(
         id="00000000000000000000000000000abc",
         name="sendEmail",
@@ -82,51 +90,51 @@ def test_waiting_job_has_no_run_details() -> None:
     ],
 )
 def test_job_view_derives_the_queue_name_from_the_job_state(state: JobState, queue: str | None) -> None:
-    assert JobView.of(info(state=state)).queue == queue
+    assert to_job_view(info(state=state)).queue == queue
 
 
 def test_timestamps_are_exact_to_the_millisecond() -> None:
     at_ms = 1_893_456_000_001
-    view = JobView.of(info(run_at_ms=at_ms, started_at_ms=at_ms))
+    view = to_job_view(info(run_at_ms=at_ms, started_at_ms=at_ms))
     assert view.run_at is not None
     assert view.run_at - datetime(1970, 1, 1, tzinfo=UTC) == timedelta(milliseconds=at_ms)
     assert view.started_at == view.run_at
 
 
 def test_job_view_shows_the_node_id_if_the_node_name_is_unknown() -> None:
-    assert JobView.of(info(node=INCARNATION), {INCARNATION: "web-1"}).node == "web-1"
-    assert JobView.of(info(node=INCARNATION)).node == "00010203"
+    assert to_job_view(info(node=INCARNATION), {INCARNATION: "web-1"}).node == "web-1"
+    assert to_job_view(info(node=INCARNATION)).node == "00010203"
 
 
 def test_child_job_has_its_parent_id() -> None:
-    assert JobView.of(info(parent=JobId(7))).parent == f"{7:032x}"
+    assert to_job_view(info(parent=JobId(7))).parent == f"{7:032x}"
 
 
 def test_failed_job_has_status_error_and_traceback() -> None:
-    view = JobView.of(
+    view = to_job_view(
         info(state=JobState.DEAD, outcome=Outcome(Status.FAILED, b"", Failure("ValueError", "no", "Trace")))
     )
     assert (view.status, view.error, view.traceback) == ("failed", "ValueError: no", "Trace")
 
 
 def test_skipped_job_has_no_error_or_traceback() -> None:
-    view = JobView.of(info(outcome=Outcome(Status.SKIPPED)))
+    view = to_job_view(info(outcome=Outcome(Status.SKIPPED)))
     assert (view.status, view.error, view.traceback) == ("skipped", None, None)
 
 
 @pytest.mark.parametrize("params", [b"", b"\xc1", b"\x92\x01\x02", b"\xc0"])
 def test_undecodable_arguments_are_shown_as_empty(params: bytes) -> None:
-    assert JobView.of(info(params=params)).params == {}
+    assert to_job_view(info(params=params)).params == {}
 
 
 def test_view_is_immutable() -> None:
     with pytest.raises(FrozenInstanceError):
-        JobView.of(info()).name = "other"  # type: ignore[misc]
+        to_job_view(info()).name = "other"  # type: ignore[misc]
 
 
 def test_job_dict_is_json_compatible() -> None:
     params = {"at": datetime(2030, 1, 1, tzinfo=UTC), "raw": b"\x00", "price": Decimal("1.50"), "pair": (1, 2), 3: {4}}
-    data = JobView.of(info(params=codec.encode(params, "params"), run_at_ms=1_893_456_000_000)).to_dict()
+    data = to_job_view(info(params=codec.encode(params, "params"), run_at_ms=1_893_456_000_000)).to_dict()
     assert json.loads(json.dumps(data)) == data
     assert data["run_at"] == "2030-01-01T00:00:00+00:00"
     assert data["params"] == {
@@ -159,7 +167,7 @@ def test_cluster_view_shows_the_members_the_leader_and_the_schedules() -> None:
         missing=["gone"],
         uptime_ms=5000,
     )
-    view = ClusterView.of(status)
+    view = to_cluster_view(status)
     assert view.members == (
         MemberView(
             INCARNATION.node.hex(),
@@ -175,8 +183,8 @@ def test_cluster_view_shows_the_members_the_leader_and_the_schedules() -> None:
         ),
     )
     assert view.owner == view.members[0]
-    assert ClusterView.of(replace(status, members=[MemberStatus(MEMBER, False, 8, 2, [])])).owner is None
-    silent = ClusterView.of(replace(status, unreachable=["web-1"]))
+    assert to_cluster_view(replace(status, members=[MemberStatus(MEMBER, False, 8, 2, [])])).owner is None
+    silent = to_cluster_view(replace(status, unreachable=["web-1"]))
     assert (silent.silent, silent.members[0].answered, view.members[0].answered) == (("web-1",), False, True)
     data = view.to_dict()
     assert json.loads(json.dumps(data)) == data
@@ -195,7 +203,7 @@ def test_cluster_view_shows_the_members_the_leader_and_the_schedules() -> None:
 )
 def test_cron_schedule_shows_next_run_in_its_time_zone(zone: str, next_at: str) -> None:
     info = ScheduleInfo("report", CRON_FREQUENCY_MS, 7, 5, False, f"0 17 * * * {zone}", 1_800_000_000_000)
-    data = PlanView.of(info).to_dict()
+    data = to_plan_view(info).to_dict()
     assert (data["frequency_ms"], data["cron"], data["tz"], data["next_at"]) == (0, "0 17 * * *", zone, next_at)
 
 
@@ -206,7 +214,7 @@ def test_count_of_under_replicated_jobs_ignores_dead_members() -> None:
         MemberStatus(MEMBER, False, 8, 0, [], MemberState.DEAD, degraded=5),
         MemberStatus(MEMBER, False, 8, 0, []),
     ]
-    view = ClusterView.of(ClusterStatus(members, {}, 0, [], [], 1))
+    view = to_cluster_view(ClusterStatus(members, {}, 0, [], [], 1))
     assert [member.degraded for member in view.members] == [2, 1, 5, 0]
     assert view.degraded == 3
     assert view.to_dict()["degraded"] == 3
@@ -214,7 +222,7 @@ def test_count_of_under_replicated_jobs_ignores_dead_members() -> None:
 
 def test_statistics_view_does_not_change_when_the_original_counters_change() -> None:
     stats = Stats({"started": 1}, {"sayHello": {"started": 1}})
-    view = StatsView.of(stats)
+    view = to_stats_view(stats)
     stats.totals["started"] = 2
     stats.tasks["sayHello"]["started"] = 2
     assert view.to_dict() == {
@@ -228,6 +236,6 @@ def test_statistics_view_does_not_change_when_the_original_counters_change() -> 
 
 
 def test_reason_is_unknown_if_an_earlier_release_reports_the_job() -> None:
-    reason = JobView.of(info()).reason
+    reason = to_job_view(info()).reason
     assert reason is not None
     assert reason.kind == "unknown"

@@ -33,8 +33,8 @@ from ...core.schema.values import (
     expired_report,
     interrupted_report,
 )
+from ...diagnostics.logger import printable
 from ...views.failure_reports import report_run
-from ...views.log import printable
 from ..cron import format_timestamp
 from .caller_thread import CallerThread
 from .children.connection import WITHDRAWN

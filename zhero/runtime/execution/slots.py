@@ -19,7 +19,7 @@ from typing import Any
 
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.values import Run
-from ...views.log import printable
+from ...diagnostics.logger import printable
 from .context import RunningJob
 from .handlers import Handler
 from .prefetch import Prefetch
