@@ -19,7 +19,7 @@ import zhero
 PACKAGE = Path(__file__).parents[1] / "zhero"
 
 LAYERS = """
-errors _version diagnostics.logger diagnostics.spelling runtime.cron_syntax core.lazy_dataclass
+errors _version diagnostics.logger diagnostics.spelling core.lazy_dataclass
 core.limits
 core.schema
 core.jobs core.membership
@@ -31,8 +31,8 @@ core.recovery core.draining
 core.components
 core.message_router
 core.engine
-runtime.background runtime.program_exit
-cluster codec runtime.batching runtime.blocking runtime.clock runtime.cron runtime.mailbox
+concurrency cron
+cluster codec runtime.batching runtime.clock runtime.mailbox
 runtime.payload_registry
 views runtime.callers runtime.journal runtime.alarm runtime.lookups
 channel
@@ -70,7 +70,7 @@ sim.__main__
 """
 """One layer per line, lowest first."""
 
-FORBIDDEN = [("runtime", "history"), ("runtime", "sim"), ("sim", "runtime")]
+FORBIDDEN = [("views", "runtime"), ("runtime", "history"), ("runtime", "sim"), ("sim", "runtime")]
 """Pairs of packages in which the first must not import the second, regardless of their layers."""
 
 PURE = ("errors", "core")

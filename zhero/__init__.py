@@ -78,11 +78,10 @@ from .tasks.middleware import Carry, EnqueueContext, Middleware
 from .tasks.schedules import Plan
 from .tasks.task import Task
 from .tasks.unique import Unique
-from .views.attempts import AttemptView, StepView
 from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
 from .views.exports import ExportSummary, ImportSummary
 from .views.limits import LimitView
-from .views.models import ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView
+from .views.models import AttemptView, ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView, StepView
 from .views.outcomes import MemberOutcome, Outcomes
 from .views.queues import QueueView
 from .views.reasons import WaitReason

@@ -16,10 +16,10 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
+from .concurrency.blocking import result_of, run_without_loop, running_loop
 from .core.schema.ids import IdSource, JobId
 from .core.schema.requests import Answer, Call, Enqueue, Refused
 from .errors import Bug, NotRunning, ZheroError
-from .runtime.blocking import result_of, run_without_loop, running_loop
 from .views.refusals import error_from_refusal
 
 C = TypeVar("C", bound="Channel")
@@ -155,3 +155,16 @@ def require_no_event_loop(operation: str, hint: str) -> None:
     raise NotRunning(
         f"{operation} would block the event loop of this thread, and the job may need that loop in order to run: {hint}"
     )
+
+
+_parent_node: HasChannel[Channel] | None = None
+
+
+def parent_node() -> HasChannel[Channel] | None:
+    """Return a `Hub` that forwards calls to the node that started this child process, or None in any other process."""
+    return _parent_node
+
+
+def set_parent_node(node: HasChannel[Channel] | None) -> None:
+    global _parent_node
+    _parent_node = node

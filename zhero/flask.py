@@ -16,7 +16,7 @@ from typing import Any
 from flask import Flask
 from flask.cli import ScriptInfo
 
-from .channel import Channel, channel_of
+from .channel import Channel, channel_of, parent_node
 from .diagnostics.logger import LOG
 from .errors import NotRunning
 from .hosting.worker_boot import after_loading
@@ -24,7 +24,6 @@ from .node import Node
 from .producer.default import producer_of
 from .runtime.execution.children.flask_setup import note_application
 from .runtime.execution.children.frameworks import Describer
-from .runtime.execution.parent import parent_node
 from .tasks.task import Task
 
 __all__ = ["Zhero"]

@@ -44,7 +44,7 @@ from .history.arguments import parse_search, parse_series, parse_text
 from .history.views import HistoryPage, LastRuns, Timeline
 from .queries import jobs
 from .queries.failures import FailureGroups, group_failures
-from .queries.filters import parse_stage
+from .queries.jobs import parse_stage
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
 from .tasks import parsers, schedules

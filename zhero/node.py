@@ -23,7 +23,7 @@ from types import ModuleType, TracebackType
 from typing import Any, Self, TypeVar, cast
 
 from ._version import __version__
-from .channel import Channel, channel_of
+from .channel import Channel, channel_of, parent_node
 from .cluster.secrets import permissions_warning
 from .core.limits import PROFILES
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
@@ -44,7 +44,6 @@ from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
 from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
-from .runtime.execution.parent import parent_node
 from .runtime.inbox.files import Inbox
 from .runtime.inbox.reader import InboxReader
 from .runtime.journal.data_dir import DataDir, lock_free_slot
@@ -62,9 +61,9 @@ from .tasks.from_clients import validate_client_call
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
+from .tasks.permits import bind_limits, permit_tasks_for
 from .tasks.running_nodes import add_created_node, running_nodes
 from .tasks.schedule_jobs import run_schedule_job
-from .tasks.starts import bind_limits, permit_tasks_for
 from .tasks.task import Task
 from .tasks.template import definition_of
 from .views.events import BUFFER_MAX_COUNT, Events, EventStream, to_public_event

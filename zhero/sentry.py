@@ -30,8 +30,8 @@ from .codec.schedules import decode_request
 from .core.schema.schedule_records import ScheduleRecord
 from .core.schema.schedules import SCHEDULE_TASK
 from .core.schema.values import Status
+from .cron.expressions import split_zone
 from .errors import Signal
-from .runtime.cron import split_zone
 from .runtime.execution.context import RUNNING, Context, RunningJob, current
 from .tasks.middleware import EnqueueContext, Middleware
 from .tasks.template import template_for

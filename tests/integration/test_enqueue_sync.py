@@ -22,7 +22,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import until_sync
-from zhero.cluster.private_files import try_lock
+from zhero.cluster.files import try_lock
 from zhero.cluster.secrets import generate
 from zhero.producer import session
 from zhero.runtime.inbox import reader

@@ -14,8 +14,7 @@ from ..errors import ConfigError
 from ..exports.contents import Contents, Progress, no_progress
 from ..exports.file_format import export_lines, parse_export, read_export, write_export
 from ..exports.from_cluster import contents_of_cluster
-from ..exports.from_journals import StoppedCluster, read_stopped_cluster
-from ..exports.listing import list_jobs
+from ..exports.from_journals import StoppedCluster, list_jobs, read_stopped_cluster
 from ..exports.restore import restore
 from ..views.exports import ExportSummary, ImportSummary
 from .job_lists import list_limit, show_failed, show_jobs

@@ -9,8 +9,7 @@ from ..client import Client
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.logger import printable
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
-from ..views.attempts import AttemptView
-from ..views.models import JobView
+from ..views.models import AttemptView, JobView
 from .job_text import format_progress, format_reason, format_value, return_value, shorten, state_label
 from .output import format_duration, format_time, printable_lines, report_if_failed, show_fields, show_json
 from .workflows import show_steps

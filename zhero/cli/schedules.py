@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Mapping, Sequence
 
 from ..client import Client
-from ..runtime.cron import describe
+from ..cron.expressions import describe
 from ..tasks.schedules import Plan
 from ..tasks.shell_values import guess_value
 from ..views.models import JobView, PlanView

@@ -21,8 +21,8 @@ from ..core.lazy_dataclass import dataclass
 from .addresses import LOCAL_PROBE_TIMEOUT_S, is_vacant
 from .directory import NodeEntry
 from .discovery import LocalDiscovery
+from .files import try_lock
 from .identity import Identity
-from .private_files import try_lock
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 
 START_LOCK_TIMEOUT_S = 2.0

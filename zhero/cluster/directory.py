@@ -26,7 +26,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import CLUSTER_PATTERN, ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
 from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
-from .private_files import write_atomically
+from .files import write_atomically
 
 PORT_MAX = 65_535
 SUFFIX = ".json"

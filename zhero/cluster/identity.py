@@ -33,7 +33,7 @@ from zmq.utils import z85
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NodeId
 from ..errors import ConfigError
-from .private_files import write_new
+from .files import write_new
 from .secrets import ROOT_BYTES, Keyring, Keys, decode_key, encode_key, read_key_lines
 
 SECRET_PREFIX, PUBLIC_PREFIX = "zhero-node-", "zhero-public-"

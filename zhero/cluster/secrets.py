@@ -39,8 +39,7 @@ from zmq.utils import z85
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NodeId
 from ..errors import ConfigError, RuntimeDirInvalid
-from .private_files import write_new
-from .text_files import decode_text
+from .files import decode_text, write_new
 
 PREFIX = "zhero-key-"
 """The prefix of every generated secret. It helps people and secret scanners to recognize a secret."""

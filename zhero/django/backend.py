@@ -11,6 +11,7 @@ from importlib import import_module
 from typing import Any, TypeVar, cast
 
 from ..channel import channel_of, require_no_event_loop
+from ..concurrency.blocking import running_loop
 from ..core.schema.ids import NO_JOB, format_job_id, parse_job_id
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import FindJob, JobList
@@ -28,7 +29,6 @@ from ..errors import (
 )
 from ..hub import Hub
 from ..producer.producer import Producer
-from ..runtime.blocking import running_loop
 from ..settings.process_kind import is_test
 from ..tasks.enqueue import prepare, submit
 from ..tasks.options import OPTIONS

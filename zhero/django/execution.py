@@ -10,11 +10,11 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any
 
+from ..channel import parent_node
 from ..core.schema.values import Status as RunStatus
 from ..errors import Interrupted, JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
 from ..runtime.execution.context import INTERRUPT_WITH, RUNNING, Context, current
 from ..runtime.execution.groups import find_signal
-from ..runtime.execution.parent import parent_node
 from ..runtime.execution.stopping import CANCEL_RETRY_S
 from ..tasks.functions import is_coroutine_function
 from ..tasks.middleware import record_result

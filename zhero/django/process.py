@@ -12,13 +12,12 @@ from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, cast
 
-from ..channel import channel_of
+from ..channel import channel_of, parent_node
 from ..diagnostics.logger import LOG
 from ..hub import Hub
 from ..node import Node
 from ..producer.default import producer_of
 from ..runtime.execution.forks import is_child_of_job
-from ..runtime.execution.parent import parent_node
 from ..settings.process_kind import django_command, is_reloader, is_test
 from ..tasks.template import definition_of
 from .contract import autodiscover_modules, settings

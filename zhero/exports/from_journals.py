@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
+from operator import attrgetter
 from pathlib import Path
 
 from ..codec.restores import decode_part
+from ..codec.schedules import decode_request
+from ..codec.search import ParamsSearch
+from ..codec.values import decode
 from ..core.failover.forgotten import NO_PRIMARY
 from ..core.failover.shard_merge import ShardMerge
 from ..core.jobs.lineage import has_had
@@ -27,11 +31,15 @@ from ..core.schema.entries import Imported
 from ..core.schema.ids import JobId
 from ..core.schema.journal import StoredSegment
 from ..core.schema.members import ShardId, ShardName
+from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk
-from ..core.schema.values import Pause
+from ..core.schema.schedules import SCHEDULE_TASK
+from ..core.schema.search import TextSearch
+from ..core.schema.values import JobInfo, JobState, Pause
 from ..errors import DataDirInvalid
 from ..runtime.inbox.files import Inbox
 from ..runtime.journal.offline import StoredJournal, find_journals, read_journal
+from ..views.models import JobViews, to_job_view
 from .contents import Contents, Progress
 
 _UNBOUNDED = Limits(
@@ -209,3 +217,42 @@ def _gaps(journals: list[StoredJournal], copies: list[_Copy]) -> Iterator[str]:
     has_owner = any(journal.contents.metadata.delayed is not None for journal in journals)
     if has_owner and not any(copy.segment.shard_id.name == "delayed" for copy in copies):
         yield f"the journals have no copy of the delayed queue, which has all delayed jobs and schedules: {advice}"
+
+
+def list_jobs(cluster: StoppedCluster, task: str | None, text: str, limit: int | None, *, dead: bool) -> JobViews:
+    """List the unfinished jobs or the failed jobs, like `Hub.all_jobs` and `Hub.failed_jobs`."""
+    infos: list[JobInfo] = []
+    sensitive: dict[str, set[str]] = {}  # Without the task's code, only its other jobs show a mark that came later.
+    for shard in cluster.shards:
+        hidden = shard.hidden_rows()
+        for job in (*shard.live(), *shard.dead):
+            info = shard.info(job)
+            assert info is not None
+            sensitive.setdefault(info.task, set()).update(info.sensitive)
+            is_listed = info.state not in (JobState.BROADCAST, JobState.COMPLETED) and job not in hidden
+            if is_listed and (info.state is JobState.DEAD) == dead and task in (None, info.task):
+                infos.append(info)
+    search, marked = TextSearch(text, ParamsSearch(text)), [_with_marks(info, sensitive[info.task]) for info in infos]
+    infos = [
+        new
+        for old, new in zip(infos, marked, strict=True)
+        if not text or search.matches(new, is_error_redacted=new.sensitive == old.sensitive)
+    ]
+    infos.sort(key=attrgetter("sort_key"))
+    views = JobViews((), [], len(infos), "more" if limit is not None and len(infos) > limit else None)
+    for info in infos[:limit]:
+        view = to_job_view(info)
+        if view.id in views:  # jobs of different tasks can have the same caller-chosen id
+            view = to_job_view(replace(info, key=""))
+        views[view.id] = replace(view, reason=None)  # No node is running.
+    return views
+
+
+def _with_marks(info: JobInfo, names: set[str]) -> JobInfo:
+    if info.task != SCHEDULE_TASK:
+        return info if names <= set(info.sensitive) else replace(info, sensitive=tuple(sorted(names)))
+    # A dynamic schedule does not record which of its arguments are sensitive, so all of them are redacted.
+    schedule = decode_request(info.params)
+    if schedule is None:
+        return replace(info, params=NO_PARAMS)
+    return replace(info, sensitive=tuple(decode(schedule.record.definition.params)))

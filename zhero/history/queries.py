@@ -12,11 +12,11 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from ..concurrency.blocking import in_thread
 from ..core.schema.ids import JobId, format_job_id, parse_job_id
 from ..core.schema.members import MemberInfo
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
-from ..runtime.blocking import in_thread
 from ..runtime.execution.failures import escape_surrogates
 from ..views.models import JobView
 from ..views.redaction import HIDDEN

@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from ..codec.encodings import WireInvalid
+from ..concurrency.background import BackgroundTasks
+from ..concurrency.blocking import WorkerThread, in_thread
 from ..core.engine import Engine
 from ..core.limits import MIB
 from ..core.schema.history import HistoryHooks
 from ..core.schema.requests import Answer, Call
-from ..runtime.background import BackgroundTasks
-from ..runtime.blocking import WorkerThread, in_thread
 from ..runtime.clock import Clock
 from ..runtime.execution.attempt_notes import observe_log_records
 from ..runtime.execution.context import current_notes

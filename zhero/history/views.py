@@ -14,8 +14,7 @@ from ..core.schema.ids import JobId, display_id
 from ..core.schema.values import Failure
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
-from ..views.attempts import AttemptView, to_step_view
-from ..views.models import JobView, as_finished, error_fields, to_datetime, to_json_value
+from ..views.models import AttemptView, JobView, as_finished, error_fields, to_datetime, to_json_value, to_step_view
 from ..views.redaction import HIDDEN
 from . import counts
 from .records import POSITION_SHIFT, Details, Period, Row, unpack_details

@@ -8,13 +8,12 @@ import os
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 
-from ..channel import Channel
+from ..channel import Channel, set_parent_node
 from ..core.schema.requests import Answer, Call
 from ..hub import Hub
 from ..runtime.execution.children import fork_server
 from ..runtime.execution.children.link import Link
 from ..runtime.execution.children.program import Program
-from ..runtime.execution.parent import set_parent_node
 from ..tasks.running_nodes import running_nodes
 
 

@@ -16,10 +16,10 @@ from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from typing import Any, Self
 
+from ..concurrency.background import call_on_loop
 from ..diagnostics.logger import LOG
 from ..errors import NodeError, NotRunning
 from ..node import Node
-from ..runtime.background import call_on_loop
 from ..runtime.execution import forks
 
 # A supervisor may signal both a process and its group, so signals within this interval count as one.

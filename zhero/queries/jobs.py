@@ -20,12 +20,12 @@ from ..core.schema.requests import (
     JobList,
     ListJobs,
 )
+from ..core.schema.search import STATES_BY_STAGE
 from ..core.schema.values import JobInfo, SortKey
 from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history import queries as history_queries
 from ..views.models import JobView, JobViews, to_job_view
 from .failures import apply_to_all, has_error
-from .filters import check_text
 
 R = TypeVar("R")
 
@@ -182,3 +182,18 @@ def _parse_cursor(more: str) -> SortKey:
     if job is None or not at_ms.removeprefix("-").isdecimal() or abs(int(at_ms[:20])) > NUMBER_MAX:
         raise ParamsInvalid(f"after={more!r}: not a valid cursor; pass the `more` attribute of the previous page")
     return int(at_ms), job
+
+
+def check_text(text: object) -> None:
+    """Raise `ParamsInvalid` unless `text` can be searched for."""
+    if not isinstance(text, str):
+        raise ParamsInvalid(f"text must be a string, not {type(text).__name__}: to find a number, pass str(number)")
+
+
+def parse_stage(stage: object) -> str:
+    """Return the `stage` argument of a listing as the engine expects it, or raise `ParamsInvalid`."""
+    if stage is None:
+        return ""
+    if not (isinstance(stage, str) and stage in STATES_BY_STAGE):
+        raise ParamsInvalid(f"stage={stage!r}: expected one of {', '.join(STATES_BY_STAGE)}")
+    return stage

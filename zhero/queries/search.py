@@ -13,7 +13,7 @@ from ..core.schema.requests import ListJobs
 from ..errors import JobNotFound, ParamsInvalid
 from ..history.views import HistoryPage
 from ..views.models import JobView, JobViews
-from .filters import check_text
+from .jobs import check_text
 
 RESULTS_MAX_COUNT = 1_000
 """The maximum size of a page of search results."""

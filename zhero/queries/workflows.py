@@ -20,8 +20,7 @@ from ..core.schema.search import stage_of
 from ..core.schema.values import JobInfo, JobState
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 from ..errors import JobNotFound
-from ..views.attempts import StepView
-from ..views.models import JobView, to_job_view, to_json_value
+from ..views.models import JobView, StepView, to_job_view, to_json_value
 from ..views.reasons import WaitReason
 from .search import FindJob, ReadHistory
 

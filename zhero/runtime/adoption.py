@@ -30,6 +30,7 @@ from random import Random
 from ..cluster.addresses import is_loopback
 from ..cluster.directory import split_endpoint
 from ..cluster.seeds import scan_interval_s
+from ..concurrency.blocking import in_thread
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerOutdated
 from ..core.schema.ids import NodeId
@@ -37,7 +38,6 @@ from ..core.schema.queues import ANY_QUEUE
 from ..core.schema.requests import MemberStatus
 from ..diagnostics.logger import LOG
 from ..errors import DataDirInvalid, DataDirLocked, NotRunning, ZheroError
-from .blocking import in_thread
 from .driver import Driver
 from .driver_setup import DriverSetup, open_journal_in
 from .journal.data_dir import DataDir, last_holders, unlocked_slots

@@ -34,6 +34,7 @@ from ..cluster.directory import connectable_endpoint
 from ..cluster.identity import new_id
 from ..cluster.secrets import PLAIN, Keyring
 from ..codec import frames as wire
+from ..concurrency.blocking import result_of, running_loop
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message, Rejected
@@ -68,7 +69,6 @@ from ..errors import NotReached, NotRunning, ParamsInvalid
 from ..settings.resolve import Settings
 from ..views.log import sanitize_untrusted
 from .batching import EnqueueBatch, Waiter, batch_key, fail_waiter, has_owner_options
-from .blocking import result_of, running_loop
 from .execution.greenlets import refuse_greenlets
 from .execution.main_module import refuse_while_imported
 from .mailbox import Mailbox, ThreadCall

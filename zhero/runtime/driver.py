@@ -23,6 +23,8 @@ from ..codec.matching import earlier_unique_keys, matches, read_param, unique_ke
 from ..codec.restores import decode_part
 from ..codec.schedules import SCHEDULES
 from ..codec.splicing import VALUES
+from ..concurrency.background import call_on_loop
+from ..concurrency.blocking import in_thread
 from ..core.engine import Engine
 from ..core.schema.effects import Send
 from ..core.schema.ids import NodeId
@@ -41,10 +43,8 @@ from ..core.schema.requests import (
     Refused,
 )
 from ..core.schema.values import TaskSpec
+from ..cron import expressions
 from ..errors import ConfigError, DataDirInvalid, ParamsInvalid
-from . import cron
-from .background import call_on_loop
-from .blocking import in_thread
 from .clock import Clock
 from .driver_setup import CallWithParams, DriverSetup
 from .execution.caller_thread import CallerThread
@@ -106,7 +106,7 @@ class Driver:
             seeds=seeds,
             has_older_local_node=self._network.has_older_local_node,
             journal=journal is not None,
-            calendar=cron.next_occurrence_ms,
+            calendar=expressions.next_occurrence_ms,
             matches=matches,
             read_param=read_param,
             key_of=unique_key,

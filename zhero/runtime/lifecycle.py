@@ -39,11 +39,11 @@ from enum import Enum
 from functools import partial
 from typing import TypeVar
 
+from ..concurrency import program_exit
+from ..concurrency.blocking import in_thread
 from ..core.schema.requests import LeaveResult
 from ..diagnostics.logger import LOG
 from ..errors import Bug, NotRunning
-from . import program_exit
-from .blocking import in_thread
 from .driver import Driver
 
 T = TypeVar("T")

@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 
+from ..concurrency.background import call_on_loop
 from ..core.schema.requests import Answer, Call
 from ..errors import NotRunning
-from .background import call_on_loop
 
 
 class ThreadCall(Future[Answer]):

@@ -7,8 +7,8 @@ from collections.abc import Container
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 
 from ..channel import Channel, error_for
+from ..concurrency.blocking import result_of, running_loop
 from ..core.schema.requests import Answer, Call, Enqueue, Refusal
-from .blocking import result_of, running_loop
 from .driver import Driver
 from .execution.context import current_notes
 from .lifecycle import Lifecycle

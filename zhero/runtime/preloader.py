@@ -14,6 +14,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from ..concurrency.background import BackgroundTasks, Ts
+from ..concurrency.blocking import in_thread
 from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import LARGE_BYTES
@@ -21,8 +23,6 @@ from ..core.schema.effects import Effect, Preload
 from ..core.schema.members import ShardName
 from ..core.schema.requests import Call, Enqueue, Leave
 from ..core.schema.values import RunReport
-from .background import BackgroundTasks, Ts
-from .blocking import in_thread
 from .network.large_messages import large_params, shard_name_of
 from .network.transport import Transport
 

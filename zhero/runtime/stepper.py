@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ..concurrency.background import Ts
 from ..core.engine import Engine
 from ..core.limits import LARGE_BYTES
 from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
@@ -23,7 +24,6 @@ from ..core.schema.events import EngineEvent
 from ..core.schema.messages import Frame
 from ..core.schema.requests import Call, Enqueue, Leave, LeaveResult
 from .alarm import Alarm
-from .background import Ts
 from .callers import Callers
 from .clock import Clock
 from .driver_setup import DriverSetup

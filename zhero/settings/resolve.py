@@ -26,10 +26,10 @@ from typing import Any, NamedTuple, cast
 from ..cluster.addresses import is_loopback
 from ..cluster.cluster import Cluster
 from ..cluster.directory import parse_endpoint
+from ..cluster.files import decode_text
 from ..cluster.identity import Identity, read_identity
 from ..cluster.project import PROJECT_FILES, TITLE_MAX_LENGTH, Project, find_project
 from ..cluster.secrets import Secret, read_secret_file
-from ..cluster.text_files import decode_text
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import (
     BACKUPS_MAX,

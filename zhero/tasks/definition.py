@@ -11,9 +11,9 @@ from typing import Any, Literal
 from ..core.schema.constraints import UniqueRule
 from ..core.schema.definitions import Definition as Code
 from ..core.schema.values import TaskSpec
+from ..cron.expressions import split_zone
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
-from ..runtime.cron import split_zone
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..views.redaction import HIDDEN
 from .failures import retries_timeouts, with_retry_policy

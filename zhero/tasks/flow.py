@@ -20,8 +20,7 @@ from ..core.schema.workflows import WORKFLOW_TASK, InputKind, StepInput, StepSpe
 from ..errors import ParamsInvalid
 from . import options
 from .enqueue import Prepared, PreparedFlow, prepare, submit, submit_soon, submit_sync
-from .flow_options import may_take, take_step_options
-from .flow_values import CleanupInput, Placeholder, StepFailure, find_placeholder
+from .flow_values import CleanupInput, Placeholder, StepFailure, find_placeholder, may_take, take_step_options
 from .function_task import FunctionTask
 from .job import Job
 from .running_nodes import any_hub, default_node

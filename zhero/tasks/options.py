@@ -14,13 +14,13 @@ from typing import Any, Literal, NamedTuple, cast, get_args
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.values import Scope, TaskSpec
+from ..cron import expressions
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import closest_match
 from ..errors import TaskInvalid
-from ..runtime import cron
 from ..runtime.execution.backoff import Backoff
 from ..runtime.execution.handlers import ChildOptions
-from . import limits, middleware, parsers, rates, times, unique
+from . import limits, middleware, parsers, times, unique
 from .middleware import MiddlewareLike
 
 Executor = Literal["auto", "async", "thread", "process"]
@@ -107,7 +107,7 @@ OPTIONS = {
     "fixed_rate": Option(parsers.flag, TaskSpec, "fixed_rate"),
     "run_on_start": Option(parsers.flag, TaskSpec, "run_on_start"),
     "cron": Option(parsers.cron_expression),
-    "tz": Option(cron.parse_zone),
+    "tz": Option(expressions.parse_zone),
     "jitter": Option(times.duration_ms, TaskSpec, "jitter_ms"),
     "max_late": Option(parsers.max_late_ms, TaskSpec, "max_late_ms"),
     "announce": Option(parsers.flag, TaskSpec, "announce"),
@@ -119,7 +119,7 @@ OPTIONS = {
     "priority": Option(parsers.priority, TaskSpec, "priority"),
     "backups": Option(parsers.backups, TaskSpec, "backups"),
     "max_running": Option(limits.parse_running),
-    "rate": Option(rates.validate_rate),
+    "rate": Option(limits.validate_rate),
     "in_order": Option(parsers.flag),
     "limits": Option(limits.parse_shared_limits),
     "delivery": Option(parsers.one_of(*get_args(Delivery))),
@@ -276,10 +276,10 @@ def _cron_with_zone(values: Mapping[str, Any], label: str) -> str:
         return ""
     expression, prefix_zone = values["cron"]
     try:
-        text = cron.with_zone(expression, prefix_zone, values.get("tz"))
+        text = expressions.with_zone(expression, prefix_zone, values.get("tz"))
     except ValueError as error:
         raise TaskInvalid(f"{label}: {error}") from None
-    for surprise in cron.find_surprises(text, values.get("jitter", 0)):
+    for surprise in expressions.find_surprises(text, values.get("jitter", 0)):
         LOG.warning("! %s: cron=%r: %s", label, expression, surprise)
     return text
 

@@ -25,8 +25,8 @@ from ..core.limits import (
 from ..core.schema.definitions import parse_definition
 from ..core.schema.queues import QUEUE_NAME_MAX_LENGTH, is_queue_name
 from ..core.schema.values import FAILURE_PARAMETERS, FailureHandler, Queue
+from ..cron import expressions
 from ..diagnostics.logger import LOG
-from ..runtime import cron
 from ..runtime.execution.backoff import Backoff, to_ms
 from ..settings.units import parse_size
 from .times import duration_ms
@@ -152,7 +152,7 @@ def discard_on(value: object) -> tuple[type[Exception], ...]:
 
 
 def cron_expression(value: object) -> tuple[str, str | None] | None:
-    return None if value is None else cron.parse_expression(value)
+    return None if value is None else expressions.parse_expression(value)
 
 
 def backoff(value: object) -> Backoff:

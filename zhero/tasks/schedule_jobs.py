@@ -20,9 +20,9 @@ from ..core.schema.schedule_records import ScheduleRecord
 from ..core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobState, Run
+from ..cron.expressions import next_occurrence_ms, split_zone
 from ..diagnostics.logger import LOG
 from ..errors import Discard, NoMajority, NotAccepted, QueueFull, Snooze, TaskNotFound
-from ..runtime.cron import next_occurrence_ms, split_zone
 from ..views.refusals import error_from_refusal
 from .enqueue import Prepared, submit
 from .job_options import JobOptions

@@ -14,8 +14,8 @@ from ..core.schema.requests import Answer, FindJob, JobList, ListJobs, Refusal, 
 from ..core.schema.schedule_records import ScheduleRecord, ScheduleRequest
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobInfo, JobState
+from ..cron.expressions import next_occurrence_ms
 from ..errors import NotAccepted
-from ..runtime.cron import next_occurrence_ms
 
 RETRY_S = 0.05
 """How long a request waits before it is repeated, while its schedule is moving to the owner."""

@@ -16,9 +16,7 @@ from ..core.limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PRIORITY_MAX
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.requests import Enqueue, Refusal, Refused
 from ..core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
-from ..diagnostics.logger import LOG
-from ..errors import JobNotFound, ParamsInvalid, TaskNotFound
-from ..runtime.cron import (
+from ..cron.expressions import (
     find_surprises,
     in_zone,
     next_occurrence_ms,
@@ -27,6 +25,8 @@ from ..runtime.cron import (
     split_zone,
     with_zone,
 )
+from ..diagnostics.logger import LOG
+from ..errors import JobNotFound, ParamsInvalid, TaskNotFound
 from ..views.models import to_json_value
 from ..views.redaction import redact_params
 from . import parsers

@@ -20,12 +20,12 @@ from datetime import timedelta, tzinfo
 from typing import Any, Never, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
 
 from ..channel import require_no_event_loop
+from ..concurrency.blocking import running_loop
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import Refusal, Refused
 from ..core.schema.values import Scope
 from ..diagnostics.logger import LOG
 from ..errors import TaskInvalid
-from ..runtime.blocking import running_loop
 from ..runtime.execution.backoff import Backoff
 from ..views.refusals import error_from_refusal
 from . import options

@@ -15,7 +15,7 @@ from ..core.schema.ids import display_id
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.releases import UNSUPPORTED_RELEASE
 from ..core.schema.values import Outcome, Status
-from ..runtime.cron import format_timestamp, split_zone
+from ..cron.expressions import format_timestamp, split_zone
 from .models import to_loss_view
 from .pauses import format_where
 

@@ -7,7 +7,7 @@ from datetime import datetime
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.constraints import ALL_TASKS, LimitSpec
 from ..core.schema.waits import LimitUsage
-from ..runtime.cron import in_zone
+from ..cron.expressions import in_zone
 from .internal_tasks import is_internal_task
 
 _UNITS_MS = (("day", 86_400_000), ("h", 3_600_000), ("min", 60_000), ("s", 1_000))

@@ -21,10 +21,9 @@ from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import ClusterStatus, MemberStatus, ScheduleInfo, Stats
 from ..core.schema.schedules import CRON_FREQUENCY_MS, SCHEDULE_TASK
 from ..core.schema.values import QUEUE_BY_STATE, Failure, JobInfo, Progress, Scope
-from ..core.schema.workflows import is_never
+from ..core.schema.workflows import StepSpec, is_never
+from ..cron.expressions import in_zone, split_zone
 from ..errors import TaskInvalid
-from ..runtime.cron import in_zone, split_zone
-from .attempts import AttemptView, StepView, to_step_view
 from .limits import LimitView, to_limit_view
 from .pauses import PauseView, to_pause_view
 from .queues import QueueView, queue_views
@@ -38,6 +37,57 @@ _ACTIVE_STATES = (MemberState.ALIVE, MemberState.SUSPECT)
 _INT_MAX_BITS = 2_000  # Python refuses to convert very long integers, both here and in the JSON's reader.
 _MAX_DEPTH = 100
 """The maximum nesting depth that `to_json_value` converts. A deeper list or dict is replaced by the string "..."."""
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptView:
+    """One finished run of a job.
+
+    Attributes:
+        number: The number of the attempt, starting at 1.
+        node: The name of the node that ran the attempt.
+        started_at: The start time, on the clock of that node.
+        ended_at: The end time, on the clock of that node.
+        duration_ms: The run time.
+        status: The outcome, such as "succeeded", "failed" or "timed_out".
+        error: The error type and message, or None.
+        traceback: The traceback of that error, or None.
+        log: The last lines that the job logged during the attempt.
+    """
+
+    number: int
+    node: str | None
+    started_at: datetime | None
+    ended_at: datetime | None
+    duration_ms: float | None
+    status: str
+    error: str | None = None
+    traceback: str | None = None
+    log: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class StepView:
+    """The position of a job in a workflow.
+
+    Attributes:
+        number: The number of the step. The job that represents the whole workflow has the number 0.
+        needs: The numbers of the steps that must finish first.
+        each: If the step runs once for each item of a list, the name of the parameter that receives the item.
+        is_element: Whether the job processes one item of that list.
+        is_cleanup: Whether the step also runs if other steps have failed.
+    """
+
+    number: int
+    needs: tuple[int, ...] = ()
+    each: str = ""
+    is_element: bool = False
+    is_cleanup: bool = False
+
+
+def to_step_view(step: StepSpec) -> StepView:
+    """Create a `StepView` from the engine's description of a step."""
+    return StepView(step.number, step.needs, step.each, step.is_element, step.is_cleanup)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from ..codec.values import decode_dict
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.values import Pause
-from ..runtime.cron import in_zone
+from ..cron.expressions import in_zone
 from .redaction import safe_repr
 
 

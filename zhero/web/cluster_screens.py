@@ -9,10 +9,10 @@ from typing import Any
 from ..channel import channel_of
 from ..client import Client
 from ..core.schema.requests import GetStats, Refused, Stats
+from ..cron.expressions import describe
 from ..errors import Bug
 from ..hub import Hub
 from ..node import Node
-from ..runtime.cron import describe
 from ..views.models import ClusterView, JobView, PlanView, to_json_value
 from ..views.refusals import error_from_refusal
 from .messages import Query

@@ -12,11 +12,11 @@ from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 
+from ..concurrency.blocking import in_thread
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError, JobNotFound, NodeError, NotBound, NotReached, NotRunning, TaskError, ZheroError
 from ..hub import Hub
 from ..node import Node
-from ..runtime.blocking import in_thread
 from ..tasks.running_nodes import running_nodes
 from . import actions, screens
 from .guard import (

@@ -16,7 +16,7 @@ import pytest
 from apscheduler.triggers.cron import CronTrigger
 from croniter import croniter
 
-from zhero.runtime.cron import next_occurrence_ms
+from zhero.cron.expressions import next_occurrence_ms
 
 CHANGES = {
     "Europe/Berlin": ("2026-03-29", "2026-10-25"),

@@ -7,8 +7,7 @@ import asyncio
 import pytest
 
 import zhero
-from zhero.tasks.limits import limit_spec
-from zhero.tasks.rates import parse_rate
+from zhero.tasks.limits import limit_spec, parse_rate
 from zhero.testing import TestNode
 
 

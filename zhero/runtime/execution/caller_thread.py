@@ -17,7 +17,7 @@ from contextvars import Context
 from queue import Empty, SimpleQueue
 from typing import TypeVar
 
-from ..background import call_on_loop
+from ...concurrency.background import call_on_loop
 from .results import ResultOrAwaitable, result_from_exception
 from .threads import JobThreadPool
 

@@ -12,21 +12,23 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import field
 from datetime import datetime, timedelta
-from typing import Any
+from functools import lru_cache
+from typing import Any, SupportsFloat
 
 from ...channel import channel_of
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
-from ...core.limits import CHECKPOINT_MAX_BYTES
+from ...core.limits import CHECKPOINT_MAX_BYTES, NUMBER_MAX, PROGRESS_TEXT_MAX_LENGTH
 from ...core.schema.ids import display_id
 from ...core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, scheduled_run_of
 from ...core.schema.schedules import scheduled_at_ms
 from ...core.schema.values import Progress, Run, Status
+from ...cron.expressions import in_zone
+from ...diagnostics.logger import LOG
 from ...errors import Interrupted, NotRunning, ParamsInvalid
 from ...views.redaction import Redactor
-from ..cron import in_zone
 from .attempt_notes import AttemptNotes
-from .progress import parse_progress
+from .failures import escape_surrogates
 from .results import Raised, decode_params, delay_to_ms
 
 
@@ -416,3 +418,30 @@ def current() -> Context:
             "in a copy of the job's context, for example with asyncio.to_thread()"
         )
     return context
+
+
+def parse_progress(task: str, done: SupportsFloat, total: SupportsFloat | None, text: object) -> Progress | None:
+    """Return the progress to report, or None if the values are unusable. This function never raises an exception."""
+    try:
+        done_count, total_count = _to_counts(float(done), 0.0 if total is None else float(total))
+        full_text = "" if text is None else str(text)
+    except Exception:  # The conversions run the task's own code. A mistake in a display value must not fail a job.
+        _warn_once(task)
+        return None
+    short_text = escape_surrogates(full_text[:PROGRESS_TEXT_MAX_LENGTH])[:PROGRESS_TEXT_MAX_LENGTH]
+    return Progress(done_count, total_count, short_text)
+
+
+def _to_counts(done: float, total: float) -> tuple[int, int]:
+    if not done >= 0:
+        raise ValueError(done)
+    if not 0 < total < float("inf"):  # Libraries also use -1, infinity and NaN for an unknown total.
+        return min(int(done), NUMBER_MAX), 0
+    if done.is_integer() and total.is_integer() and max(done, total) <= NUMBER_MAX:
+        return int(done), int(total)
+    return min(round(100 * done / total), NUMBER_MAX), 100
+
+
+@lru_cache(maxsize=1_000)
+def _warn_once(task: str) -> None:
+    LOG.warning("! invalid progress ignored task=%s: pass non-negative numbers, as in progress(40, 200)", task)

@@ -24,11 +24,11 @@ from dataclasses import replace
 from typing import Any
 
 from ...channel import channel_of
+from ...concurrency.background import BackgroundTasks
 from ...core.limits import MIB
 from ...core.schema.ids import JobId
 from ...core.schema.requests import ActionResult, Answer, Refused, SaveCheckpoint
 from ...core.schema.values import Run, interrupted_report
-from ..background import BackgroundTasks
 from .caller_thread import CallerThread
 from .context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RunningJob, pending_save
 from .failures import format_coroutine, format_thread

@@ -8,8 +8,8 @@ import threading
 from collections.abc import AsyncGenerator, Generator, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 
+from ...concurrency.background import BackgroundTasks
 from ...core.schema.ids import JobId
-from ..background import BackgroundTasks
 from .context import RUNNING
 from .slots import ActiveRun
 

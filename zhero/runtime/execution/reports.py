@@ -7,9 +7,9 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 
+from ...concurrency.background import call_on_loop
 from ...core.schema.ids import JobId
 from ...core.schema.values import Progress, RunReport, Status
-from ..background import call_on_loop
 from .context import PROGRESS_INTERVAL_S, RunningJob
 from .redaction import redact_progress
 from .slots import ActiveRun

@@ -33,9 +33,9 @@ from ...core.schema.values import (
     expired_report,
     interrupted_report,
 )
+from ...cron.expressions import format_timestamp
 from ...diagnostics.logger import printable
 from ...views.failure_reports import report_run
-from ..cron import format_timestamp
 from .caller_thread import CallerThread
 from .children.connection import WITHDRAWN
 from .children.pool import ProcessPool

@@ -4,7 +4,7 @@ Python cannot kill a thread. When the caller is cancelled, the pool *abandons* t
 the thread and starts a replacement. `ThreadPoolExecutor` is not used, because it cannot do that and because it waits
 for hanging threads at exit.
 
-The pool grows on demand. Its size is limited by the number of worker slots, plus the bound in `overdue.py`.
+The pool grows on demand. Its size is limited by the number of worker slots, plus the bound in `stopping.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable
 from contextvars import Context
 from queue import Empty, SimpleQueue
 
-from ..program_exit import start_thread
+from ...concurrency.program_exit import start_thread
 from .results import ResultOrAwaitable, result_from_exception
 
 JOIN_MAX_S = 1.0

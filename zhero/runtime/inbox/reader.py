@@ -16,13 +16,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from ...cluster.private_files import try_lock
+from ...cluster.files import try_lock
 from ...codec.encodings import WireError
+from ...concurrency.blocking import in_thread
 from ...core.schema.requests import IN_DOUBT, Answer, Enqueue, Refusal, Refused
 from ...diagnostics.logger import LOG
 from ...errors import NotRunning
 from ...views.refusals import error_from_refusal
-from ..blocking import in_thread
 from .files import Inbox, InboxEntry
 
 BATCH_COUNT = 100

@@ -20,7 +20,7 @@ import stat
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
-from ...cluster.private_files import try_lock, write_atomically
+from ...cluster.files import try_lock, write_atomically
 from ...diagnostics.logger import LOG
 from ...errors import DataDirInvalid, DataDirLocked
 

@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Generator, Iterable
 from pathlib import Path
 
-from ...cluster.private_files import try_lock
+from ...cluster.files import try_lock
 from ...codec.encodings import WireError
 from ...core.lazy_dataclass import dataclass
 from ...core.schema.ids import NodeId

@@ -25,6 +25,8 @@ from ...cluster.cluster import SET_CLUSTER_HINT, Cluster
 from ...cluster.directory import ANY_HOST, PORT_MAX, NodeEntry, format_endpoint, parse_endpoint, split_endpoint
 from ...cluster.platforms import isolating_platform
 from ...cluster.seeds import Seeds
+from ...concurrency.background import BackgroundTasks
+from ...concurrency.blocking import in_thread
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import PORT_COUNT
 from ...core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
@@ -32,8 +34,6 @@ from ...core.schema.ids import NodeId
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
 from ...core.schema.messages import Frame
 from ...errors import BindFailed, RuntimeDirInvalid
-from ..background import BackgroundTasks
-from ..blocking import in_thread
 from ..payload_registry import PayloadRegistry
 from .descriptors import ensure_descriptors
 from .gate import Gate

@@ -13,8 +13,7 @@ from zhero.core.schema.entries import Put
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault
 from zhero.runtime.journal import journal as journal_module
-from zhero.runtime.journal.journal import Journal
-from zhero.runtime.journal.write_speed import PAUSE_FACTOR, WriteSpeed
+from zhero.runtime.journal.journal import PAUSE_FACTOR, Journal, WriteSpeed
 
 
 class Writer:

@@ -13,11 +13,11 @@ from typing import Any, cast
 
 from ....channel import channel_of
 from ....codec.encodings import WireError
+from ....concurrency.background import call_on_loop
+from ....concurrency.blocking import running_loop
 from ....core.schema.requests import AwaitResult, Call
 from ....core.schema.values import Failure, Progress, Status
 from ....errors import InterruptReason, NotRunning
-from ...background import call_on_loop
-from ...blocking import running_loop
 from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RUNNING, RunningJob
 from ..handlers import TaskSource
 from ..results import CallResult, Raised

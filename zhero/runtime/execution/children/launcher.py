@@ -20,8 +20,8 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from ....concurrency.blocking import WorkerThread, in_thread
 from ....diagnostics.logger import LOG
-from ...blocking import WorkerThread, in_thread
 from .fork_server import COMMAND, LENGTH_PREFIX_BYTES, Mode, kill_group
 from .program import Program
 

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 import pytest
 
 import zhero
-from zhero.runtime.blocking import result_of, run_without_loop, running_loop
+from zhero.concurrency.blocking import result_of, run_without_loop, running_loop
 
 VALUE = contextvars.ContextVar("value", default="unset")
 

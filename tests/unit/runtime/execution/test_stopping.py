@@ -12,7 +12,7 @@ import pytest
 from tests.support.thread_executor import TIMEOUT_S, Harness, task
 from tests.support.waiting import until
 from zhero.core.schema.values import Disposition, Status
-from zhero.runtime.execution import overdue
+from zhero.runtime.execution import stopping
 from zhero.runtime.execution.context import current
 
 
@@ -50,7 +50,7 @@ def test_timeout_is_reported_only_when_the_thread_has_returned(
 def test_number_of_abandoned_threads_is_bounded(
     retries: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(overdue, "ABANDONED_MAX_COUNT", 3)
+    monkeypatch.setattr(stopping, "ABANDONED_MAX_COUNT", 3)
     gate = threading.Event()
     contexts: list[Any] = []
 

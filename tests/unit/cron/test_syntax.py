@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import zhero
+from zhero.cron.expressions import describe
 from zhero.errors import ParamsInvalid, TaskInvalid
-from zhero.runtime.cron import describe
 from zhero.tasks.template import definition_of
 from zhero.testing import TestNode
 

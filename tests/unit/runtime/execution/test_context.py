@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from zhero.core.schema.values import Progress
-from zhero.runtime.execution.progress import parse_progress
+from zhero.runtime.execution.context import parse_progress
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ The `cronsim` package does the calculation. It handles daylight saving time like
 - If the clocks go back and repeat a job's scheduled time, the job runs only once.
 - An expression with `*` in its minute or hour field keeps its usual interval during a clock change.
 
-This module adds nicknames such as `@daily`, and supports clock changes of half an hour. `cron_syntax.py` adds
+This module adds nicknames such as `@daily`, and supports clock changes of half an hour. `syntax.py` adds
 the spellings of other schedulers.
 
 An expression and its time zone are stored as one string, such as `0 9 * * mon-fri Europe/Berlin`. Every node receives
@@ -22,7 +22,7 @@ from itertools import pairwise
 from ..core.limits import DURATION_MAX_MS
 from ..diagnostics.spelling import closest_match
 from ..errors import TaskInvalid
-from .cron_syntax import oversized_step_notes, split_zone_prefix, translate, without_oversized_steps
+from .syntax import oversized_step_notes, split_zone_prefix, translate, without_oversized_steps
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS = timedelta(milliseconds=1)

@@ -10,8 +10,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
+from zhero.cron.expressions import format_timestamp, in_zone, load_zone, next_occurrence_ms, parse_zone, split_zone
 from zhero.errors import TaskInvalid
-from zhero.runtime.cron import format_timestamp, in_zone, load_zone, next_occurrence_ms, parse_zone, split_zone
 
 ANGELES = "America/Los_Angeles"
 

@@ -1,0 +1,1 @@
+"""Threads, background tasks and the program's exit, independent of nodes and jobs."""
