@@ -19,10 +19,10 @@ from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refus
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
 from .context import Context
+from .dynamic_schedule_calls import DynamicScheduleCalls
 from .flows import has_at_most_once_job, total_params_bytes
 from .replies import Replies
 from .routing import Routing
-from .runtime_schedule_calls import RuntimeScheduleCalls
 
 RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
@@ -39,7 +39,7 @@ class EnqueueCalls:
         self._member_list = context.members
         self._shards = context.shards
         self._admission = admission
-        self._dynamic_schedules = RuntimeScheduleCalls(context.scheduler.dynamic, admission, replies)
+        self._dynamic_schedules = DynamicScheduleCalls(context.scheduler.dynamic, admission, replies)
         self._routing = routing
         self._replies = replies
 

@@ -19,7 +19,7 @@ from .replies import Replies
 _NO_SPACE = (Refusal.QUEUE_FULL, Refusal.DISK_FULL)
 
 
-class RuntimeScheduleCalls:
+class DynamicScheduleCalls:
     """The handlers of calls about dynamic schedules. Use them only on the owner."""
 
     def __init__(self, scheduler: DynamicScheduler, admission: Admission, replies: Replies) -> None:
