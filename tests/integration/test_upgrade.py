@@ -83,6 +83,12 @@ async def create_plans():
     await hub.plan("trial", "note", frequency=timedelta(hours=1), until=timedelta(days=3))
     await hub.plan("paused", "note", frequency=timedelta(hours=1))
 
+async def plan_missing_task():
+    try:
+        await hub.plan("typo", "missing", frequency=timedelta(hours=1))
+    except zhero.TaskNotFound:
+        return "refused"
+
 async def plans():
     return {it.name: [it.paused, it.times, str(it.next_at), str(it.until)] for it in await hub.plans()}
 
@@ -167,6 +173,7 @@ def test_workflow_has_steps_on_both_nodes(cluster: Cluster) -> None:
 def test_all_callers_manage_the_same_schedules(cluster: Cluster) -> None:
     callers = cluster.callers
     for creator, changer in zip(callers, [*callers[1:], callers[0]], strict=True):
+        assert creator("plan_missing_task()") == "refused"
         creator("create_plans()")
         changer("hub.pause_plan('paused')")
         before = creator("plans()")

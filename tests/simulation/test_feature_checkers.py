@@ -59,10 +59,10 @@ def keep_old_periods(original: Any, engine: Engine, specs: list[TaskSpec], now_m
 
 def change_scheduled_arguments(call: Call) -> Call:
     request = parse_request(call)
-    if request is None or not isinstance(call, Enqueue):
+    if request is None:
         return call
     record = request.record._replace(definition=request.record.definition._replace(params=b"\x80"))
-    return request_call(request._replace(record=record), call.jobs[0][0])
+    return request_call(request._replace(record=record), call.row)
 
 
 def postpone_run(

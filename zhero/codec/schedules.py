@@ -12,7 +12,7 @@ from typing import Any, get_args
 
 from ..core.limits import CRON_MAX_LENGTH, NAME_MAX_LENGTH, PRIORITY_MAX
 from ..core.schema.ids import JobId
-from ..core.schema.requests import Enqueue
+from ..core.schema.requests import ChangeSchedule
 from ..core.schema.schedule_records import (
     NO_TIMING,
     UNKNOWN_DURATION,
@@ -25,7 +25,6 @@ from ..core.schema.schedule_records import (
     ScheduleRequest,
     Timing,
 )
-from ..core.schema.schedules import SCHEDULE_TASK
 from ..errors import ParamsInvalid
 from .values import decode, encode
 from .zones import load_zone
@@ -35,13 +34,10 @@ _TIME_MAX_MS = 1 << 47
 """The largest timestamp or duration that is accepted. A `datetime` can represent it."""
 
 
-def request_call(request: ScheduleRequest, job: JobId) -> Enqueue:
-    """Return the call that sends a request to the owner. `job` is a new job id.
-
-    The owner replies with a `JobList` that contains the resulting row, or no row if there is no such schedule.
-    """
+def request_call(request: ScheduleRequest, row: JobId, required_task: str = "") -> ChangeSchedule:
+    """Return the call that sends a request to the owner."""
     data = encode({"order": {**_to_fields(request.record), "action": request.action}}, "params")
-    return Enqueue(SCHEDULE_TASK, [(job, data)], key=request.record.name, replaces=True, follows=job)
+    return ChangeSchedule(request.record.name, data, row, required_task=required_task)
 
 
 def encode_record(record: ScheduleRecord) -> bytes:

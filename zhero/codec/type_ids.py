@@ -74,6 +74,7 @@ TYPE_IDS: dict[type, int] = {
     requests.Leave: 44,
     requests.PauseJobs: 45,
     requests.SaveCheckpoint: 46,
+    requests.ChangeSchedule: 47,
     exports.BeginExport: 50,
     exports.CheckExport: 51,
     exports.ReadExport: 52,

@@ -38,7 +38,7 @@ from ..concurrency.blocking import result_of, running_loop
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message, Rejected
-from ..core.schema.releases import UNSUPPORTED_RELEASE, is_supported
+from ..core.schema.releases import UNSUPPORTED_RELEASE, call_for, is_supported, task_probe
 from ..core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -46,6 +46,7 @@ from ..core.schema.requests import (
     AwaitResult,
     Call,
     CancelJob,
+    ChangeSchedule,
     ClientRequest,
     ClientResponse,
     CountJobs,
@@ -556,7 +557,7 @@ class ClientChannel(Channel):
                     raise NotReached(problem) if may_have_run else NotSent(problem)
                 continue
             try:
-                answer = await self._ask(connection, call)
+                answer = await self._ask_in_its_form(connection, call)
             except NotReached as error:
                 if connection is self._connection:
                     self._suspect_connection = connection
@@ -588,11 +589,22 @@ class ClientChannel(Channel):
             return max(failed_at_s, self._last_reply_at_s) + max(self._timeout_s, LONG_CALL_RECONNECT_S)
         return failed_at_s + self._timeout_s
 
+    async def _ask_in_its_form(self, connection: ClientConnection, call: Call) -> Answer:
+        """Send a call in the form that the release of the connected node understands."""
+        node = self.welcome.member
+        if (probe := task_probe(node, call)) is not None:
+            answer = await self._ask(connection, probe)
+            if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK:
+                return answer
+            if connection is not self._connection:
+                raise NotSent(f"node {node.name} is stopping")
+        return await self._ask(connection, call_for(node, call))
+
     async def _ask(self, connection: ClientConnection, call: Call) -> Answer:
         self._last_ref = ref = self._last_ref + 1
         is_enqueue = type(call) is Enqueue
         timeout_s = self._timeout_s
-        if is_enqueue:
+        if is_enqueue or type(call) is ChangeSchedule:
             timeout_s += self._settings.accept_timeout  # the node itself waits this long for replication
         in_flight = self._in_flight[ref] = _InFlightCall(self._loop.create_future(), call, connection)
         self._enqueues_in_flight += is_enqueue

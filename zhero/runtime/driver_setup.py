@@ -11,7 +11,7 @@ from ..core.engine import Engine
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import Limits, Profile
 from ..core.schema.events import EngineEvent
-from ..core.schema.requests import Answer, Call, Enqueue, PauseJobs
+from ..core.schema.requests import Answer, Call, ChangeSchedule, Enqueue, PauseJobs
 from ..errors import ConfigError, NotRunning
 from .clock import Clock
 from .execution.runner import Runner
@@ -21,7 +21,7 @@ from .preloader import Feed
 if TYPE_CHECKING:
     from .journal.journal import Journal
 
-CallWithParams = Enqueue | PauseJobs
+CallWithParams = Enqueue | PauseJobs | ChangeSchedule
 """The engine calls that contain task arguments. The node validates these arguments if a client has sent the call."""
 
 

@@ -25,6 +25,7 @@ from ..core.schema.requests import (
     AwaitResult,
     Call,
     CancelJob,
+    ChangeSchedule,
     CountJobs,
     DiscardDeadLetter,
     Enqueue,
@@ -171,7 +172,7 @@ class Workload:
         self._long_paused: list[str] = []
         self._dead: deque[JobId] = deque(maxlen=10)
         # Recent enqueue calls per caller: a caller may repeat a call only to the node that received it.
-        self._sent: dict[IdSource, deque[Enqueue]] = {}
+        self._sent: dict[IdSource, deque[Enqueue | ChangeSchedule]] = {}
         self._is_single_node = is_single_node
         self.sim_tasks = (
             [*ENQUEUED_TASKS, *_draw_subset(PERIODIC_TASKS, periodic_share, rng)] if sim_tasks is None else [*sim_tasks]
@@ -241,7 +242,7 @@ class Workload:
         """Return a random next call for a caller. New jobs take their ids from `ids`."""
         (generator,) = self._rng.choices(self._generators, self._weights)
         call = generator(ids)
-        if isinstance(call, Enqueue):
+        if isinstance(call, Enqueue | ChangeSchedule):
             self._sent.setdefault(ids, deque(maxlen=30)).append(call)
         return call
 

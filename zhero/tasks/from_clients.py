@@ -12,15 +12,16 @@ from typing import Any, cast
 
 from ..codec.values import decode, encode
 from ..core.schema.ids import JobId
-from ..core.schema.requests import Enqueue, PauseJobs
+from ..core.schema.requests import ChangeSchedule, Enqueue, PauseJobs
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..errors import ParamsInvalid
+from ..runtime.driver_setup import CallWithParams
 from .task import Task
 from .template import definition_of
 
 
-def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -> Enqueue | PauseJobs:
-    """Check the task arguments in a client's enqueue or pause request against the task's function.
+def validate_client_call(call: CallWithParams, tasks: Mapping[str, Task]) -> CallWithParams:
+    """Check the task arguments in a client's request against the task's function.
 
     Return the request, with its command-line arguments converted from text to their annotated types. If this node does
     not have the task, the arguments are returned unchecked.
@@ -28,6 +29,9 @@ def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -
     Raises:
         ParamsInvalid: The arguments do not match the task.
     """
+    if isinstance(call, ChangeSchedule):
+        _check_schedules([call.request], tasks)
+        return call
     task = tasks.get(call.task)
     for step in call.steps if isinstance(call, Enqueue) else ():
         step_task = tasks.get(step.task)
@@ -35,15 +39,15 @@ def validate_client_call(call: Enqueue | PauseJobs, tasks: Mapping[str, Task]) -
             params = _decode_params(step.params)
             definition_of(step_task).dump(params, is_partial=True)
             definition_of(step_task).bind((), {**params, **{dependency.name: None for dependency in step.step.inputs}})
-    if isinstance(call, Enqueue) and call.task == SCHEDULE_TASK:
-        _check_schedules(call, tasks)
+    if isinstance(call, Enqueue) and call.task == SCHEDULE_TASK:  # from a client of zhero 0.3.0
+        _check_schedules([request for _, request in call.jobs], tasks)
     return _validate_pause(call, task) if isinstance(call, PauseJobs) else _validate_jobs(call, task)
 
 
-def _check_schedules(call: Enqueue, tasks: Mapping[str, Task]) -> None:
+def _check_schedules(requests: list[bytes], tasks: Mapping[str, Task]) -> None:
     """Raise `ParamsInvalid` if a client tries to store a schedule with an argument that the task marks as sensitive."""
     # The node must check this, because a client that has only the task's name does not have its `sensitive` option.
-    for _, encoded in call.jobs:
+    for encoded in requests:
         params = _decode_params(encoded)
         match params:
             case {"order": {"task": str(name), "params": dict()}} if name in tasks:

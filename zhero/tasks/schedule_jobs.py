@@ -1,4 +1,4 @@
-"""The worker's part of runtime schedules: the code of the built-in task `runPlan`.
+"""The worker's part of dynamic schedules: the code of the built-in task `runPlan`.
 
 A job of that task is normally a *trigger*, which enqueues the job for one run through the node's enqueue middleware
 (see `core/dispatch/runtime_scheduler.py`). An owner that cannot evaluate the schedule's cron expression assigns the
@@ -15,10 +15,9 @@ from ..channel import Channel, channel_of
 from ..codec.schedules import decode_request, encode_record, run_key
 from ..core.jobs import schedule_rules as rules
 from ..core.schema.ids import NO_JOB, JobId
-from ..core.schema.requests import Enqueue, FindJob, JobList, Refusal, Refused
+from ..core.schema.requests import ChangeSchedule, FindJob, JobList, Refusal, Refused
 from ..core.schema.schedule_records import ScheduleRecord
 from ..core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
-from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobState, Run
 from ..cron.expressions import next_occurrence_ms, split_zone
 from ..diagnostics.logger import LOG
@@ -83,11 +82,7 @@ async def _enqueue_run(hub: HubBase, record: ScheduleRecord, due_ms: int) -> Non
 
 async def _replace_row(channel: Channel, row: JobId, record: ScheduleRecord) -> None:
     """Have the owner store `record` in place of `row`, unless the schedule has changed while the row was running."""
-    (job,) = channel.take_ids(1)
-    jobs, delay_ms = [(job, encode_record(record))], rules.row_delay_ms(record, channel.time_of_day_ms())
-    answer = await channel.ask(
-        Enqueue(SCHEDULE_TASK, jobs, delay_ms=delay_ms, key=record.name, replaces=True, follows=row)
-    )
+    answer = await channel.ask(ChangeSchedule(record.name, encode_record(record), next(channel.ids), follows=row))
     if isinstance(answer, Refused) and answer.reason is not Refusal.ALREADY_QUEUED:
         raise error_from_refusal(answer)
 

@@ -1,4 +1,4 @@
-"""The caller's part of runtime schedules: it sends requests to the owner, and reads the stored records."""
+"""The caller's part of dynamic schedules: it sends requests to the owner, and reads the stored records."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ROWS_PER_ITERATION = 200
 """The number of rows that `list_records` decodes before it lets other coroutines run."""
 
 
-async def send_request(channel: Channel, request: ScheduleRequest) -> ScheduleRecord | None:
+async def send_request(channel: Channel, request: ScheduleRequest, required_task: str = "") -> ScheduleRecord | None:
     """Have the owner apply a request. Return the resulting record, or None if there is no such schedule.
 
     Raises:
@@ -32,7 +32,7 @@ async def send_request(channel: Channel, request: ScheduleRequest) -> ScheduleRe
     """
     name = request.record.name
     for attempt in range(RETRY_MAX_COUNT):
-        answer = await channel.ask(request_call(request, *channel.take_ids(1)))
+        answer = await channel.ask(request_call(request, next(channel.ids), required_task))
         if isinstance(answer, JobList) and answer.jobs:
             return _merge_rows(channel, answer.jobs)
         rows = await _find_rows(channel, name)

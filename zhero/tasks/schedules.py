@@ -12,9 +12,7 @@ from ..channel import Channel, blocking, channel_of
 from ..codec.values import decode
 from ..core.jobs.schedule_rules import new_record
 from ..core.lazy_dataclass import dataclass
-from ..core.limits import DURATION_MAX_MS, NAME_MAX_LENGTH, PRIORITY_MAX
-from ..core.schema.payloads import NO_PARAMS
-from ..core.schema.requests import Enqueue, Refusal, Refused
+from ..core.limits import DURATION_MAX_MS, NAME_MAX_LENGTH
 from ..core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
 from ..cron.expressions import (
     find_surprises,
@@ -26,7 +24,7 @@ from ..cron.expressions import (
     with_zone,
 )
 from ..diagnostics.logger import LOG
-from ..errors import JobNotFound, ParamsInvalid, TaskNotFound
+from ..errors import JobNotFound, ParamsInvalid
 from ..views.models import to_json_value
 from ..views.redaction import redact_params
 from . import parsers
@@ -139,14 +137,12 @@ async def set_schedule(
 ) -> Plan:
     """Create or update a schedule. `until` is the argument as the caller has passed it, for warnings."""
     channel, arguments = channel_of(hub), _parse_params(name, params)
-    if template.definition is None:
-        await _require_task(channel, template.task)
-    else:
+    if template.definition is not None:
         template.definition.refuse_sensitive(arguments, "a schedule")
     (data,) = prepare(hub, template._replace(options=NO_OPTIONS), [arguments]).params
     definition = ScheduleDefinition(0, timing, template.task, data, _stored_options(name, template))
     wanted = new_record(name, definition, channel.time_of_day_ms(), next_occurrence_ms)
-    record = await send_request(channel, ScheduleRequest("set", wanted))
+    record = await send_request(channel, ScheduleRequest("set", wanted), "" if template.definition else template.task)
     assert record is not None
     # This is no error, because a program that calls `plan` at startup must still start after the end time.
     if not record.is_active and isinstance(until, int | float) and until <= DURATION_MAX_MS:
@@ -197,16 +193,6 @@ def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:
             else "the options are `cron`, `tz`, `frequency`, `until` and `times`; pass job arguments in `params`"
         )
         raise ParamsInvalid(f"dynamic schedule {_SHORT.repr(name)}: `{option}` is not supported: {advice}")
-
-
-async def _require_task(channel: Channel, task: str) -> None:
-    """Raise `TaskNotFound` if no node in the cluster has a task with this name."""
-    # Without this check, a schedule for an unknown task would be stored and would silently run nothing.
-    (job,) = channel.take_ids(1)
-    # the invalid priority ensures a refusal
-    answer = await channel.ask(Enqueue(task, [(job, NO_PARAMS)], PRIORITY_MAX + 1))
-    if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK:
-        raise TaskNotFound(f"no task {task!r} in the cluster")
 
 
 def _stored_options(name: str, template: JobTemplate) -> tuple[tuple[str, int], ...]:

@@ -103,6 +103,8 @@ class Admission:
             )
         if not 0 <= call.delay_ms <= DURATION_MAX_MS or (call.priority and abs(call.priority) > PRIORITY_MAX):
             return Refused(Refusal.PARAMS_INVALID, "the delay or the priority is out of range")
+        if call.replaces:  # `received_call` has converted every valid call with this mark.
+            return Refused(Refusal.PARAMS_INVALID, "the call does not contain a valid schedule")
         max_bytes = limits.payload_max_bytes
         if call.key and (len(call.key) > KEY_MAX_LENGTH or len(call.jobs) != 1):
             text = f"a custom id requires a single job and can have at most {KEY_MAX_LENGTH} characters"
@@ -124,13 +126,9 @@ class Admission:
                 return Refused(Refusal.TOO_LARGE, f"the arguments are {size} bytes; the limit is {max_bytes}")
         return None
 
-    def check_client(self, call: Enqueue) -> Refused | None:
-        """Return a refusal if this node is shutting down and a client's enqueue call has new jobs. Otherwise return
-        None.
-
-        A client that receives this refusal sends the call to another node.
-        """
-        return self._stopping_refusal() if self.is_draining and self._new_jobs(call.jobs) else None
+    def check_client(self, jobs: list[tuple[JobId, bytes]]) -> Refused | None:
+        """Refuse a client's new jobs if this node is shutting down. The client then sends them to another node."""
+        return self._stopping_refusal() if self.is_draining and self._new_jobs(jobs) else None
 
     def is_new(self, call: Enqueue) -> bool:
         """Return whether all job ids in the enqueue call are new to this node."""
@@ -176,7 +174,7 @@ class Admission:
             return self._put_flow(log, call, now_ms)
         rule = call.unique or self._specs[call.task].unique
         # A job with a custom id is deduplicated by that id alone.
-        if rule is not None and not (call.keyed or call.replaces):
+        if rule is not None and not call.keyed:
             return self._put_unique(log, call, rule, dict(new), now_ms)
         count = len(new)
         size = len(new[0][1]) if count == 1 else params_bytes(new)

@@ -18,10 +18,12 @@ from ..schema.exports import CommitRestore, FindRestore, StageRestore
 from ..schema.history import AskHistory
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
+from ..schema.releases import received_call
 from ..schema.requests import (
     AwaitResult,
     Call,
     CancelJob,
+    ChangeSchedule,
     DiscardDeadLetter,
     Enqueue,
     PauseJobs,
@@ -39,6 +41,7 @@ from ..schema.timestamps import earliest
 from .admission import Admission
 from .cluster_calls import ClusterCalls
 from .context import Context
+from .dynamic_schedule_calls import DynamicScheduleCalls
 from .enqueue_calls import EnqueueCalls
 from .exports import Exports
 from .gather import CLUSTER_QUERIES
@@ -53,10 +56,11 @@ from .tasks import TaskTables
 from .transfers import Transfers
 
 _RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)
-_OWNER_CALLS = (Enqueue, StopTask, StartTask, PauseJobs, *_RESTORE_CALLS)
+_STORING_CALLS = (Enqueue, ChangeSchedule)
+_OWNER_CALLS = (*_STORING_CALLS, StopTask, StartTask, PauseJobs, *_RESTORE_CALLS)
 _ALIAS_CALLS = (AwaitResult, CancelJob, RetryDeadLetter, DiscardDeadLetter)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
-_FAST_PATH_CALLS = (Enqueue, AwaitResult, SaveCheckpoint)
+_FAST_PATH_CALLS = (*_STORING_CALLS, AwaitResult, SaveCheckpoint)
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
 
 
@@ -83,6 +87,7 @@ class Calls:
         routing = self.routing = Routing(context, self._try_locally, self._has_job, replies.send)
         jobs = self.jobs = JobCalls(context, routing, replies)
         enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies)
+        dynamic_schedules = DynamicScheduleCalls(context, admission, routing, replies)
         schedules = ScheduleCalls(context, replies)
         cluster = self.cluster = ClusterCalls(context, inspection, exports, task_tables, routing, replies)
         self.history = HistoryCalls(context.members, cluster.gather)
@@ -91,6 +96,7 @@ class Calls:
         # The first step for a call from this process or a client. It may forward the call to other members.
         self._entry_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {
             Enqueue: enqueues.enqueue,
+            ChangeSchedule: dynamic_schedules.route,
             CancelJob: jobs.route,
             RetryDeadLetter: jobs.route,
             DiscardDeadLetter: jobs.route,
@@ -106,6 +112,7 @@ class Calls:
         # The second step, on the member that is the owner or the job's primary.
         self._local_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {
             Enqueue: enqueues.enqueue_at_owner,
+            ChangeSchedule: dynamic_schedules.handle_at_owner,
             CancelJob: jobs.cancel,
             RetryDeadLetter: jobs.retry,
             DiscardDeadLetter: jobs.discard,
@@ -120,7 +127,7 @@ class Calls:
     def handle_call(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Handle an API call from this process or a client. If the node is not ready yet, store the call for later."""
         # `Leave` calls never arrive here, because the engine handles them itself.
-        pending_work = self._outbox.pending_work
+        call, pending_work = received_call(call), self._outbox.pending_work
         if type(call) not in _FAST_PATH_CALLS:
             pending_work.cluster = True
         if pending_work.cluster and self._must_defer(call):
@@ -142,8 +149,8 @@ class Calls:
         majority = self._context.majority
         if self._admission.is_draining:  # Only an enqueue waits, for the handoff of this node's shard.
             may_accept = majority.has_lease and not self._admission.has_stopped
-            return isinstance(call, Enqueue) and may_accept and self._shards.own.role is not Role.SERVING
-        will_refuse = not majority.has_lease and isinstance(call, Enqueue)
+            return isinstance(call, _STORING_CALLS) and may_accept and self._shards.own.role is not Role.SERVING
+        will_refuse = not majority.has_lease and isinstance(call, _STORING_CALLS)
         is_not_ready = (
             not self._context.membership.is_member
             or majority.is_awaiting_first_lease
@@ -157,6 +164,8 @@ class Calls:
         if isinstance(call, Enqueue):
             count += len(call.jobs)
             size += sum([len(params) for _, params in call.jobs])
+        elif isinstance(call, ChangeSchedule):
+            size += len(call.name) + len(call.request) + len(call.required_task)
         elif isinstance(call, StageRestore):
             size += len(call.part)
         if len(getattr(call, "task", "")) > NAME_MAX_LENGTH:
@@ -178,7 +187,7 @@ class Calls:
         elif isinstance(message.call, AskHistory):
             self.history.ask(PeerCaller(sender, message.ref), message.call, now_ms)
         else:
-            self._handle_forwarded(PeerCaller(sender, message.ref), message.call, now_ms)
+            self._handle_forwarded(PeerCaller(sender, message.ref), received_call(message.call), now_ms)
 
     def handle_peer_response(self, sender: Incarnation, message: PeerResponse, now_ms: int) -> None:
         """Handle a member's answer to a call that this node forwarded, or to a query that this node sent to all
@@ -239,7 +248,7 @@ class Calls:
 
         Enqueue calls that were postponed until the node is ready are not cancelled.
         """
-        self._deferred = [item for item in self._deferred if item[0] != caller or isinstance(item[1], Enqueue)]
+        self._deferred = [item for item in self._deferred if item[0] != caller or isinstance(item[1], _STORING_CALLS)]
         self._context.waiters.remove(caller)
         self.routing.abandon(caller)
         self._replies.forget_caller(caller)

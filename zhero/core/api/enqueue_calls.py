@@ -19,7 +19,6 @@ from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refus
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
 from .context import Context
-from .dynamic_schedule_calls import DynamicScheduleCalls
 from .flows import has_at_most_once_job, total_params_bytes
 from .replies import Replies
 from .routing import Routing
@@ -39,7 +38,6 @@ class EnqueueCalls:
         self._member_list = context.members
         self._shards = context.shards
         self._admission = admission
-        self._dynamic_schedules = DynamicScheduleCalls(context.scheduler.dynamic, admission, replies)
         self._routing = routing
         self._replies = replies
 
@@ -50,7 +48,7 @@ class EnqueueCalls:
         """
         refused = (call.merged and check_merged(call)) or self._admission.validate(call)
         if refused is None and type(caller) is tuple:
-            refused = self._admission.check_client(call)
+            refused = self._admission.check_client(call.jobs)
         spec = self._member_list.specs.get(call.task)
         if refused is not None and refused.reason is Refusal.UNKNOWN_TASK and self._may_not_know_all_tasks():
             self._routing.route(caller, call, now_ms, to_owner=True)
@@ -60,7 +58,6 @@ class EnqueueCalls:
             call.delay_ms
             or call.keyed
             or call.is_resent  # only the owner recognizes a call that another node has submitted before
-            or call.replaces
             or call.unique is not None
             or call.steps
             or call.task == WORKFLOW_TASK
@@ -135,8 +132,6 @@ class EnqueueCalls:
             self._enqueue_merged(log, caller, call, now_ms)
         elif (refused := self._validate_at_owner(call)) is not None:
             self._replies.send(caller, refused)
-        elif call.replaces and not self._starts_schedule(call):
-            self._dynamic_schedules.handle(log, caller, call, now_ms)
         else:
             answer, log = self._store_at_owner(log, call, now_ms)
             self._replies.accept(log, caller, answer, self._backups_for(call), now_ms)

@@ -22,6 +22,7 @@ from ..schema.ids import JobId, parse_job_id
 from ..schema.members import Incarnation, MemberState
 from ..schema.merged_enqueues import not_accepted, results_fit, shorten_delay
 from ..schema.payloads import carried_size, params_bytes
+from ..schema.releases import call_for
 from ..schema.requests import (
     IN_DOUBT,
     AbandonRequest,
@@ -30,6 +31,7 @@ from ..schema.requests import (
     AwaitResult,
     Call,
     CancelJob,
+    ChangeSchedule,
     Enqueue,
     EnqueueResults,
     PeerRequest,
@@ -94,6 +96,8 @@ class _PendingRequest:
         jobs. In this case, a refusal becomes `NOT_ACCEPTED`, which means that the jobs may or may not run. Any other
         answer is returned unchanged.
         """
+        if self.may_run and isinstance(self.call, ChangeSchedule) and isinstance(answer, Refused):
+            return _as_uncertain(answer, self.call.row)
         if not self.may_run or not isinstance(self.call, Enqueue):
             return answer
         jobs = self.call.jobs
@@ -173,7 +177,10 @@ class Routing:
         else:
             request.awaiting = [member.incarnation for member in self._member_list.others]
         for incarnation in request.awaiting:
-            self._outbox.send_reliable(incarnation, PeerRequest(self._ref, call), _estimate_call_bytes(call))
+            member = self._member_list.get(incarnation)
+            assert member is not None
+            message = PeerRequest(self._ref, call_for(member.info, call))
+            self._outbox.send_reliable(incarnation, message, _estimate_call_bytes(call))
         if not request.awaiting:
             self._retry_or_refuse(self._ref, request, now_ms)
 
@@ -412,4 +419,6 @@ def _estimate_call_bytes(call: Call) -> int:
     if isinstance(call, Enqueue):
         keys_bytes = 0 if call.merged is None else len("".join(call.merged.keys).encode(errors="replace"))
         return 150 + carried_size(call.carried) + keys_bytes + params_bytes(call.jobs) + 25 * len(call.jobs)
+    if isinstance(call, ChangeSchedule):
+        return 150 + len(call.name) + len(call.request)
     return 150 + len(call.part) if isinstance(call, StageRestore) else 64

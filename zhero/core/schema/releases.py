@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from ..limits import PRIORITY_MAX
 from .members import MemberInfo
+from .payloads import NO_PARAMS
+from .requests import Call, ChangeSchedule, Enqueue
+from .schedules import SCHEDULE_TASK
 
 # With its subject, the text must fit into the 200 characters that zhero 0.2.0 shows of a rejection.
 UNSUPPORTED_RELEASE = (
@@ -16,3 +20,31 @@ def is_supported(member: MemberInfo) -> bool:
     """Return whether a node runs zhero 0.3.0 or later."""
     # Only heartbeats state the protocol version, and only members exchange them. zhero 0.2.0 reports itself as "0.1.0".
     return not member.version.startswith(("0.1.", "0.2."))
+
+
+# zhero 0.3.0 has no `ChangeSchedule`, and uses a marked `Enqueue` in its place. The functions below translate at the
+# edges, so that all other code sees only the new call. Delete them when 0.3.0 is no longer supported.
+
+
+def call_for(receiver: MemberInfo, call: Call) -> Call:
+    """Return a call in the form that its receiver understands."""
+    if type(call) is not ChangeSchedule or not receiver.version.startswith("0.3."):
+        return call
+    jobs = [(call.row, call.request)]
+    return Enqueue(SCHEDULE_TASK, jobs, key=call.name, replaces=True, follows=call.follows or call.row)
+
+
+def received_call(call: Call) -> Call:
+    """Return a call from a member or a client in the form of this release."""
+    if type(call) is not Enqueue or not call.replaces or call.task != SCHEDULE_TASK or len(call.jobs) != 1:
+        return call
+    ((row, request),) = call.jobs
+    return ChangeSchedule(call.key, request, row, call.follows)
+
+
+def task_probe(receiver: MemberInfo, call: Call) -> Enqueue | None:
+    """Return a call that checks `required_task` on a node that would ignore it, or None if no such call is needed."""
+    if type(call) is not ChangeSchedule or not call.required_task or call_for(receiver, call) is call:
+        return None
+    # The node refuses the invalid priority, unless it has refused the task first.
+    return Enqueue(call.required_task, [(call.row, NO_PARAMS)], PRIORITY_MAX + 1)

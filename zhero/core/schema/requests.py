@@ -88,8 +88,7 @@ class Enqueue:
             task name. If empty, any of these functions can run the jobs.
         typed: Arguments from a command line, as unparsed text, by parameter name. The receiving node parses the text
             according to the task's type annotations.
-        replaces: Whether the call is a request about the dynamic schedule named `key` (see `codec/schedules.py`).
-        follows: With `replaces`, the row of the schedule that a worker has run to compute the next record.
+        replaces, follows: The form in which zhero 0.3.0 sends a `ChangeSchedule` call; see `releases.py`.
         carried: Name-value headers that are stored with each job, such as a trace context.
         unique: Overrides the task's deduplication rule, unless None.
         steps: If the call enqueues a workflow, the steps of the workflow.
@@ -137,6 +136,26 @@ class Enqueue:
     overdue_ms: int = 0
     merged: JobOverrides | None = None
     is_in_doubt: bool = False
+
+
+@dataclass(slots=True)
+class ChangeSchedule:
+    """A call that has the owner create, change or look up the dynamic schedule `name`.
+
+    The answer is a `JobList` with the schedule's row, or without one if there is no such schedule.
+
+    Attributes:
+        request: The encoded `ScheduleRequest`.
+        row: A new job id for the row that stores the change. The owner recognizes a repeated call by it.
+        follows: The row that a worker has run to compute the record in `request`. The answer is then `Accepted`.
+        required_task: A task that some member must have, if the caller cannot check that itself.
+    """
+
+    name: str
+    request: bytes
+    row: JobId
+    follows: JobId = NO_JOB
+    required_task: str = ""
 
 
 @dataclass(slots=True)
@@ -298,6 +317,7 @@ Call = (
     | DiscardDeadLetter
     | AwaitResult
     | SaveCheckpoint
+    | ChangeSchedule
     | StopTask
     | StartTask
     | PauseJobs

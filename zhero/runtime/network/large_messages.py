@@ -48,4 +48,4 @@ def large_params(call: Enqueue) -> list[bytes]:
 
 def shard_name_of(call: Enqueue) -> ShardName:
     """Return the shard that stores the call's jobs, unless their task has limits or a deduplication rule."""
-    return "delayed" if call.delay_ms or call.keyed or call.replaces or call.unique or call.steps else "own"
+    return "delayed" if call.delay_ms or call.keyed or call.unique or call.steps else "own"

@@ -16,7 +16,7 @@ from ...core.schema.effects import Emit, Persist, Send
 from ...core.schema.entries import Done, Put
 from ...core.schema.events import Degraded, DiskFull, JobRetried, OwnerChanged, ShardLost, TakeoverCompleted
 from ...core.schema.messages import HandoffChunk, ShardMoved
-from ...core.schema.requests import Accepted, Enqueue, PauseJobs, SaveCheckpoint
+from ...core.schema.requests import Accepted, ChangeSchedule, Enqueue, PauseJobs, SaveCheckpoint
 from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import Run, RunReport
 from ..environment.network import SimNetwork
@@ -145,7 +145,7 @@ class ClusterChecker:
                 self.checkpoint_checker.on_call(call)
             elif isinstance(call, PauseJobs):
                 self.pause_checker.on_call(node, caller, call, step.at_us)
-            elif isinstance(call, Enqueue):
+            elif isinstance(call, ChangeSchedule):
                 self.dynamic_schedule_checker.on_call(call, step.at_us)
             self._coverage["cluster-wide query"] += isinstance(call, CLUSTER_QUERIES)
             self._coverage["enqueue before joining"] += isinstance(call, Enqueue) and not step.has_joined

@@ -21,7 +21,7 @@ from ...codec.schedules import decode_request
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import Put
 from ...core.schema.ids import JobId
-from ...core.schema.requests import Answer, Call, Enqueue, JobList
+from ...core.schema.requests import Answer, Call, ChangeSchedule, JobList
 from ...core.schema.schedule_records import ScheduleDefinition, ScheduleRecord, ScheduleRequest
 from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import Run
@@ -56,9 +56,7 @@ class _ScheduleHistory:
 
 def parse_request(call: Call) -> ScheduleRequest | None:
     """Return the request about a dynamic schedule that a call contains, or None if it is any other call."""
-    if isinstance(call, Enqueue) and call.task == SCHEDULE_TASK and call.jobs:
-        return decode_request(call.jobs[0][1])
-    return None
+    return decode_request(call.request) if isinstance(call, ChangeSchedule) else None
 
 
 def parse_record(params: bytes) -> ScheduleRecord:
@@ -196,5 +194,5 @@ class DynamicScheduleChecker:
 
 def _row_of(call: Call) -> JobId:
     """Return the id that the row gets if `call` changes the schedule."""
-    assert isinstance(call, Enqueue)
-    return call.jobs[0][0]
+    assert isinstance(call, ChangeSchedule)
+    return call.row

@@ -22,6 +22,7 @@ from ...core.schema.requests import (
     AwaitResult,
     Call,
     CancelJob,
+    ChangeSchedule,
     ClusterStatus,
     DiscardDeadLetter,
     Enqueue,
@@ -91,7 +92,7 @@ class ReplyChecker:
         if isinstance(call, CLUSTER_QUERIES):
             self._coverage["cluster-wide query answered"] += 1
             self._check_silent(node, caller, answer)
-        if isinstance(call, Enqueue) and isinstance(answer, Refused):
+        if isinstance(call, Enqueue | ChangeSchedule) and isinstance(answer, Refused):
             self._on_refused(call, answer)
         elif isinstance(answer, JobResult):
             self._check_result(answer)
@@ -114,14 +115,15 @@ class ReplyChecker:
                 f"P7: {node.address} replied to a cluster-wide query without reporting that {unnamed[0]} did not answer"
             )
 
-    def _on_refused(self, call: Enqueue, answer: Refused) -> None:
+    def _on_refused(self, call: Enqueue | ChangeSchedule, answer: Refused) -> None:
         if answer.reason is not Refusal.NOT_ACCEPTED:
             self._coverage[f"refused: {answer.reason.value}"] += 1
             return
         self._coverage["not accepted"] += 1
         # Even a calm scenario kills nodes at its end, in a long absence or a blackout.
         if self._scenario.calm and not self._scenario.faults and not self._fault_history.find_any_fault(0):
-            raise InvariantViolation("P7: a job was not accepted in time, but no fault was injected", call.jobs[0][0])
+            job = call.jobs[0][0] if isinstance(call, Enqueue) else call.row
+            raise InvariantViolation("P7: a job was not accepted in time, but no fault was injected", job)
 
     def _check_unknown(self, node: SimNode, job: JobId, detail: str, since_us: int) -> None:
         history = self._histories.jobs.get(job)

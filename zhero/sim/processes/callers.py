@@ -23,6 +23,7 @@ from ...core.schema.requests import (
     AwaitResult,
     Call,
     CancelJob,
+    ChangeSchedule,
     ClientRequest,
     ClientResponse,
     Enqueue,
@@ -225,7 +226,7 @@ class SimClient:
         An enqueue call may be sent only after the node has identified itself, and may be resent only to that same node.
         All other messages are always allowed.
         """
-        if not isinstance(message, ClientRequest) or not isinstance(message.call, Enqueue):
+        if not isinstance(message, ClientRequest) or not isinstance(message.call, Enqueue | ChangeSchedule):
             return True
         # A different node might not know yet whether the jobs exist, and would then create them again. A real client
         # raises `NotReached` instead of resending to a different node.
@@ -259,8 +260,9 @@ class SimClient:
     def _send_call(self) -> None:
         call = self._workload.draw(self._ids)
         messages: list[Message] = [self._new_request(call)]
-        if isinstance(call, Enqueue) and call.jobs and self._rng.random() < 0.2:
-            job = self._rng.choice(call.jobs)[0]
+        jobs = [call.row] if isinstance(call, ChangeSchedule) else [job for job, _ in getattr(call, "jobs", ())]
+        if jobs and self._rng.random() < 0.2:
+            job = self._rng.choice(jobs)
             messages += [
                 self._new_request(FindJob(job)),
                 self._new_request(self._rng.choice((CancelJob(job), AwaitResult(job)))),

@@ -48,6 +48,7 @@ from ...core.schema.requests import (
     AbandonRequest,
     Answer,
     Call,
+    ChangeSchedule,
     ClientRequest,
     Enqueue,
     EnqueueResults,
@@ -630,8 +631,12 @@ class SimNode:
         """
         leaves = any(isinstance(call, Leave) for _, call in step.calls)
         if not step.joins_now and not leaves:
-            self._deferred_calls += [(caller, call) for caller, call in step.calls if isinstance(call, Enqueue)]
-            step.calls = [(caller, call) for caller, call in step.calls if not isinstance(call, Enqueue)]
+            self._deferred_calls += [
+                (caller, call) for caller, call in step.calls if isinstance(call, Enqueue | ChangeSchedule)
+            ]
+            step.calls = [
+                (caller, call) for caller, call in step.calls if not isinstance(call, Enqueue | ChangeSchedule)
+            ]
             self._simulation.coverage["enqueue before joining"] += not step.has_joined and len(self._deferred_calls) > 0
             return
         step.calls = [*self._deferred_calls, *step.calls] if step.joins_now else [*step.calls, *self._deferred_calls]
@@ -699,7 +704,7 @@ class SimNode:
 
 
 def _can_merge(call: Enqueue) -> bool:
-    return not (call.steps or call.replaces or call.delay_ms < 0 or (call.key and not call.keyed))
+    return not (call.steps or call.delay_ms < 0 or (call.key and not call.keyed))
 
 
 def _without_merging(effect: Effect) -> Effect:

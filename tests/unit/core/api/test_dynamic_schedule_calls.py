@@ -20,6 +20,7 @@ from zhero.core.schema.requests import (
     ActionResult,
     Answer,
     CancelJob,
+    ChangeSchedule,
     Enqueue,
     FindJob,
     JobList,
@@ -37,7 +38,7 @@ SPECS = (TaskSpec(SCHEDULE_TASK),)
 HOURLY = Timing(every_ms=3_600_000)
 
 
-def call_for(peer: Peer, action: Action, timing: Timing = HOURLY, name: str = "it") -> Enqueue:
+def call_for(peer: Peer, action: Action, timing: Timing = HOURLY, name: str = "it") -> ChangeSchedule:
     record = new_record(name, ScheduleDefinition(0, timing, T.name), peer.clock_ms, NO_CODEC.calendar)
     return request_call(ScheduleRequest(action, record), peer.cluster.new_id())
 
