@@ -80,7 +80,7 @@ def run_task(
         else:
             update(result, status=Status.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=record_result(value))
             task_finished.send_robust(sender, task_result=result)
-            return to_record(result, redacted_call, node.payload_max_bytes)
+            return to_record(result, redacted_call, node._payload_max_bytes)
         # Outside the except block, because Django's own receiver logs the current exception with its raw text.
         _send_redacted_failure(sender, result)
         raise failed
