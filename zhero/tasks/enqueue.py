@@ -86,10 +86,10 @@ def prepare(
     task, options = template.task, template.options
     max_bytes = PAYLOAD_MAX_BYTES if hub is None else hub._payload_max_bytes
     if type(batch) is list:
-        params = _encode(template, batch, max_bytes, is_partial)
+        params = encode_params(template, batch, max_bytes, is_partial)
     else:  # A generator may change one dict and yield it again, and it may never end.
         items = islice(_iterate(task, batch), BATCH_MAX_COUNT + 1)
-        params = [data for item in items for data in _encode(template, [item], max_bytes, is_partial)]
+        params = [data for item in items for data in encode_params(template, [item], max_bytes, is_partial)]
     if len(params) > BATCH_MAX_COUNT:
         raise ParamsInvalid(f"task {task}: the batch has more than {BATCH_MAX_COUNT} jobs: split it into several calls")
     if len(params) > 1 and options.key is not None:
@@ -117,7 +117,10 @@ def _iterate(task: str, batch: Any) -> Iterable[Any]:
     return items
 
 
-def _encode(template: JobTemplate, batch: Sequence[Any], max_bytes: int, is_partial: bool) -> list[bytes]:
+def encode_params(
+    template: JobTemplate, batch: Sequence[Any], max_bytes: int | None, is_partial: bool = False
+) -> list[bytes]:
+    """Do the part of `prepare` that concerns the arguments. With `max_bytes=None`, their size is not limited."""
     task, definition = template.task, template.definition
     plain: list[dict[str, Any]] = []
     try:
@@ -134,16 +137,16 @@ def _encode(template: JobTemplate, batch: Sequence[Any], max_bytes: int, is_part
         raise ParamsInvalid(Redactor(values, sensitive).redact(str(error))) from None
 
 
-def _pack(task: str, batch: list[dict[str, Any]], max_bytes: int) -> list[bytes]:
+def _pack(task: str, batch: list[dict[str, Any]], max_bytes: int | None) -> list[bytes]:
     # Arguments that are only a little too large are encoded, so that the error can give their exact size.
-    if any_larger_than(batch, 2 * max_bytes):
+    if max_bytes is not None and any_larger_than(batch, 2 * max_bytes):
         raise _too_large_error(task, f"over {2 * max_bytes}", max_bytes)
     try:
         encoded = encode_all(batch, "params")
     except ParamsInvalid as error:
         raise ParamsInvalid(f"task {task}: {error}") from error
     for data in encoded:
-        if len(data) > max_bytes:
+        if max_bytes is not None and len(data) > max_bytes:
             raise _too_large_error(task, len(data), max_bytes)
     return encoded
 

@@ -14,7 +14,7 @@ from ..codec.values import decode
 from ..core.schema.ids import IdSource, display_id
 from ..core.schema.values import Header, Run
 from ..runtime.execution.context import INLINE, Context, RunningJob
-from .enqueue import prepare
+from .enqueue import encode_params
 from .running_nodes import node_for
 from .template import JobTemplate
 
@@ -31,7 +31,7 @@ def run_inline(template: JobTemplate, /, *args: Any, **kwargs: Any) -> Any:
             api, args = args[0], args[1:]
         else:
             api = node_for(template)
-    (params,) = prepare(None, template, [definition.bind(args, kwargs)]).params
+    (params,) = encode_params(template, [definition.bind(args, kwargs)], max_bytes=None)
     job, node = IdSource(int.from_bytes(os.urandom(8))).take(), api or template.hub
     now_ms = time.time_ns() // 1_000_000
     run = Run(job, Header(task), params, 1, 1, 0, now_ms)

@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.fake_hub import FakeHub, handler_of
 from zhero.codec.values import decode
+from zhero.core.limits import PAYLOAD_MAX_BYTES
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.values import Header, Run, TaskSpec
 from zhero.errors import NotBound, ParamsInvalid, TaskInvalid
@@ -562,3 +563,11 @@ def test_copy_with_options_behaves_like_the_task() -> None:
     )
     assert definition_of(send_email.options(priority=1)).options is definition_of(send_email).options
     assert add.options(priority=1)(1, 2) == 3
+
+
+def test_inline_run_accepts_arguments_above_the_payload_limit() -> None:
+    @task
+    def measure(data: bytes) -> int:
+        return len(data)
+
+    assert measure.run(bytes(PAYLOAD_MAX_BYTES + 1)) == PAYLOAD_MAX_BYTES + 1
