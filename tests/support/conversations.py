@@ -103,7 +103,8 @@ class Node:
         matches: ParamsMatcher = NO_CODEC.matches,
     ) -> None:
         self.now_ms = start_ms
-        codec = NO_CODEC._replace(
+        codec = replace(
+            NO_CODEC,
             calendar=calendar,
             matches=matches,
             read_param=read_param,

@@ -30,6 +30,7 @@ The path of a job:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any, TypeVarTuple
@@ -98,7 +99,7 @@ class Engine:
             pools: The names of this node's slot pools (see `schema/queues.py`).
             codec_fields: Replacements for single fields of `codec`.
         """
-        codec = codec._replace(**codec_fields)
+        codec = replace(codec, **codec_fields)
         components = self._components = Components(
             lambda listener: Context(listener, me, limits, now_ms, rng, profile, codec, pools, journal), now_ms
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple
 
 from ..lazy_dataclass import dataclass
 from .constraints import UniqueRule
@@ -49,7 +48,8 @@ class ValueCodec:
     search: Callable[[str], ParamsSearch] = BytesSearch
 
 
-class Codec(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Codec:
     """The functions that the runtime or the simulator gives to an engine.
 
     Attributes:
