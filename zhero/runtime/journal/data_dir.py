@@ -26,6 +26,7 @@ from ...errors import DataDirInvalid, DataDirLocked
 
 SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
+WAL_FILE, SHM_FILE = f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm"
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
 """The temporary name of the database file while `orphans.close_unchanged` closes the database."""
 
@@ -229,6 +230,10 @@ def _slots(root: Path) -> list[Path]:
     return [root / str(number) for number in numbers[:SLOTS_MAX_COUNT]]
 
 
+def _has_journal(folder: Path) -> bool:
+    return (folder / DATABASE_FILE).exists() or (folder / RENAMED_DATABASE_FILE).exists()
+
+
 def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
     """Return a dict that maps each data directory under `roots` to the id of the last process that locked it.
 
@@ -237,7 +242,7 @@ def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
     holders: dict[Path, int] = {}
     for folder in [folder for root in roots for folder in _slots(root)]:
         with contextlib.suppress(OSError, ValueError):  # another user's slot
-            if (folder / DATABASE_FILE).exists() or (folder / RENAMED_DATABASE_FILE).exists():
+            if _has_journal(folder):
                 holders[folder] = int((folder / LOCK_FILE).read_bytes() or 0)
     return holders
 
@@ -251,7 +256,7 @@ def unlocked_slots(root: Path) -> Iterator[Path]:
             continue
         try:
             _lock(lock, folder)
-            if (folder / DATABASE_FILE).exists() or (folder / RENAMED_DATABASE_FILE).exists():
+            if _has_journal(folder):
                 yield folder
         except DataDirLocked:
             pass

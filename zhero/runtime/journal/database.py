@@ -19,22 +19,20 @@ from ...core.schema.ids import NodeId
 from ...core.schema.journal import JournalContents, StoredSegment, consistent_subset
 from ...errors import DataDirInvalid
 from ..payload_registry import PayloadRegistry
-from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, make_private, sync_directory
+from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, SHM_FILE, WAL_FILE, make_private, sync_directory
 from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
 from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PAYLOADS_DIR, PayloadFiles
 from .reserve import DiskReserve, ErrorCause
 from .tables import MIGRATIONS, SCHEMA, VERSION, Tables, checksum, is_damage
-from .wal import find_wal_damage
+from .wal import system_boot_id
 
 # Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
 ROWS_MAX_COUNT = 500
 """Maximum number of rows that one SQL statement inserts."""
-BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-"""The Linux file that contains a random id, which changes at every reboot."""
 QUARANTINE_PREFIX = "damaged-"
 """The start of the name of a directory to which damaged files were moved."""
-_FILES = (DATABASE_FILE, f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm")
+_FILES = (DATABASE_FILE, WAL_FILE, SHM_FILE)
 _ADVICE = {
     sqlite3.SQLITE_FULL: "free some disk space",
     sqlite3.SQLITE_BUSY: "stop the other program that has the journal open",
@@ -42,19 +40,6 @@ _ADVICE = {
     sqlite3.SQLITE_CANTOPEN: "check write permission and free disk space",
 }
 """Advice for the user, by SQLite error code, when a journal cannot be opened."""
-
-
-def system_boot_id() -> bytes:
-    """Return an id that changes whenever the operating system reboots, or b"" if the system provides no such id."""
-    try:
-        return BOOT_ID.read_bytes().strip()
-    except OSError:
-        return b""
-
-
-def has_rebooted_unsynced(meta: dict[str, bytes]) -> bool:
-    """Return whether a power failure may have lost any part of the last writes. That does not count as damage."""
-    return meta.get("unsynced", b"") not in (b"", system_boot_id())
 
 
 class JournalDatabase:
@@ -100,7 +85,7 @@ class JournalDatabase:
         self._open(now_ms)
 
     def _new_tables(self) -> Tables:
-        return Tables(DATABASE_FILE, self.damage, PayloadFiles(self.folder, self.payloads))
+        return Tables(self.damage, PayloadFiles(self.folder, self.payloads))
 
     def _open(self, now_ms: int) -> None:
         try:
@@ -200,28 +185,17 @@ class JournalDatabase:
 
     def _read(self) -> tuple[bytes, int]:
         """Read the journal, and return the stored node id and boot time, or `(b"", 0)` if they are unknown."""
-        wal = self._file.with_name(DATABASE_FILE + "-wal")
-        if not self._file.stat().st_size and wal.exists() and wal.stat().st_size:
-            self.damage.append(f"{self._file.name} is empty, but {wal.name} is not")
+        if not self._tables.check_file(self._file):
             return b"", 0
         self._connect()
-        (version,) = self._db.execute("PRAGMA user_version").fetchone()
-        if version == 0 and not self._db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
-            self.damage += find_wal_damage(wal)
+        version, meta = self._tables.check(self._db, self._file)
+        if version is None:
             return b"", 0
         if version > VERSION:
             raise DataDirInvalid(
                 f"{self._file} has format version {version}, but this zhero supports versions up to {VERSION}: run "
                 "the newer zhero that wrote it, or give this node another data directory (data_dir)"
             )
-        tables = self._tables
-        # Damage is detected by SQLite's integrity check, by row checksums and by a scan of the WAL.
-        for (text,) in tables.rows(self._db, "PRAGMA quick_check(10)"):
-            if text != "ok":
-                self.damage.append(f"{self._file.name}: {text}")
-        meta = tables.read_meta(self._db)
-        may_be_torn = has_rebooted_unsynced(meta)
-        self.damage += find_wal_damage(wal, may_be_torn=may_be_torn)
         name = meta.get("cluster", self._cluster).decode(errors="replace")
         if name != self._cluster.decode() and not self._was_named(name):
             raise DataDirInvalid(
@@ -230,7 +204,7 @@ class JournalDatabase:
             )
         if version != VERSION and version not in MIGRATIONS:
             self.damage.append(f"{self._file.name}: unknown format version {version}")
-        self.contents = tables.read(self._db, meta, version, may_be_torn=may_be_torn)
+        self.contents = self._tables.read(self._db, meta, version)
         if "node" not in meta or "boot" not in meta or "cluster" not in meta:
             self.damage.append("the node's identity (id, start time or cluster name) is missing from the journal")
             return b"", 0

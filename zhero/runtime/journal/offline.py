@@ -16,11 +16,10 @@ from ...core.lazy_dataclass import dataclass
 from ...core.schema.ids import NodeId
 from ...core.schema.journal import JournalContents, consistent_subset
 from ...errors import DataDirInvalid, DataDirLocked
-from .data_dir import DATABASE_FILE, LOCK_FILE, RENAMED_DATABASE_FILE
-from .database import QUARANTINE_PREFIX, has_rebooted_unsynced
+from .data_dir import DATABASE_FILE, LOCK_FILE, RENAMED_DATABASE_FILE, WAL_FILE
+from .database import QUARANTINE_PREFIX
 from .payload_files import PayloadFiles
 from .tables import VERSION, Tables, is_damage
-from .wal import find_wal_damage
 
 
 @dataclass(slots=True)
@@ -73,12 +72,12 @@ def read_journal(folder: Path) -> StoredJournal:
     # SQLite writes to a database even to read it, if a crash has left a write-ahead log. So read a private copy.
     try:
         with tempfile.TemporaryDirectory(prefix="zhero-journal-") as scratch:
-            copy, wal = Path(scratch, DATABASE_FILE), f"{DATABASE_FILE}-wal"
+            copy = Path(scratch, DATABASE_FILE)
             with _locked(folder):
                 is_renamed = not (folder / DATABASE_FILE).exists()
                 shutil.copyfile(folder / (RENAMED_DATABASE_FILE if is_renamed else DATABASE_FILE), copy)
-                if (folder / wal).exists():
-                    shutil.copyfile(folder / wal, copy.with_name(wal))
+                if (folder / WAL_FILE).exists():
+                    shutil.copyfile(folder / WAL_FILE, copy.with_name(WAL_FILE))
                 journal = _read_copy(folder, copy)
     except (sqlite3.Error, OSError) as error:
         raise DataDirInvalid(f"can't read the journal in {folder}: {error}") from error
@@ -100,25 +99,19 @@ def _locked(folder: Path) -> Generator[None]:
 
 def _read_copy(folder: Path, file: Path) -> StoredJournal:
     journal = StoredJournal(folder, NodeId(b""), "", JournalContents(), [])
-    tables = Tables(DATABASE_FILE, journal.damage, PayloadFiles(folder))
-    wal = file.with_name(f"{DATABASE_FILE}-wal")
-    if not file.stat().st_size and wal.exists() and wal.stat().st_size:
-        journal.damage.append(f"{file.name} is empty, but {wal.name} is not")
+    tables = Tables(journal.damage, PayloadFiles(folder))
+    if not tables.check_file(file):
+        return journal
     with contextlib.closing(sqlite3.connect(file, isolation_level=None)) as db:
         try:
             db.execute("PRAGMA locking_mode = EXCLUSIVE")
-            (version,) = db.execute("PRAGMA user_version").fetchone()
+            version, meta = tables.check(db, file)
+            if version is None:
+                return journal
             if version > VERSION:
                 raise DataDirInvalid(f"a newer zhero wrote the journal in {folder}: use that version to read it")
-            if not version and not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
-                journal.damage += find_wal_damage(wal)
-                return journal
-            journal.damage += [text for (text,) in tables.rows(db, "PRAGMA quick_check(10)") if text != "ok"]
-            meta = tables.read_meta(db)
-            may_be_torn = has_rebooted_unsynced(meta)
-            journal.damage += find_wal_damage(wal, may_be_torn=may_be_torn)
             journal.node, journal.cluster = NodeId(meta.get("node", b"")), meta.get("cluster", b"").decode()
-            journal.contents = tables.read(db, meta, version, may_be_torn=may_be_torn)
+            journal.contents = tables.read(db, meta, version)
         except (sqlite3.Error, WireError, ValueError) as error:
             if isinstance(error, sqlite3.Error) and not is_damage(error):
                 raise

@@ -14,7 +14,7 @@ from ...core.lazy_dataclass import dataclass
 from ...core.limits import Limits
 from ...core.recovery import rebuild_shard
 from ...core.schema.ids import NodeId
-from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, sync_directory
+from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, SHM_FILE, WAL_FILE, sync_directory
 from .payload_files import PAYLOADS_DIR, PayloadFiles, payload_bytes
 from .tables import VERSION, Tables
 
@@ -50,26 +50,25 @@ class JournalSummary:
 
 def inspect_journal(folder: Path) -> JournalSummary:
     """Summarize the journal in a directory that this process has locked."""
-    file = folder / DATABASE_FILE
+    file, damage = folder / DATABASE_FILE, list[str]()
+    tables = Tables(damage, PayloadFiles(folder))
     try:
         if (folder / RENAMED_DATABASE_FILE).exists() and not file.exists():  # an earlier inspection was killed
             (folder / RENAMED_DATABASE_FILE).rename(file)
-        size = sum(path.stat().st_size for path in (file, file.with_name(f"{DATABASE_FILE}-wal")) if path.exists())
-        if size + payload_bytes(folder) > INSPECT_MAX_BYTES:
+        size = sum(path.stat().st_size for path in (file, folder / WAL_FILE) if path.exists())
+        if size + payload_bytes(folder) > INSPECT_MAX_BYTES or not tables.check_file(file):
             return JournalSummary(None)
         db = sqlite3.connect(file, isolation_level=None)
     except (sqlite3.Error, OSError):
         return JournalSummary(None)
-    damage: list[str] = []
-    tables = Tables(DATABASE_FILE, damage, PayloadFiles(folder))
     try:
         db.execute("PRAGMA locking_mode = EXCLUSIVE")  # so that the WAL index needs no file
-        (version,) = db.execute("PRAGMA user_version").fetchone()
-        if not version and not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
-            return JournalSummary(0)
+        version, meta = tables.check(db, file)
+        if version is None:
+            return JournalSummary(None if damage else 0)
         if version > VERSION:
             return JournalSummary(None)
-        contents = tables.read(db, tables.read_meta(db), version)
+        contents = tables.read(db, meta, version)
         jobs, replica_sources, has_retained_state = 0, set[NodeId](), False
         for segment in contents.segments:
             shard = rebuild_shard(segment, Limits())
@@ -112,7 +111,7 @@ def remove_journal(folder: Path) -> None:
     deleted = folder / DELETED_DATABASE_FILE
     (folder / DATABASE_FILE).rename(deleted)
     sync_directory(folder)
-    for name in (f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm", DELETED_DATABASE_FILE):
+    for name in (WAL_FILE, SHM_FILE, DELETED_DATABASE_FILE):
         (folder / name).unlink(missing_ok=True)
     with contextlib.suppress(OSError):  # the next node removes what is left
         for file in (folder / PAYLOADS_DIR).iterdir():

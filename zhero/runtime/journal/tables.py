@@ -24,6 +24,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import field, replace
 from functools import cache
 from operator import attrgetter
+from pathlib import Path
 from typing import Any
 from zlib import crc32
 
@@ -48,9 +49,11 @@ from ...core.schema.journal import (
 from ...core.schema.members import Incarnation, ShardId
 from ...core.schema.records import Chunk
 from ...core.schema.values import Header
+from .data_dir import DATABASE_FILE, WAL_FILE
 from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
 from .payload_files import PAYLOADS_DIR, PayloadFiles, PayloadMissing, RowKey
 from .spool import is_reference
+from .wal import find_wal_damage, has_rebooted_unsynced
 
 VERSION = 4
 # Jobs are written only in batches and never looked up individually, so a backlog costs little more than its encoding.
@@ -128,18 +131,15 @@ class Tables:
     It also keeps the state that later writes depend on, such as the highest row ids.
 
     Args:
-        name: The database file name, for messages.
         damage: Receives a message for everything that cannot be read.
-        files: The payload files of the journal.
 
     Attributes:
         torn_logs: For each segment whose log a power failure has cut short, the id of the first row that is lost.
     """
 
-    def __init__(self, name: str, damage: list[str], files: PayloadFiles) -> None:
+    def __init__(self, damage: list[str], files: PayloadFiles) -> None:
         self.files = files
         self.torn_logs: dict[int, int] = {}
-        self._name = name
         self._damage = damage
         self._segment_rows: dict[int, _SegmentRow] = {}
         self._log_id = self._ended_id = 0  # the highest row ids so far
@@ -157,7 +157,7 @@ class Tables:
         except sqlite3.Error as error:
             if not is_damage(error):
                 raise
-            self._damage.append(f"{self._name}: {error}")
+            self._damage.append(f"{DATABASE_FILE}: {error}")
 
     def verify_row(self, crc: int, label: str, number: int, *parts: bytes) -> bool:
         """Return whether a row's checksum is valid. If it is not, record the damage."""
@@ -174,19 +174,36 @@ class Tables:
             self._damage.append(str(error))
             return None
 
-    def read_meta(self, db: sqlite3.Connection) -> dict[str, bytes]:
-        """Read the `meta` table, which has the node's identity and the cluster metadata."""
-        rows = self.rows(db, "SELECT key, body, crc FROM meta")
-        return {key: body for key, body, crc in rows if self.verify_row(crc, f"meta {key}", 0, key.encode(), body)}
+    def check_file(self, file: Path) -> bool:
+        """Return whether SQLite may open the file. It would discard the WAL of an empty file, which is damage."""
+        wal = file.with_name(WAL_FILE)
+        if not file.stat().st_size and wal.exists() and wal.stat().st_size:
+            self._damage.append(f"{DATABASE_FILE} is empty, but {WAL_FILE} is not")
+            return False
+        return True
 
-    def read(
-        self, db: sqlite3.Connection, meta: dict[str, bytes], version: int, *, may_be_torn: bool = False
-    ) -> JournalContents:
-        """Read all shards and replicas from a journal that has the given format version.
+    def check(self, db: sqlite3.Connection, file: Path) -> tuple[int | None, dict[str, bytes]]:
+        """Record damage in the database and its WAL, and return the format version and the `meta` table.
 
-        Args:
-            may_be_torn: Whether a power failure may have lost the last writes. That does not count as damage.
+        The version is None if the database has no tables yet. A newer format is neither checked nor read.
         """
+        meta: dict[str, bytes] = {}
+        (version,) = db.execute("PRAGMA user_version").fetchone()
+        if version > VERSION:
+            return version, meta
+        if not version and not db.execute("SELECT count(*) FROM sqlite_master").fetchone()[0]:
+            version = None
+        else:
+            for (text,) in self.rows(db, "PRAGMA quick_check(10)"):
+                if text != "ok":
+                    self._damage.append(f"{DATABASE_FILE}: {text}")
+            rows = self.rows(db, "SELECT key, body, crc FROM meta")
+            meta = {key: body for key, body, crc in rows if self.verify_row(crc, f"meta {key}", 0, key.encode(), body)}
+        self._damage += find_wal_damage(file.with_name(WAL_FILE), may_be_torn=has_rebooted_unsynced(meta))
+        return version, meta
+
+    def read(self, db: sqlite3.Connection, meta: dict[str, bytes], version: int) -> JournalContents:
+        """Read all shards and replicas. `meta` and `version` are the result of `check`."""
         contents = JournalContents()
         if "noted" in meta:
             contents.metadata = _unpack_cluster_state(meta["noted"])
@@ -212,7 +229,7 @@ class Tables:
             self._read_chunks(db, segments)
         self._read_headers(db, segments)
         self._read_results(db, segments)
-        self._read_log(db, segments, may_be_torn=may_be_torn)
+        self._read_log(db, segments, may_be_torn=has_rebooted_unsynced(meta))
         for segment, stored_segment in segments.items():
             stored_segment.contents.copy_schedules_from(self._segment_rows[segment].schedules)
             if stored_segment.last_index >= 0:  # a negative index marks an incomplete replica

@@ -12,6 +12,22 @@ from __future__ import annotations
 import struct
 from pathlib import Path
 
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+"""The Linux file that contains a random id, which changes at every reboot."""
+
+
+def system_boot_id() -> bytes:
+    """Return an id that changes whenever the operating system reboots, or b"" if the system provides no such id."""
+    try:
+        return BOOT_ID.read_bytes().strip()
+    except OSError:
+        return b""
+
+
+def has_rebooted_unsynced(meta: dict[str, bytes]) -> bool:
+    """Return whether a power failure may have lost any part of the last writes. That does not count as damage."""
+    return meta.get("unsynced", b"") not in (b"", system_boot_id())
+
 
 def find_wal_damage(file: Path, *, may_be_torn: bool = False) -> list[str]:
     """Return descriptions of the damage in a write-ahead log file. An incomplete last transaction is not damage.

@@ -603,7 +603,7 @@ def torn(before: bytes, after: bytes, rng: random.Random) -> bytes:
 def simulate_boot(monkeypatch: pytest.MonkeyPatch, folder: Path, start: str) -> None:
     file = folder / "boot_id"
     file.write_text(f"{start}\n")
-    monkeypatch.setattr("zhero.runtime.journal.database.BOOT_ID", file)
+    monkeypatch.setattr("zhero.runtime.journal.wal.BOOT_ID", file)
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.journal_contents import A, B, shard_with_jobs, writes_of
 from zhero.core.schema.effects import Persist
-from zhero.runtime.journal.data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, DataDir, unlocked_slots
+from zhero.runtime.journal.data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, WAL_FILE, DataDir, unlocked_slots
 from zhero.runtime.journal.journal import Journal
 from zhero.runtime.journal.orphans import (
     DELETED_DATABASE_FILE,
@@ -69,6 +69,17 @@ def test_inspecting_journal_of_killed_node_changes_nothing(tmp_path: Path) -> No
     assert files(killed) == before
     (killed / DATABASE_FILE).rename(killed / RENAMED_DATABASE_FILE)  # as if an inspection had been killed too
     assert inspect_journal(killed).jobs == 3
+    assert files(killed) == before
+
+
+def test_journal_with_damaged_wal_is_not_taken_for_empty(tmp_path: Path) -> None:
+    journal = write_journal(tmp_path / "held", writes_of(A, shard_with_jobs(A, 1, 3), shard_with_jobs(B, 10, 2)))
+    killed = tmp_path / "killed"
+    shutil.copytree(tmp_path / "held", killed)
+    journal.close()
+    (killed / WAL_FILE).write_bytes(b"oops" + (killed / WAL_FILE).read_bytes()[4:])
+    before = files(killed)
+    assert inspect_journal(killed).is_needed([B.node])
     assert files(killed) == before
 
 

@@ -15,7 +15,7 @@ from zhero.core.schema.ids import JobId
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED
-from zhero.runtime.journal import database, payload_files
+from zhero.runtime.journal import payload_files
 from zhero.runtime.journal.offline import read_journal
 
 SIZE = 100_000
@@ -26,7 +26,7 @@ def boot_id(tmp_path_factory, monkeypatch):
     """The file whose contents change at a simulated reboot."""
     file = tmp_path_factory.mktemp("boot") / "id"
     file.write_text("first")
-    monkeypatch.setattr(database, "BOOT_ID", file)
+    monkeypatch.setattr("zhero.runtime.journal.wal.BOOT_ID", file)
     return file
 
 
