@@ -19,7 +19,7 @@ import pytest
 import zhero
 from zhero.channel import channel_of
 from zhero.cli.main import main
-from zhero.cluster.directory import Directory, NodeEntry, runtime_dir
+from zhero.cluster.directory import Directory, NodeEntry, ensure_runtime_dir, runtime_dirs
 
 pytestmark = pytest.mark.slow
 
@@ -66,7 +66,7 @@ def child(name: str, *, clock_off_ms: int = 0, **options: Any) -> Iterator[subpr
 
 def entry_of(name: str, cluster: str = CLUSTER) -> NodeEntry:
     """Wait for a node's entry in the runtime directory, and return it."""
-    directory = Directory(runtime_dir(), cluster)
+    directory = Directory(ensure_runtime_dir(runtime_dirs()[0]), cluster)
     deadline = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline:
         for entry in directory.entries():

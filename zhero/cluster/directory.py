@@ -13,6 +13,7 @@ oversized and invalid files are skipped, so that they cannot keep a node from st
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -86,15 +87,6 @@ def runtime_dirs(override: str | Path | None = None) -> tuple[Path, ...]:
     sessions = os.environ.get("XDG_RUNTIME_DIR"), *(directory.format(user) for directory in STANDARD_DIRS[:1])
     own = [Path(directory) / "zhero" for directory in sessions if directory and _is_own(directory)]
     return tuple(dict.fromkeys([*own, *(folder / f"zhero-{user}" for folder in _temp_dirs())]))
-
-
-def runtime_dir(override: str | Path | None = None) -> Path:
-    """Return the first of the `runtime_dirs`, creating it if needed.
-
-    Raises:
-        RuntimeDirInvalid: The directory cannot be created or written, or is not private.
-    """
-    return ensure_runtime_dir(runtime_dirs(override)[0])
 
 
 def ensure_runtime_dir(path: Path) -> Path:
@@ -202,10 +194,8 @@ class Directory:
         file = self._file(entry.node)
         current = _read(file)
         if current is not None and current.boot == entry.boot:
-            try:
+            with contextlib.suppress(OSError):
                 file.unlink()
-            except OSError:
-                pass
 
     def _file(self, node: NodeId) -> Path:
         return self.path / f"{node.hex()}{SUFFIX}"
@@ -234,10 +224,8 @@ def _temp_dirs() -> list[Path]:
 
 def _make_private(path: Path) -> None:
     """Create the directory if needed, and check that it is private to this user."""
-    try:
+    with contextlib.suppress(FileExistsError):
         path.mkdir(mode=0o700)
-    except FileExistsError:
-        pass
     refuse_shared(path)
 
 

@@ -12,6 +12,15 @@ try:
 except ImportError:  # not available on Windows
     fcntl = None  # type: ignore[assignment]
 
+BYTE_ORDER_MARKS = (
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is a prefix of this one
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+"""Each byte order mark with the name of its Python codec."""
+
 
 def write_new(file: Path, text: str) -> None:
     """Create a file with mode 0600 and write the text to it.
@@ -60,22 +69,10 @@ def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
     return True
 
 
-# Decode the text files that users write: settings, secrets and keys.
-# Windows editors and shells add a byte order mark, and some write UTF-16. A file with such a mark is decoded
-# accordingly, and any other file as UTF-8.
-
-BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is a prefix of this one
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-"""Each byte order mark with the name of its Python codec."""
-
-
 def decode_text(data: bytes) -> str:
-    """Decode a file's contents and normalize its line endings.
+    """Decode a file that a user has written, and normalize its line endings.
+
+    Windows editors and shells add a byte order mark, and some write UTF-16. A file without such a mark is UTF-8.
 
     Raises:
         ValueError: The file has another encoding, such as Windows-1252. The message does not quote the file's contents,

@@ -27,6 +27,7 @@ from pathlib import Path
 from ..core.lazy_dataclass import dataclass
 from ..errors import ConfigError
 
+ROOT = Path("/")
 PROJECT_FILES = ("pyproject.toml", "zhero.toml")
 RELEASE_LINKS = ("current", "live", "latest")
 """Common names of the symbolic link to the active release."""
@@ -88,9 +89,6 @@ class Project:
         return tuple(candidate for candidate in candidates if candidate != current)
 
 
-ROOT = Path("/")
-
-
 def find_project() -> Project:
     """Find the project of this process.
 
@@ -108,20 +106,12 @@ def find_project() -> Project:
     if folder is not None:
         return Project(folder, cwd, deployment_of(folder))
     if cwd != ROOT:
-        warning = (
-            ""
-            if _is_program_identifiable()
-            else f"there is no project file in or above {cwd}, and the program has no main file"
-        )
-        return Project(cwd, cwd, deployment_of(cwd), warning)
+        warning = f"there is no project file in or above {cwd}, and the program has no main file"
+        return Project(cwd, cwd, deployment_of(cwd), "" if _is_program_identifiable() else warning)
     start = _program_folder()
     if start is None:
-        return Project(
-            cwd,
-            cwd,
-            deployment_of(cwd),
-            "the working directory is /, and the program's project directory cannot be found",
-        )
+        warning = "the working directory is /, and the program's project directory cannot be found"
+        return Project(cwd, cwd, deployment_of(cwd), warning)
     folder = _find_project_root(start) or start
     return Project(folder, cwd, deployment_of(folder))
 

@@ -33,14 +33,14 @@ from pathlib import PurePath
 from typing import Any, ForwardRef, TypeVar, cast
 
 from .adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
-from .models import RecordAdapter, ambiguous_type_message, attributes_of, has_pydantic, is_record, pydantic_adapter
+from .encodings import type_of
+from .models import PydanticAdapter, RecordAdapter, ambiguous_type_message, attributes_of, has_pydantic, is_record
 from .values import supported_type, to_subclass
 
 _SHOWN_CHOICES_MAX_COUNT = 10
 """The maximum number of enum values that an error lists."""
 
 _is_subclass: Callable[[Any, Any], bool] = issubclass  # The alias stops type checkers from narrowing the class.
-_type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)` a known type.
 
 _RESOLUTION_ERRORS = (NameError, AttributeError, TypeError, SyntaxError)
 """The exceptions that evaluating an annotation raises if one of its names is undefined at runtime."""
@@ -90,7 +90,7 @@ def adapter_for(hint: Any, scope: AnnotationScope) -> Adapter | None:
     except _RESOLUTION_ERRORS as error:
         return _UnresolvedAdapter(hint, str(error))
     if has_pydantic(hint):
-        return pydantic_adapter(hint)
+        return PydanticAdapter(hint)
     origin, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
     if origin in WRAPPERS:
         return adapter_for(parts[0], scope)
@@ -245,15 +245,14 @@ class _UnresolvedAdapter:
     def __init__(self, hint: object, reason: str) -> None:
         self._reason = (
             f"its annotation {hint!r} cannot be resolved ({reason}): define and import the type at the top level of "
-            "the "
-            "module"
+            "the module"
         )
 
     def is_instance(self, value: object) -> bool:
         return False
 
     def dump(self, value: Any) -> Any:
-        if supported_type(_type_of(value)) is None:
+        if supported_type(type_of(value)) is None:
             raise AnnotationMismatch(f"this {type_name(value)} cannot be sent, because {self._reason}")
         return value
 
@@ -483,7 +482,7 @@ class _UnionAdapter:
         matching = [adapter for adapter in self._adapters if adapter.is_instance(value)]
         if not matching:
             return value
-        plain = _first_successful(adapter.dump for adapter in matching)(value)
+        plain = _first_successful([adapter.dump for adapter in matching], value)
         round_tripped = self.load(plain)
         # A task that accepts both paths and strings treats them as interchangeable.
         if type(round_tripped) is not type(value) and round_tripped != value and not isinstance(value, PurePath):
@@ -494,26 +493,18 @@ class _UnionAdapter:
         if any(_matches_hint(value, hint) for hint in self._plain):
             return value
         matching = [adapter for adapter in self._adapters if adapter.is_instance(value)]
-        return _first_successful(adapter.load for adapter in matching or self._adapters)(value)
+        return _first_successful([adapter.load for adapter in matching or self._adapters], value)
 
 
-def _first_successful(converters: Iterable[Callable[[Any], Any]]) -> Callable[[Any], Any]:
-    """Return a function that tries the converters in order, and returns the first successful result.
-
-    If all converters fail, the function raises the error of the first converter.
-    """
-    candidates = list(converters)
-
-    def convert(value: Any) -> Any:
-        mismatches: list[AnnotationMismatch] = []
-        for converter in candidates:
-            try:
-                return converter(value)
-            except AnnotationMismatch as mismatch:
-                mismatches.append(mismatch)
-        raise mismatches[0]
-
-    return convert
+def _first_successful(converters: Iterable[Callable[[Any], Any]], value: Any) -> Any:
+    """Return the result of the first converter that accepts the value. If all fail, raise the first error."""
+    mismatches: list[AnnotationMismatch] = []
+    for convert in converters:
+        try:
+            return convert(value)
+        except AnnotationMismatch as mismatch:
+            mismatches.append(mismatch)
+    raise mismatches[0]
 
 
 def _union(parts: tuple[Any, ...], scope: AnnotationScope) -> Adapter | None:

@@ -67,7 +67,6 @@ def encode(frame: Frame, cluster: bytes, transform: Callable[[Any], Any] | None 
     """Encode a frame.
 
     Args:
-        frame: The frame to send.
         cluster: The result of `cluster_tag` for this cluster.
         transform: Replaces large values in the frame's nested lists before they are serialized (see `large_values`).
 
@@ -90,7 +89,6 @@ def decode(data: bytes, cluster: bytes, value_of: Callable[[bytes], bytes] | Non
     """Decode and validate a frame.
 
     Args:
-        data: The received bytes.
         cluster: The result of `cluster_tag` for this cluster.
         value_of: Returns the payload with a given id, if the frame may contain references (see `large_values`).
 

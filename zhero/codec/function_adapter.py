@@ -114,10 +114,6 @@ class FunctionAdapter:
     def dump_params(self, task: str, params: dict[str, Any]) -> dict[str, Any]:
         """Convert arguments to plain data, and check that a worker can convert them back.
 
-        Args:
-            task: The name of the task, for error messages.
-            params: The arguments, by name.
-
         Raises:
             ParamsInvalid: An argument does not match its annotation.
         """

@@ -19,6 +19,8 @@ EARLIER_KEYS_MAX_COUNT = 32
 _NOT_COMPARABLE = (ParamsInvalid, TypeError, RecursionError)
 """The errors for arguments that are not a dict, or are nested too deeply."""
 
+_CANONICAL_TYPES = frozenset((int, str, bytes, bool, type(None)))
+
 
 def matches(params: bytes, where: bytes) -> bool:
     """Return whether a job's arguments `params` contain every name and value in the filter `where`.
@@ -92,24 +94,13 @@ def _hash_key(task: str, rule: UniqueRule, compared: bytes) -> bytes:
     return hashed.digest()
 
 
-_CANONICAL_TYPES = frozenset((int, str, bytes, bool, type(None)))
-
-
 def canonical(value: Any) -> Any:
     """Return the form of a decoded value that is the same for all values that count as equal."""
     if type(value) in _CANONICAL_TYPES:
         return value
     untyped: Any = value  # Prevent type checkers from narrowing the value.
     if isinstance(value, dict):
-        return _canonical_dict(untyped)
+        return {key: canonical(untyped[key]) for key in sorted(untyped, key=lambda key: encode(key, "key"))}
     if isinstance(value, list | tuple):
-        return _canonical_sequence(untyped)
+        return (list if isinstance(value, list) else tuple)(map(canonical, untyped))
     return int(value) if isinstance(value, float) and value.is_integer() else value
-
-
-def _canonical_dict(mapping: dict[Any, Any]) -> dict[Any, Any]:
-    return {key: canonical(mapping[key]) for key in sorted(mapping, key=lambda key: encode(key, "key"))}
-
-
-def _canonical_sequence(items: list[Any] | tuple[Any, ...]) -> list[Any] | tuple[Any, ...]:
-    return type(items)(canonical(item) for item in items)

@@ -19,9 +19,8 @@ from typing import Any, cast
 
 from ..diagnostics.spelling import closest_match
 from .adapter import Adapter, AnnotationMismatch, dump_part, load_part, type_name
+from .encodings import type_of
 from .values import supported_type
-
-_type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)` a known type.
 
 _SHOWN_ERRORS_MAX_COUNT = 3
 """The maximum number of pydantic validation errors in one message."""
@@ -58,7 +57,6 @@ class RecordAdapter:
     """The adapter for a dataclass, an attrs class or a msgspec struct.
 
     Args:
-        model: The class.
         find_field_adapters: A function that returns the adapter of each field. It is called on first use, because the
             class may be recursive.
     """
@@ -136,12 +134,9 @@ def has_pydantic(hint: Any) -> bool:
     return any(has_pydantic(part) for part in typing.get_args(hint))
 
 
-def pydantic_adapter(hint: Any) -> Adapter:
-    """Return the adapter for an annotation that contains a pydantic model."""
-    return _PydanticAdapter(hint)
+class PydanticAdapter:
+    """The adapter for an annotation that contains a pydantic model."""
 
-
-class _PydanticAdapter:
     def __init__(self, hint: Any) -> None:
         self._pydantic = sys.modules["pydantic"]
         self._adapter = self._pydantic.TypeAdapter(hint)
@@ -170,11 +165,8 @@ class _PydanticAdapter:
                 f"{'.'.join(map(str, detail['loc']))}: {detail['msg']}" if detail["loc"] else detail["msg"]
                 for detail in details
             ]
-            more = (
-                f"; and {len(messages) - _SHOWN_ERRORS_MAX_COUNT} more"
-                if len(messages) > _SHOWN_ERRORS_MAX_COUNT
-                else ""
-            )
+            omitted_count = len(messages) - _SHOWN_ERRORS_MAX_COUNT
+            more = f"; and {omitted_count} more" if omitted_count > 0 else ""
             raise AnnotationMismatch("; ".join(messages[:_SHOWN_ERRORS_MAX_COUNT]) + more) from None
 
 
@@ -190,7 +182,7 @@ def _to_plain(value: Any) -> Any:
     if isinstance(value, list | tuple | set | frozenset):
         parts = cast("list[Any]", value)
         return (tuple if isinstance(value, tuple) else list)(_to_plain(item) for item in parts)
-    if supported_type(_type_of(value)) is not None:
+    if supported_type(type_of(value)) is not None:
         return value
     if hasattr(value, "get_secret_value"):
         return _to_plain(value.get_secret_value())
@@ -204,7 +196,7 @@ def _find_type_change(sent: Any, received: Any) -> str:
     """
     # The class changes if the value is a subclass of the annotated model, or if two models in a union have the same
     # fields.
-    if hasattr(_type_of(sent), "__pydantic_validator__") and _type_of(sent) is not _type_of(received):
+    if hasattr(type_of(sent), "__pydantic_validator__") and type_of(sent) is not type_of(received):
         return ambiguous_type_message(sent, type_name(received))
     if isinstance(sent, Mapping) and isinstance(received, Mapping):
         sent, received = (

@@ -23,7 +23,7 @@ use defaults for missing ones. Any other change requires a new version.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from enum import EnumType
 from functools import cache
 from operator import attrgetter, itemgetter
@@ -245,7 +245,4 @@ def _record_table(kind: Any) -> Encoding:
         for name, field_hint in _hints_of(kind).items()
     ]
 
-    def make(*values: Iterable[Any]) -> Iterable[Any]:
-        return map(kind, *values)
-
-    return encodings.table(columns, encodings.required_count(kind), make, where)
+    return encodings.table(columns, encodings.required_count(kind), lambda *values: map(kind, *values), where)

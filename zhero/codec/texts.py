@@ -16,6 +16,8 @@ from itertools import islice, product
 from typing import Any, cast
 from uuid import UUID
 
+from .zones import load_zone
+
 _READINGS_COUNT = 8
 """The number of ways in which an ambiguous list or dict is read. Each one makes a search of the history slower."""
 _CONSTANTS = {"true": True, "false": False, "null": None, "utc": UTC}
@@ -98,9 +100,7 @@ def _readings(node: Any) -> list[Any]:
         case ast.Name(name) | ast.Attribute(_, name):
             return [_CONSTANTS[name]]
         case ast.Call(ast.Attribute(_, "ZoneInfo"), [], [ast.keyword("key", ast.Constant(str(key)))]):
-            from zoneinfo import ZoneInfo  # Imported late: most processes never need it.
-
-            return [ZoneInfo(key)]
+            return [load_zone(key)]
         case ast.Call(ast.Name(name) | ast.Attribute(_, name), arguments, keywords):
             named = {str(item.arg): _readings(item.value)[0] for item in keywords}
             return [_TYPES[name](*_combinations(arguments)[0], **named)]

@@ -42,6 +42,7 @@ from msgpack import ExtType, Packer, unpackb
 
 from ..core.lazy_dataclass import dataclass
 from ..errors import ParamsInvalid
+from .encodings import type_of
 from .zones import load_zone, zone_key
 
 CONTAINER_MAX_DEPTH = 1024
@@ -74,7 +75,6 @@ _INT_MIN, _INT_MAX = -(2**63), 2**64 - 1  # The range of msgpack's own integers.
 
 _INT, _TUPLE, _SET, _FROZENSET, _DATETIME, _DATE, _TIME, _TIMEDELTA, _DECIMAL, _UUID = range(1, 11)
 
-_type_of: Callable[[object], type[object]] = type  # The alias gives `type(Any)` a known type.
 _values_of: Callable[[Any], Iterable[object]] = dict[object, object].values
 
 _PLAIN = frozenset(
@@ -89,11 +89,7 @@ _SUPPORTED = (
 
 
 def encode(value: object, name: str) -> bytes:
-    """Encode a value.
-
-    Args:
-        value: The arguments or the result of a job.
-        name: The name of the value in error messages, such as "params".
+    """Encode the arguments or the result of a job. `name`, such as "params", is used in error messages.
 
     Raises:
         ParamsInvalid: The value contains something that cannot be sent. The message gives the path to it.
@@ -271,8 +267,8 @@ def supported_type(kind: type) -> type | None:
 
 def _to_base_type(value: Any) -> Any:
     """Convert an instance of a subclass to its supported base type. Return any other value unchanged."""
-    kind = supported_type(_type_of(value))
-    return value if kind is None or kind is _type_of(value) else _BASE_CONVERTERS[kind](kind, value)
+    kind = supported_type(type_of(value))
+    return value if kind is None or kind is type_of(value) else _BASE_CONVERTERS[kind](kind, value)
 
 
 def to_subclass(kind: type, value: Any) -> Any:
@@ -280,10 +276,10 @@ def to_subclass(kind: type, value: Any) -> Any:
 
     If the converted value would not be equal to the original, return the original.
     """
-    if isinstance(value, kind) or supported_type(kind) is not _type_of(value):
+    if isinstance(value, kind) or supported_type(kind) is not type_of(value):
         return value
     make: Callable[[Any, Any], Any] = (
-        _BASE_CONVERTERS[_type_of(value)] if _type_of(value) in _BUILT_FROM_FIELDS else _call
+        _BASE_CONVERTERS[type_of(value)] if type_of(value) in _BUILT_FROM_FIELDS else _call
     )
     try:
         converted = make(kind, value)
@@ -297,7 +293,7 @@ def _pack_extended(extension_depth: int, value: Any) -> Any:
 
     `extension_depth` is the number of tuples and sets that enclose the value.
     """
-    kind = _type_of(value)
+    kind = type_of(value)
     plain = _PACK_PLAIN.get(kind)
     if plain is not None:
         return ExtType(plain[0], plain[1](value))
@@ -305,8 +301,8 @@ def _pack_extended(extension_depth: int, value: Any) -> Any:
         base_value = _to_base_type(value)
         if base_value is value:
             raise TypeError(f"unsupported type {kind.__name__}")
-        if _type_of(base_value) in _EXTENDED_TYPES and not (
-            _type_of(base_value) is int and _INT_MIN <= base_value <= _INT_MAX
+        if type_of(base_value) in _EXTENDED_TYPES and not (
+            type_of(base_value) is int and _INT_MIN <= base_value <= _INT_MAX
         ):
             return _pack_extended(extension_depth, base_value)
         return base_value
@@ -405,9 +401,9 @@ def _are_flat(values: list[Any]) -> bool:
     For speed, the check runs no Python code for each item.
     """
     return (
-        {*map(_type_of, values)} == {dict}
-        and _PLAIN.issuperset(map(_type_of, chain.from_iterable(map(_values_of, values))))
-        and {*map(_type_of, chain.from_iterable(values))} <= {str}
+        {*map(type_of, values)} == {dict}
+        and _PLAIN.issuperset(map(type_of, chain.from_iterable(map(_values_of, values))))
+        and {*map(type_of, chain.from_iterable(values))} <= {str}
     )
 
 
@@ -418,11 +414,11 @@ def _is_supported(value: object) -> bool:
     """
     pending: list[Any] = [value]
     for item in pending:  # The list grows during the iteration.
-        if _type_of(item) in _PLAIN:
+        if type_of(item) in _PLAIN:
             continue
-        if _type_of(item) not in _BASE_CONVERTERS:
+        if type_of(item) not in _BASE_CONVERTERS:
             item = _to_base_type(item)
-        kind = _type_of(item)
+        kind = type_of(item)
         if kind in _HASHED and len(item) > SAME_HASH_MAX_COUNT and _hash_problem(item):
             return False
         if kind is dict:
@@ -474,9 +470,9 @@ def _explain(value: object, name: str) -> str:
 
 def _problem_at(location: _Location) -> str:
     value = location.value
-    kind = supported_type(_type_of(value))
+    kind = supported_type(type_of(value))
     if kind is None:
-        return f"a value of type {_type_of(value).__qualname__} cannot be sent; the supported types are {_SUPPORTED}"
+        return f"a value of type {type_of(value).__qualname__} cannot be sent; the supported types are {_SUPPORTED}"
     if kind in _PLAIN:
         return _scalar_problem(value)
     parent = location.parent
@@ -511,7 +507,7 @@ def _scalar_problem(value: Any) -> str:
 
 def _children(location: _Location) -> Iterator[_Location]:
     value = location.value
-    kind = supported_type(_type_of(value))
+    kind = supported_type(type_of(value))
     if kind is dict:
         for key, item in value.items():
             yield _Location(key, " (a key)", location, location.container_depth + 1, location.extension_depth)

@@ -6,7 +6,6 @@ part of it. `tests/unit/exports/version_1.jsonl` guards them.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import tempfile
@@ -126,8 +125,7 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
                 os.fsync(descriptor)
             os.replace(temporary, file)
         finally:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(temporary)
+            Path(temporary).unlink(missing_ok=True)
         sync_directory(file.parent)
     except OSError as error:
         raise OSError(f"can't write the export to {file}: {error.strerror or error}") from error

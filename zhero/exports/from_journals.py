@@ -1,4 +1,4 @@
-"""Merging the journals of a stopped cluster into one state.
+"""Merging the journals of a stopped cluster into one state, to export or list its jobs.
 
 The journals overlap: each shard has replicas, and a journal can be older than a takeover of its shards. They are merged
 by the rules that a running cluster applies to returning nodes (`core/failover/shard_merge.py`), so that a job that has
@@ -155,9 +155,9 @@ def _merge(kind: ShardName, copies: list[_Copy], now_ms: int, progress: Progress
 
 
 def _without(chunk: Chunk, jobs: set[JobId]) -> Chunk:
-    return (
-        chunk.filtered(lambda job: job not in jobs, [schedule.task for schedule in chunk.schedules]) if jobs else chunk
-    )
+    if not jobs:
+        return chunk
+    return chunk.filtered(lambda job: job not in jobs, [schedule.task for schedule in chunk.schedules])
 
 
 def _outdated_jobs(copy: _Copy, chosen: list[_Copy], copies: list[_Copy]) -> set[JobId]:

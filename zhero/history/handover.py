@@ -52,12 +52,13 @@ class Handover:
         """Hand over everything that a successor accepts. Failures leave the data where it is."""
         with contextlib.suppress(ZheroError, ArchiveUnavailable):
             successors = await self._find_successors()
-            if successors:
-                await self._flush()
+            if not successors:
+                return
+            await self._flush()
             for member, _ in successors:
                 if await self._move_counters(member):
                     break
-            for archive in self._archives if successors else ():
+            for archive in self._archives:
                 await self._move_archive(archive, successors)
 
     async def _find_successors(self) -> list[tuple[MemberInfo, list[StoreInfo]]]:

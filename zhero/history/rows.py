@@ -21,7 +21,7 @@ from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 from ..errors import ParamsInvalid
 from ..runtime.execution.attempt_notes import LOG_LINE_MAX_LENGTH
 from ..runtime.execution.failures import escape_surrogates
-from ..runtime.execution.redaction import redact_failure
+from ..runtime.execution.results import redact_failure
 from ..views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
 from .buffer import Attempt, Ending
 from .large_arguments import DECODED_MAX_BYTES, large_placeholder, outline_arguments

@@ -279,9 +279,8 @@ def _deploys(starts: Iterable[tuple[int, str]]) -> tuple[DeployView, ...]:
 
 def _times(row: Row, details: Details) -> tuple[datetime | None, datetime]:
     ended_us = row.position >> POSITION_SHIFT
-    return None if details.duration_us < 0 else _from_microseconds(ended_us - details.duration_us), _from_microseconds(
-        ended_us
-    )
+    started_at = None if details.duration_us < 0 else _from_microseconds(ended_us - details.duration_us)
+    return started_at, _from_microseconds(ended_us)
 
 
 def _from_microseconds(at_us: int) -> datetime:

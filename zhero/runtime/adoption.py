@@ -125,11 +125,7 @@ class JournalAdopter:
     """
 
     def __init__(
-        self,
-        setup: DriverSetup,
-        roots: Callable[[], Iterable[Path]],
-        durability: str,
-        driver: Driver,
+        self, setup: DriverSetup, roots: Callable[[], Iterable[Path]], durability: str, driver: Driver
     ) -> None:
         self._setup = setup
         self._roots = roots

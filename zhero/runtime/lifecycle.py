@@ -109,7 +109,6 @@ class Lifecycle:
         self._drain_s = drain_s
         self._open = open_
         self._on_fork = on_fork
-        self._log = LOG
         self._lock = threading.RLock()  # reentrant: a signal handler may call in while its thread holds it
         self._reset()
 
@@ -311,7 +310,7 @@ class Lifecycle:
 
     def _finish(self, lost_count: int, failure: BaseException | None) -> None:
         if lost_count:
-            self._log.warning("! node stopped with jobs that will not run node=%s jobs=%d", self.name, lost_count)
+            LOG.warning("! node stopped with jobs that will not run node=%s jobs=%d", self.name, lost_count)
         with self._lock:
             self._transition(NodeState.CLOSED)
             program_exit.unregister(self)
@@ -434,7 +433,7 @@ class Lifecycle:
         self._fail_start(opened)
 
     def _close_running_node(self) -> None:
-        self._log.warning("! node stopped because its event loop was closed node=%s", self.name)
+        LOG.warning("! node stopped because its event loop was closed node=%s", self.name)
         self._finish(0, asyncio.run(self._close()))
 
     def _run_idle_loop(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -468,7 +467,7 @@ class Lifecycle:
         with contextlib.suppress(TimeoutError):
             closed.exception(EXIT_NOTICE_AFTER_S)
         if not closed.done():
-            self._log.log_task_message(
+            LOG.log_task_message(
                 logging.INFO,
                 f"· program is exiting; waiting up to {self._drain_s:g} s for jobs to finish; node={self.name}",
             )

@@ -30,7 +30,7 @@ from zhero.cli.checks import (
 )
 from zhero.cli.main import main
 from zhero.cli.probes import inspect_journal_disk
-from zhero.cluster.directory import Directory, NodeEntry, runtime_dir
+from zhero.cluster.directory import Directory, NodeEntry, ensure_runtime_dir
 from zhero.core.schema.ids import NodeId
 from zhero.settings.resolve import resolve
 
@@ -422,7 +422,7 @@ def test_runtime_directory_accessible_to_others_is_reported_as_a_problem(
     assert (code, result["runtime directory"]["level"]) == (1, "problem")
     assert "chmod 700" in result["runtime directory"]["found"]
     own_runtime_dir.chmod(0o700)
-    runtime_dir(own_runtime_dir)
+    ensure_runtime_dir(own_runtime_dir)
     (own_runtime_dir / "garden").mkdir(mode=0o750)
     assert doctor(capsys)[0] == 1
 
@@ -457,7 +457,7 @@ def test_bind_address_of_another_host_is_reported_as_a_problem(
 
 
 def test_fix_option_removes_the_runtime_entry_of_a_dead_node(own_runtime_dir: Path, capsys: Capture) -> None:
-    directory = Directory(runtime_dir(), "garden")
+    directory = Directory(ensure_runtime_dir(Path(os.environ["ZHERO_RUNTIME_DIR"])), "garden")
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))  # A bound socket that does not listen refuses connections.
         directory.announce(entry("web-9", f"tcp://127.0.0.1:{free.getsockname()[1]}", pid=2**31 - 1))

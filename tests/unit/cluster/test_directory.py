@@ -11,7 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from zhero.cluster.directory import Directory, NodeEntry, list_clusters, parse_endpoint, runtime_dir
+from zhero.cluster.directory import (
+    Directory,
+    NodeEntry,
+    ensure_runtime_dir,
+    list_clusters,
+    parse_endpoint,
+    runtime_dirs,
+)
 from zhero.core.limits import ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
 from zhero.core.schema.ids import NodeId
 from zhero.errors import RuntimeDirInvalid
@@ -26,6 +33,10 @@ ENTRY = NodeEntry(
     started_at_ms=1_800_000_000_005,
     key="0011223344556677",
 )
+
+
+def runtime_dir(override: str | Path | None = None) -> Path:
+    return ensure_runtime_dir(runtime_dirs(override)[0])
 
 
 def node(number: int) -> NodeId:

@@ -50,16 +50,14 @@ class CallerThread:
         assert self._pool is not None
         loop = asyncio.get_running_loop()
         future: asyncio.Future[ResultOrAwaitable] = loop.create_future()
-        unclaimed = [None]  # the side that pops this item runs the work; `pop` is atomic
+        claim = threading.Lock()  # the side that acquires it runs the work
 
         def resolve(result: ResultOrAwaitable) -> None:
             if not future.done():
                 future.set_result(result)
 
         def call() -> None:
-            try:
-                unclaimed.pop()
-            except IndexError:
+            if not claim.acquire(blocking=False):
                 return
             try:
                 result = context.run(work)
@@ -70,15 +68,11 @@ class CallerThread:
         self._calls.put(call)
         try:
             await asyncio.wait([future], timeout=FALLBACK_AFTER_S)
-            if not future.done():
-                try:
-                    unclaimed.pop()
-                except IndexError:  # the thread has already started the work
-                    return await future
+            if claim.acquire(blocking=False):
                 return await self._pool.run(work, context)
-            return future.result()
+            return await future
         finally:
-            unclaimed.clear()
+            claim.acquire(blocking=False)
 
     def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
         """Wait for the future and return its result. If called in the test's thread, run queued jobs while waiting.

@@ -31,6 +31,9 @@ from .attempt_notes import AttemptNotes
 from .failures import escape_surrogates
 from .results import Raised, decode_params, delay_to_ms
 
+PROGRESS_INTERVAL_S = 0.25
+"""Minimum time between two progress updates that are sent for one running job."""
+
 
 class RunningJob:
     """The state of a job while it is running.
@@ -333,8 +336,6 @@ INLINE: ContextVar[Context] = ContextVar("zhero_inline")
 
 During such a call, this variable is set instead of `RUNNING`.
 """
-PROGRESS_INTERVAL_S = 0.25
-"""Minimum time between two progress updates that are sent for one running job."""
 
 
 def pending_save() -> concurrent.futures.Future[str]:

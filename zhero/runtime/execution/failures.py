@@ -29,6 +29,9 @@ _PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 FRAMES_MAX = 100
 """Maximum number of frames in a job's stack trace. If the stack is deeper, the innermost frames are kept."""
 
+_FRAME_ATTRIBUTES = ("cr_frame", "gi_frame", "ag_frame")
+_AWAIT_ATTRIBUTES = ("cr_await", "gi_yieldfrom", "ag_await")
+
 
 def failure_from_exception(error: BaseException) -> Failure:
     """Convert an exception into its type name, message and traceback, even if its `__str__` raises."""
@@ -137,10 +140,6 @@ def _awaited_frames(awaited: Any) -> Iterator[FrameType]:
         awaited = next(
             (value for name in _AWAIT_ATTRIBUTES if (value := getattr(awaited, name, None)) is not None), None
         )
-
-
-_FRAME_ATTRIBUTES = ("cr_frame", "gi_frame", "ag_frame")
-_AWAIT_ATTRIBUTES = ("cr_await", "gi_yieldfrom", "ag_await")
 
 
 def _format_frames(frames: list[FrameType]) -> str:

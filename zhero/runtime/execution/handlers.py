@@ -11,17 +11,9 @@ from dataclasses import field, replace
 from typing import Any, Literal
 
 from ...core.lazy_dataclass import dataclass
-from ...core.schema.values import (
-    Disposition,
-    Failure,
-    Outcome,
-    Run,
-    RunReport,
-    Status,
-)
+from ...core.schema.values import Disposition, Failure, Outcome, Run, RunReport, Status
 from .backoff import Backoff, retry_delay_ms
-from .redaction import redact_failure
-from .results import CallResult, Raised
+from .results import CallResult, Raised, redact_failure
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,6 @@ IMPORT_NAME = "__mp_main__"
 
 GUARD_HINT = 'move the startup code under `if __name__ == "__main__":`'
 
-_log = LOG
 _importing: list[str] = []  # the program's path while `import_main` runs
 _is_importing_tasks = False
 
@@ -95,7 +94,7 @@ def import_main(path: str, name: str | None) -> ModuleType:
     try:
         spec.loader.exec_module(module)
     except StopMainImport:
-        _log.warning(
+        LOG.warning(
             "! %s starts a node on import. Child processes import this file to find tasks, and they skip everything "
             "after the line that starts the node. To fix this, %s",
             os.path.basename(path),

@@ -11,7 +11,7 @@ from ...concurrency.background import call_on_loop
 from ...core.schema.ids import JobId
 from ...core.schema.values import Progress, RunReport, Status
 from .context import PROGRESS_INTERVAL_S, RunningJob
-from .redaction import redact_progress
+from .results import redact_progress
 from .slots import ActiveRun
 
 REPORT_DELAY_S = 0.004

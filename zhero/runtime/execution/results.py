@@ -1,4 +1,4 @@
-"""Call a task and convert its return value or exception into plain data.
+"""Call a task and convert its return value or exception into plain data, with sensitive values redacted.
 
 A call ends with an `Outcome` (the task returned, and its result is encoded) or with `Raised` (anything else). Both are
 built where the call ran: on the loop, in a thread or in a child process. Exception objects and their frames never
@@ -8,7 +8,7 @@ leave that place.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Literal
@@ -16,10 +16,12 @@ from typing import Any, Literal
 from ...codec.adapter import ParamsUnfit
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
-from ...core.limits import DURATION_MAX_MS
-from ...core.schema.values import JOB_EXPIRED, SUCCEEDED, Failure, Outcome, Status
+from ...core.limits import DURATION_MAX_MS, PROGRESS_TEXT_MAX_LENGTH
+from ...core.schema.values import JOB_EXPIRED, SUCCEEDED, Failure, Outcome, Progress, Status
 from ...errors import Discard, ParamsInvalid, Retry, Skip, Snooze, TooMany
-from .failures import failure_from_exception
+from ...views.redaction import Redactor
+from .backoff import to_ms
+from .failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, failure_from_exception
 from .groups import find_signal, has_only_signals
 
 
@@ -162,7 +164,7 @@ def delay_to_ms(run_in: float | timedelta) -> int:
         ValueError: The value is not a duration, is negative, or exceeds ten years.
     """
     if isinstance(run_in, timedelta):
-        delay_ms = -(-run_in // timedelta(milliseconds=1))
+        delay_ms = to_ms(run_in)
     elif isinstance(run_in, bool) or not isinstance(run_in, int | float) or not math.isfinite(run_in):  # pyright: ignore[reportUnnecessaryIsInstance]  # a task may pass anything
         raise ValueError(f"run_in={run_in!r} is not a duration: give seconds as a number, or a timedelta")
     else:
@@ -171,3 +173,26 @@ def delay_to_ms(run_in: float | timedelta) -> int:
     if not 0 <= delay_ms <= DURATION_MAX_MS:
         raise ValueError(f"run_in={run_in!r} must be between 0 and ten years")
     return delay_ms
+
+
+def redact_failure(failure: Failure, params: bytes, sensitive: Collection[str]) -> Failure:
+    """Return a copy of the failure in which the values of the sensitive arguments are redacted."""
+    values = decode_params(params)
+    if isinstance(values, Raised):
+        return failure
+    redactor, message, trace = Redactor(values, sensitive), failure.message, failure.traceback
+    return replace(
+        failure,
+        message=redactor.redact(message, "end" if len(message) >= MESSAGE_MAX_LENGTH else ""),
+        traceback=redactor.redact(trace, "begin" if len(trace.encode()) > TRACEBACK_MAX_BYTES - 4 else ""),
+    )
+
+
+def redact_progress(progress: Progress, params: bytes, sensitive: Collection[str]) -> Progress:
+    """Return a copy of the progress update in which the values of the sensitive arguments are redacted."""
+    values = decode_params(params)
+    if not progress.text or isinstance(values, Raised):
+        return progress
+    redactor, text = Redactor(values, sensitive), progress.text
+    redacted_text = redactor.redact(text, "end" if len(text) >= PROGRESS_TEXT_MAX_LENGTH else "")
+    return replace(progress, text=redacted_text[:PROGRESS_TEXT_MAX_LENGTH])

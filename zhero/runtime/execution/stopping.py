@@ -28,6 +28,9 @@ CANCEL_RETRY_S = 1.0
 CLOSE_CANCELS_MAX = 3
 """Number of times that a stopping node cancels a coroutine before it closes the coroutine by force."""
 
+ABANDONED_MAX_COUNT = 32
+"""The maximum number of abandoned threads on one node. Each further thread that times out keeps its worker slot."""
+
 
 class Stopper:
     """The component that stops the running jobs of one executor. One timer serves the deadlines of all of them."""
@@ -166,17 +169,13 @@ class Stopper:
                 active.deadline = time.monotonic() + CANCEL_RETRY_S
 
 
-# The handling of threads that are still running after their job's timeout.
-# Python cannot stop a thread. The executor *abandons* such a thread: another job gets its worker slot. The timeout is
-# reported to the job's primary only when the thread has returned, if the report would release a permit or a
-# deduplication key, or start a retry. Otherwise the timeout is reported immediately.
-
-ABANDONED_MAX_COUNT = 32
-"""The maximum number of abandoned threads on one node. Each further thread that times out keeps its worker slot."""
-
-
 class OverdueThreads:
-    """The timed-out threads of one executor."""
+    """The threads of one executor that are still running after their job's timeout.
+
+    Python cannot stop a thread. The executor *abandons* such a thread: another job gets its worker slot. The timeout is
+    reported to the job's primary only when the thread has returned, if the report would release a permit or a
+    deduplication key, or start a retry. Otherwise the timeout is reported immediately.
+    """
 
     def __init__(self, logger: logging.Logger) -> None:
         self._log = logger

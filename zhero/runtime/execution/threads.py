@@ -10,6 +10,7 @@ The pool grows on demand. Its size is limited by the number of worker slots, plu
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 import time
 from collections import deque
@@ -86,11 +87,9 @@ class JobThreadPool:
 
         A busy thread exits when its job ends or when the process exits.
         """
-        try:
+        with contextlib.suppress(Empty):
             while True:
                 self._calls.get_nowait()
-        except Empty:
-            pass
         for _ in range(len(self._threads)):
             self._calls.put(None)
         deadline = time.monotonic() + JOIN_MAX_S

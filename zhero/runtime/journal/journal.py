@@ -43,6 +43,15 @@ SMALL_WRITE_PAGES = 32
 SMALL_SPOOLED_BYTES = 1024 * 1024
 """The largest write, to the database and to spool files, that the event loop performs itself."""
 
+SLOW_WRITE_S = 0.01
+"""The duration from which a small write counts as slow. It normally takes a hundredth of that."""
+PAUSE_FACTOR = 100
+"""How long the loop leaves all writes to the thread after a slow write, as a multiple of that write's duration.
+
+A disk that is slow now and then therefore blocks the loop for at most 1 % of the time.
+"""
+PAUSE_MAX_S = 3_600.0
+
 
 class _Statements(NamedTuple):
     """A write that the event loop has encoded, but leaves to the thread.
@@ -328,16 +337,6 @@ class Journal(JournalDatabase):
                 return False
             time.sleep(FULL_DISK_RETRY_S)
         return True
-
-
-SLOW_WRITE_S = 0.01
-"""The duration from which a small write counts as slow. It normally takes a hundredth of that."""
-PAUSE_FACTOR = 100
-"""How long the loop leaves all writes to the thread after a slow write, as a multiple of that write's duration.
-
-A disk that is slow now and then therefore blocks the loop for at most 1 % of the time.
-"""
-PAUSE_MAX_S = 3_600.0
 
 
 class WriteSpeed:

@@ -24,7 +24,7 @@ from ...codec.large_values import has_value_above, reference_hook, with_referenc
 from ...codec.records import pack_row
 from ...core.limits import LARGE_BYTES
 from ..payload_registry import PayloadRegistry
-from .data_dir import sync_directory
+from .data_dir import private_opener, sync_directory
 from .spool import GARBAGE_MAX_BYTES, Spool
 
 PAYLOADS_DIR = "payloads"
@@ -172,7 +172,7 @@ class PayloadFiles:
                 sync_directory(self._folder.parent)
             unfinished = file.with_suffix(f".{threading.get_ident()}")
             try:
-                with open(unfinished, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as stream:
+                with open(unfinished, "wb", opener=private_opener) as stream:
                     stream.write(value)
                     stream.write(_checksum(payload_id, value))
                     stream.flush()

@@ -81,9 +81,6 @@ class Gate:
 
     One thread creates the gate. After that, a single other thread calls `wait` and `close`. Any thread may call `wake`
     and `counts`.
-
-    Args:
-        keyring: The keys with which peers may connect.
     """
 
     def __init__(self, context: ZmqContext, keyring: Keyring, logger: logging.Logger) -> None:
@@ -153,10 +150,8 @@ class Gate:
 
     def wake(self) -> None:
         """Make `wait` return soon. Any thread may call this."""
-        try:
+        with contextlib.suppress(OSError):  # a wake-up is already pending, or the gate is closed
             self._wake_writer.send(b"!")
-        except OSError:  # a wake-up is already pending, or the gate is closed
-            pass
 
     def wait(self, seconds: float, *, interruptible: bool = True) -> None:
         """Handle authentication requests and connection events for the given time.
@@ -218,11 +213,9 @@ class Gate:
 
     @staticmethod
     def _read_batch(source: Socket, handle: Callable[[list[bytes]], None]) -> None:
-        try:
+        with contextlib.suppress(zmq.Again):
             for _ in range(READ_BATCH_MAX_COUNT):
                 handle(read_parts(source, 16))
-        except zmq.Again:
-            pass
 
     # --- authentication -----------------------------------------------------------------------------------------------
 
@@ -246,10 +239,8 @@ class Gate:
         if user is None:
             self._log_denial(_WRONG_SECRET, address.decode("ascii", "replace"))
         status = (b"400", b"not a member's key", b"") if user is None else (b"200", b"OK", user.encode())
-        try:
+        with contextlib.suppress(zmq.ZMQError):  # the connection is already gone
             self._zap.send_multipart([*envelope, b"1.0", request_id, *status, b""], zmq.NOBLOCK)
-        except zmq.ZMQError:  # the connection is already gone
-            pass
 
     # --- connection events --------------------------------------------------------------------------------------------
 
@@ -309,8 +300,8 @@ class Gate:
         """Close the connections that are waiting to be accepted. Then allow new connections if the connection flood is
         over.
         """
-        self._resume_check_at = now = time.monotonic()
-        self._resume_check_at += RESUME_CHECK_INTERVAL_S
+        now = time.monotonic()
+        self._resume_check_at = now + RESUME_CHECK_INTERVAL_S
         self._drop_old_samples(now)
         for listener in self._listeners:
             count = listener.reject_pending()

@@ -11,6 +11,7 @@ descriptors can also cause it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable
 from functools import partial
@@ -92,10 +93,8 @@ class HeartbeatPublisher:
 
     def publish(self, frame: Frame) -> None:
         """Send a frame to all subscribers without blocking."""
-        try:
+        with contextlib.suppress(zmq.Again):
             self._socket.send(wire.encode(frame, self._tag), zmq.NOBLOCK)
-        except zmq.Again:
-            pass
 
     def close(self) -> None:
         self._socket.close(0)

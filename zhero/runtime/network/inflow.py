@@ -152,9 +152,8 @@ class Inflow:
             return False
         drain_count, total_messages = usage.suspicious_since
         # libzmq reads connections round robin, so a complete message would have been read by now.
-        had_chance_to_be_read = self.drain_count > drain_count or self._message_count - total_messages > 2 * len(
-            self._connections
-        )
+        read_count = self._message_count - total_messages
+        had_chance_to_be_read = self.drain_count > drain_count or read_count > 2 * len(self._connections)
         return had_chance_to_be_read or usage.pending_bytes > PENDING_MAX_BYTES
 
     def _disconnect_largest(self, unfinished: list[tuple[int, int]], port: int) -> list[str]:

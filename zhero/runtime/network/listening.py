@@ -12,6 +12,7 @@ Linux's Documentation/networking/filter.rst and accept(2).
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import socket
@@ -39,9 +40,6 @@ class PausableListener:
 
     It works on a duplicate of the socket's file descriptor.
 
-    Args:
-        descriptor: libzmq's file descriptor for the socket.
-
     Attributes:
         descriptor: libzmq's file descriptor, not the duplicate.
         port: The port on which the socket listens.
@@ -55,8 +53,7 @@ class PausableListener:
         self._socket = socket.socket(fileno=os.dup(descriptor))
         self.port: int = self._socket.getsockname()[1]
         self._socket.setblocking(False)  # also affects libzmq, which must not block on a connection rejected here
-        self._spare: int | None = None  # released to accept and reject connections when no descriptor is left
-        self._keep_spare()
+        self._spare = DescriptorReserve(1)  # released to accept and reject connections when no descriptor is left
 
     def pause(self) -> None:
         """Drop all new connection attempts. This works only on Linux."""
@@ -65,17 +62,13 @@ class PausableListener:
             instructions = array("B", _DROP_ALL)
             address, _ = instructions.buffer_info()
             program = struct.pack("HL", 1, address)
-            try:
+            with contextlib.suppress(OSError):  # the kernel does not support socket filters
                 self._socket.setsockopt(socket.SOL_SOCKET, _ATTACH_FILTER, program)
-            except OSError:  # the kernel does not support socket filters
-                pass
 
     def resume(self) -> None:
         if sys.platform == "linux":
-            try:
+            with contextlib.suppress(OSError):  # no filter was attached
                 self._socket.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
-            except OSError:  # no filter was attached
-                pass
 
     def reject_pending(self) -> int:
         """Close all connections that are waiting to be accepted, and return how many there were.
@@ -83,9 +76,7 @@ class PausableListener:
         This stops libzmq from trying to accept these connections.
         """
         count = 0
-        if self._spare is not None:
-            os.close(self._spare)
-            self._spare = None
+        self._spare.release()
         while count < _REJECT_BATCH_MAX_COUNT:
             try:
                 connection, _ = self._socket.accept()
@@ -99,7 +90,7 @@ class PausableListener:
                 continue  # the connection is already gone
             connection.close()
             count += 1
-        self._keep_spare()
+        self._spare.fill()
         return count
 
     def close(self) -> None:
@@ -108,32 +99,26 @@ class PausableListener:
         Call this before libzmq closes the socket. The port stays open for as long as the duplicate exists.
         """
         self._socket.close()
-        if self._spare is not None:
-            os.close(self._spare)
-            self._spare = None
-
-    def _keep_spare(self) -> None:
-        if self._spare is None:
-            try:
-                self._spare = os.dup(self._socket.fileno())
-            except OSError:
-                pass
+        self._spare.release()
 
 
 class DescriptorReserve:
     """Spare file descriptors. They are released when a flood of connections has used up all other descriptors."""
 
-    def __init__(self) -> None:
+    def __init__(self, count: int = RESERVE_COUNT) -> None:
+        self._count = count
         self._descriptors: list[int] = []
         self.fill()
 
+    @property
+    def is_full(self) -> bool:
+        return len(self._descriptors) == self._count
+
     def fill(self) -> None:
-        """Open spare file descriptors until there are `RESERVE_COUNT` of them, or the process cannot open more."""
-        try:
-            while len(self._descriptors) < RESERVE_COUNT:
+        """Open spare file descriptors until the reserve is full, or the process cannot open more."""
+        with contextlib.suppress(OSError):
+            while not self.is_full:
                 self._descriptors.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
-        except OSError:
-            pass
 
     def release(self) -> None:
         """Close the reserved descriptors, so that the process can use them."""
@@ -141,15 +126,9 @@ class DescriptorReserve:
             os.close(self._descriptors.pop())
 
 
-def has_free_descriptors(count: int = FREE_COUNT) -> bool:
-    """Return whether the process can open `count` more descriptors."""
-    opened: list[int] = []
-    try:
-        for _ in range(count):
-            opened.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
-        return True
-    except OSError:
-        return False
-    finally:
-        for descriptor in opened:
-            os.close(descriptor)
+def has_free_descriptors() -> bool:
+    """Return whether the process can open `FREE_COUNT` more descriptors."""
+    probe = DescriptorReserve(FREE_COUNT)
+    is_full = probe.is_full
+    probe.release()
+    return is_full

@@ -318,8 +318,7 @@ class Network:
         return {**self.gate.counts(), **self.transport.dropped}
 
     def log_dropped(self) -> None:
-        dropped = self.dropped()
-        if dropped:
+        if dropped := self.dropped():
             counts = " ".join(f"{reason!r}={count}" for reason, count in dropped.items())
             self._log.info("· network messages dropped (no job was lost); counts by reason: %s", counts)
 

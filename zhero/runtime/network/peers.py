@@ -56,15 +56,14 @@ class _Dealer:
         self._socket = socket
         socket.start()
 
-    def send(self, data: bytes) -> bool:
-        """Send a frame, and return False if the queue is full."""
-        try:
-            # A DEALER queues frames while it is disconnected, and may deliver them to the next process on the same
-            # port. That is safe, because each frame names its receiver and the receiving engine checks that name.
-            self._socket.send(data)
-        except zmq.Again:
-            return False
-        return True
+    def send(self, frames: Iterable[bytes], drop: DropCounter) -> None:
+        for data in frames:
+            try:
+                # A DEALER queues frames while it is disconnected, and may deliver them to the next process on the same
+                # port. That is safe, because each frame names its receiver and the receiving engine checks that name.
+                self._socket.send(data)
+            except zmq.Again:
+                drop("receiver is slow")
 
     def make_permanent(self) -> None:
         """Keep this temporary connection open and stop monitoring its handshakes, because the peer is now a member."""
@@ -166,7 +165,7 @@ class PeerConnections:
                 return False
             dealer = self._open_connection(to)
         if dealer is not None:
-            self._send_frames(dealer, frames)
+            dealer.send(frames, self._drop)
         return True
 
     def send_to_endpoint(self, endpoint: str, frames: list[bytes]) -> None:
@@ -190,7 +189,7 @@ class PeerConnections:
             dealer.close_timer = asyncio.get_running_loop().call_later(
                 TEMPORARY_CONNECTION_S, partial(self._close_temporary, address)
             )
-            self._send_frames(dealer, frames)
+            dealer.send(frames, self._drop)
             if len(self._temporary) > TEMPORARY_CONNECTIONS_MAX_COUNT:
                 self._close_temporary(next(iter(self._temporary)))
 
@@ -234,11 +233,6 @@ class PeerConnections:
         socket.close(0)
         self._drop("bad endpoint")
         return None
-
-    def _send_frames(self, dealer: _Dealer, frames: Iterable[bytes]) -> None:
-        for data in frames:
-            if not dealer.send(data):
-                self._drop("receiver is slow")
 
     def _handle_reply(self, endpoint: str, parts: list[bytes]) -> None:
         """Handle a reply that arrived on a connection that is normally used only for sending.

@@ -311,10 +311,8 @@ class _Server:
         self._control.close()
         process = self._process
         if process is not None and process.returncode is None:
-            try:
+            with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(EXIT_TIMEOUT_S if self.has_been_ready else 0)
-            except subprocess.TimeoutExpired:
-                pass
             kill_group(process.pid)
             process.wait()
 
