@@ -227,10 +227,7 @@ async def is_vacant(endpoint: str, timeout_s: float = PROBE_TIMEOUT_S) -> bool:
 
 
 def can_bind_locally(endpoint: str) -> bool:
-    """Return whether the endpoint is on this host and a socket can be bound to it.
-
-    A result of True proves that no process listens at the endpoint.
-    """
+    """Return whether a socket of this host can bind the endpoint, which proves that no process listens there."""
     host, port = split_endpoint(connectable_endpoint(endpoint))
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     if not is_ip(host) or not _is_local(host):

@@ -26,10 +26,7 @@ from .identity import Identity
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 
 START_LOCK_TIMEOUT_S = 2.0
-"""How long a starting node waits for the startup lock.
-
-The lock ensures that nodes that start at the same time choose the same cluster name.
-"""
+"""How long a node waits for the lock that makes nodes that start together choose the same cluster name."""
 START_LOCK_POLL_S = 0.01
 SET_CLUSTER_HINT = "set `cluster` (ZHERO_CLUSTER) to the same name on all nodes and clients"
 
@@ -65,14 +62,10 @@ class Cluster:
 
     @property
     def id_prefix(self) -> bytes:
-        """The bytes with which this process's node id must start: a hash of the process's public key.
-
-        The value is empty if the process has no key file.
-        """
+        """The required start of this process's node id: a hash of its public key, or nothing without a key file."""
         return b"" if self.identity is None else self.identity.prefix
 
     def local_discovery(self) -> LocalDiscovery:
-        """Return a `LocalDiscovery`, which lets this cluster's processes find each other on this host."""
         return LocalDiscovery(self.name, self.runtime_dir)
 
     def keyring(self, discovery: LocalDiscovery) -> Keyring:
@@ -119,11 +112,7 @@ class Cluster:
             yield await self.with_active_name()
 
     async def with_active_name(self) -> Cluster:
-        """Return a copy of this object with the cluster name that the running nodes on this host use.
-
-        The running nodes might still use an older name of the cluster. If no node is running, return this object
-        unchanged.
-        """
+        """Return the cluster under the name that the running local nodes use, which may be a former name."""
         if self.former_names and not self.join:
             for candidate in self.with_each_name():
                 if any([not await is_gone(entry) for entry in candidate.local_discovery().entries()]):

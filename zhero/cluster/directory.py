@@ -139,12 +139,7 @@ def list_clusters(root: Path) -> list[str]:
 
 
 class Directory:
-    """The registration files (entries) of one cluster's nodes in one runtime directory.
-
-    Args:
-        root: The runtime directory.
-        cluster: The cluster name, which `Settings` has validated.
-    """
+    """The registration files (entries) of one cluster's nodes in the runtime directory `root`."""
 
     def __init__(self, root: Path, cluster: str) -> None:
         if not re.fullmatch(CLUSTER_PATTERN, cluster):

@@ -115,7 +115,6 @@ class LocalDiscovery:
         return sorted(latest.values(), key=lambda entry: (entry.started_at_ms, entry.node))
 
     def unreadable(self) -> list[Path]:
-        """Return the paths of the nodes' registration files that cannot be read or parsed."""
         return [file for path in self.paths for file in self._directory(path).unreadable()]
 
     def remove_stale(self, entry: NodeEntry) -> None:

@@ -48,10 +48,7 @@ _ID_BYTES = 16
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Identity:
-    """A node's key pair and the public keys of all allowed peers, in libzmq's Z85 text encoding.
-
-    The `repr` omits the secret key.
-    """
+    """A node's key pair and the public keys of all allowed peers, in Z85. The `repr` omits the secret key."""
 
     secret: bytes
     public: bytes

@@ -59,8 +59,6 @@ class Project:
     """The project of this process.
 
     Attributes:
-        folder: The project's directory.
-        cwd: The working directory.
         warning: The reason why the program could not be identified reliably, or "".
     """
 
@@ -150,10 +148,7 @@ def deployment_of(folder: Path) -> DeploymentPaths:
 
 
 def _deployment_of_release(release: Path) -> tuple[Path, Path, list[Path]] | None:
-    """Check whether a directory is one release of a deployed project, such as `releases/17`.
-
-    Return None if it is not. Otherwise return `(path, root, releases)`, as described in `DeploymentPaths`.
-    """
+    """Return the fields of `DeploymentPaths` if the directory is a release, such as `releases/17`, or else None."""
     parent = release.parent
     if not _is_numbered(release.name):
         return None
@@ -196,10 +191,7 @@ def _list_releases(parent: Path, prefix: str) -> list[Path]:
 
 
 def _is_program_identifiable() -> bool:
-    """Return whether Python is running a script, a module or an interactive session.
-
-    Return False if the code comes from `python -c` or from a pipe.
-    """
+    """Return whether Python runs a script, a module or an interactive session, and not `python -c` or a pipe."""
     main = sys.modules.get("__main__")
     return getattr(main, "__file__", None) is not None or hasattr(sys, "ps1") or "ipykernel" in sys.modules
 

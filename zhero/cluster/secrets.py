@@ -113,20 +113,13 @@ class Keyring:
 
     @property
     def allowed(self) -> dict[bytes, str]:
-        """The raw public keys of the peers that may connect to this process, each mapped to the key's identifier.
-
-        The identifier is "" if all nodes share one secret.
-        """
+        """The raw public keys of the peers that may connect, each with its mark, or "" if all share a secret."""
         if self.is_per_node:
             return {z85.decode(keys.server_public): keys.mark for keys in self.keys}
         return {z85.decode(keys.client_public): "" for keys in self.keys}
 
     def mark_of(self, node: NodeId, claimed_mark: str) -> str:
-        """Return the public identifier (mark) of the encryption keys that `node` uses for incoming connections.
-
-        If all nodes share a secret, return `claimed_mark`, the identifier that the node has announced. If each node has
-        its own key, ignore `claimed_mark` and take the identifier from the start of the node's id.
-        """
+        """Return the mark of the keys that `node` listens with. With per-node keys, its id overrides its claim."""
         return node.hex()[: len(self.mark)] if self.is_per_node else claimed_mark
 
     def is_authorized(self, node: NodeId, mark: str) -> bool:
@@ -143,10 +136,7 @@ class Keyring:
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # reject all peers if no ZAP handler is running
 
     def configure_client(self, socket: zmq.Socket[bytes], mark: str) -> None:
-        """Set the encryption keys for a socket's future outgoing connections.
-
-        `mark` is the public identifier of the keys to use. If no keys have that identifier, the current keys are used.
-        """
+        """Use the keys with this mark, or else the current keys, for a socket's future outgoing connections."""
         if not self.keys:
             return
         keys = next((candidate for candidate in self.keys if candidate.mark == mark), self.keys[0])
@@ -197,10 +187,7 @@ def unmet_requirement(text: str) -> str | None:
 
 @lru_cache(maxsize=16)
 def keys_of(text: str, cluster: str) -> Keys:
-    """Derive the encryption keys from a secret.
-
-    Results are cached, because a passphrase takes 0.1 s and 32 MiB to hash.
-    """
+    """Derive the keys from a secret. They are cached, because a passphrase takes 0.1 s and 32 MiB to hash."""
     root = decode_key(text, PREFIX)
     if root is None:
         # scrypt makes it slow to try passphrases on recorded traffic, and the salt ties each try to one cluster.

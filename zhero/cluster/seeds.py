@@ -58,8 +58,6 @@ class Seeds:
 
     Args:
         join: The configured endpoints, which may have host names. If empty, the runtime directory is used.
-        node: This node's id.
-        boot: This node's boot time.
         bind: The endpoint on which this node listens.
     """
 

@@ -15,7 +15,6 @@ class AnnotationMismatch(ValueError):
     """An error for a value that does not match its annotation.
 
     Attributes:
-        reason: A description of the mismatch.
         path: The keys and indexes that lead to the value, innermost first.
     """
 
@@ -58,18 +57,12 @@ class Adapter(Protocol):
 
 
 def dump_part(adapter: Adapter | None, value: Any, step: str) -> Any:
-    """Convert one element or field of a larger value to data that can be serialized.
-
-    `step` is the element's index or the field's name. If the conversion fails, the error message includes `step`.
-    """
+    """Convert one part of a larger value to plain data. `step` is the part's index or name, for error messages."""
     return value if adapter is None else _with_path(step, adapter.dump, value)
 
 
 def load_part(adapter: Adapter | None, value: Any, step: str) -> Any:
-    """Convert one element or field of a larger deserialized value to its annotated type.
-
-    `step` is the element's index or the field's name. If the conversion fails, the error message includes `step`.
-    """
+    """Convert one part of a larger value to its annotated type. See `dump_part`."""
     return value if adapter is None else _with_path(step, adapter.load, value)
 
 

@@ -165,10 +165,7 @@ def classes_of(hint: Any, scope: AnnotationScope) -> list[type[Any]]:
 
 
 def alternatives_of(hint: Any, scope: AnnotationScope) -> list[type[Any] | None]:
-    """Return the class of each alternative in an annotation such as `int | str`.
-
-    An alternative that names no class, such as `Any`, gives None.
-    """
+    """Return the class of each alternative of a union, or None for one that names no class, such as `Any`."""
     try:
         hint = scope.evaluate(hint)
     except _RESOLUTION_ERRORS:
@@ -219,10 +216,7 @@ def _field_adapters(origin: type[Any], scope: AnnotationScope) -> dict[str, Adap
 
 
 def _hints_of(origin: type[Any]) -> dict[str, Any]:
-    """Return the evaluated annotations of a class and its base classes.
-
-    If any annotation cannot be evaluated, return all annotations as they are written in the source.
-    """
+    """Return the annotations of a class and its bases. If one cannot be evaluated, all are returned as written."""
     try:
         return typing.get_type_hints(origin, include_extras=True)
     except _RESOLUTION_ERRORS:
@@ -237,10 +231,7 @@ def _hints_of(origin: type[Any]) -> dict[str, Any]:
 
 
 class _UnresolvedAdapter:
-    """The adapter for an annotation that cannot be evaluated at runtime.
-
-    It accepts only values that need no conversion.
-    """
+    """The adapter for an annotation that cannot be evaluated. It accepts only values that need no conversion."""
 
     def __init__(self, hint: object, reason: str) -> None:
         self._reason = (

@@ -340,7 +340,6 @@ def single_of(encoding: Encoding) -> Encoding:
 
 
 def list_of(encoding: Encoding, where: str) -> Encoding:
-    """Return the encoding of a list whose elements use the given encoding."""
     unpack_one, pack_one = encoding.unpack, encoding.pack
 
     def unpack(raw: Any) -> list[Any]:
@@ -360,10 +359,7 @@ def list_of(encoding: Encoding, where: str) -> Encoding:
 
 
 def as_tuple(encoding: Encoding) -> Encoding:
-    """Return an encoding for variable-length tuples that uses the given list encoding.
-
-    Decoding returns a tuple, which is hashable, instead of a list.
-    """
+    """Adapt the encoding of a list to tuples of variable length, which are hashable."""
     pack_list, unpack_list = encoding.pack, encoding.unpack
     empty: Any = [] if pack_list is None else pack_list([])
 
@@ -396,10 +392,7 @@ def plain_list(kind: type, where: str) -> Encoding:
 
 
 def repeats(encoding: Encoding, where: str) -> Encoding:
-    """Return a compact encoding for a list of immutable records.
-
-    A record that equals the previous record is encoded as msgpack's nil.
-    """
+    """Return the encoding of a list of immutable records, in which nil repeats the previous record."""
     unpack_one, pack_one = encoding.unpack, encoding.pack
     assert pack_one is not None
 
@@ -480,10 +473,7 @@ def ids(where: str) -> Encoding:
 
 
 class Column(NamedTuple):
-    """The description of one column, for a list of records that is encoded column by column.
-
-    `read` takes one record and returns the record's value in this column.
-    """
+    """One column of a `table`. `read` returns a record's value in this column."""
 
     read: Callable[[Any], Any]
     encoding: Encoding

@@ -43,11 +43,7 @@ _TAG_BYTES = 8
 
 
 class WireVersion(WireError):
-    """An error for a frame that uses another protocol version and so cannot be read.
-
-    Attributes:
-        version: The version in the frame's header.
-    """
+    """An error for a frame that uses another protocol version and so cannot be read."""
 
     def __init__(self, version: int) -> None:
         super().__init__(f"the peer uses protocol version {version}, but this process supports {VERSION}")

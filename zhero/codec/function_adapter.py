@@ -98,10 +98,7 @@ class FunctionAdapter:
         return self._parameters[0].annotation, scope_of(self._function)
 
     def describe_params(self) -> dict[str, tuple[str, str | None]]:
-        """Return the annotation and the default value of each parameter as text, for display.
-
-        The default is None for a required parameter.
-        """
+        """Return the annotation and the default of each parameter as text. A required one has the default None."""
         return {
             parameter.name: (
                 "" if parameter.annotation is parameter.empty else inspect.formatannotation(parameter.annotation),
@@ -144,9 +141,7 @@ class FunctionAdapter:
             return value
 
     def result_loader(self) -> Callable[[Any], Any] | None:
-        """Return a function that converts a received result to the annotated return type, or None if no conversion is
-        needed.
-        """
+        """Return a function that converts a received result to the return type, or None if none is needed."""
         self.read_annotations()
         return None if self._result_adapter is None else self._load_result
 
@@ -187,10 +182,7 @@ def scope_of(function: Callable[..., Any]) -> AnnotationScope:
 
 
 def _adapter_for_parameter(parameter: Parameter, scope: AnnotationScope) -> Adapter | None:
-    """Return the adapter that converts the values of a parameter.
-
-    If the parameter's default is None, the adapter accepts None even if the annotation does not allow it.
-    """
+    """Return the adapter for a parameter. If its default is None, it accepts None whatever its annotation."""
     adapter = None if parameter.annotation is Parameter.empty else adapter_for(parameter.annotation, scope)
     if parameter.kind is Parameter.VAR_POSITIONAL:
         return list_of(adapter)

@@ -23,10 +23,7 @@ _CANONICAL_TYPES = frozenset((int, str, bytes, bool, type(None)))
 
 
 def matches(params: bytes, where: bytes) -> bool:
-    """Return whether a job's arguments `params` contain every name and value in the filter `where`.
-
-    Both parameters are encoded dicts. Return False if either dict cannot be decoded.
-    """
+    """Return whether the encoded dict `params` has every item of `where`, or False if either cannot be decoded."""
     wanted, values = _decode_dict(where), decode_dict(params) or {}
     return bool(wanted) and all(item in values and values[item] == wanted[item] for item in wanted)
 

@@ -171,10 +171,7 @@ class PydanticAdapter:
 
 
 def _to_plain(value: Any) -> Any:
-    """Make the output of pydantic's `dump_python` serializable.
-
-    Objects such as enums and paths are replaced by simple values that pydantic can parse again.
-    """
+    """Replace enums, paths and other objects in the output of `dump_python` with values that pydantic can parse."""
     if isinstance(value, Enum):
         return _to_plain(value.value)
     if isinstance(value, dict):

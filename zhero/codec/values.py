@@ -254,10 +254,7 @@ _BUILT_FROM_FIELDS = frozenset((datetime, date, time, timedelta, UUID))
 
 
 def supported_type(kind: type) -> type | None:
-    """Return the type as which zhero serializes instances of the class `kind`, or None if they cannot be serialized.
-
-    The result is either `kind` itself or its nearest serializable base class.
-    """
+    """Return `kind` or its nearest base class that zhero can serialize, or None if there is none."""
     if kind in _PLAIN:
         return kind
     if kind is ExtType:  # It derives from tuple, but the packer would not send it as one.
@@ -272,10 +269,7 @@ def _to_base_type(value: Any) -> Any:
 
 
 def to_subclass(kind: type, value: Any) -> Any:
-    """Convert a value to `kind`, a subclass of the value's type.
-
-    If the converted value would not be equal to the original, return the original.
-    """
+    """Convert a value to `kind`, a subclass of its type. Return the original if the result would not equal it."""
     if isinstance(value, kind) or supported_type(kind) is not type_of(value):
         return value
     make: Callable[[Any, Any], Any] = (
@@ -436,7 +430,6 @@ class _Location:
     """The position of one element inside a nested value, for use in error messages.
 
     Attributes:
-        value: The element.
         step: The element's key or index in its container, as display text.
         parent: The position of the container, or None for the outermost value.
         container_depth: The nesting depth that is compared with `CONTAINER_MAX_DEPTH`, the limit for lists and dicts.
@@ -451,10 +444,7 @@ class _Location:
 
 
 def _explain(value: object, name: str) -> str:
-    """Return an error message that locates the first part of a value that cannot be serialized, and gives the reason.
-
-    Return "" if the whole value can be serialized.
-    """
+    """Return the location of the first part of a value that cannot be serialized, with the reason, or else ""."""
     stack: list[Iterator[_Location]] = [iter((_Location(value, name, None, 0, 0),))]
     while stack:
         location = next(stack[-1], None)

@@ -51,10 +51,7 @@ _has_allowed_new_threads = threading.Event()
 
 
 def register(node: RunningNode) -> None:
-    """Register a running node, so that it shuts down gracefully when the program exits.
-
-    If the process forks, the node's `after_fork` method is called in the child process.
-    """
+    """Make a running node shut down gracefully when the program exits, and call `after_fork` in forked children."""
     global _finalizer_pid
     _nodes.add(node)
     process = sys.modules.get("multiprocessing.process")
@@ -179,10 +176,7 @@ def _pool_threads(module: str, registry: str) -> Any:
 
 
 def _is_pool_thread(thread: threading.Thread) -> bool:
-    """Return whether the thread belongs to a `concurrent.futures` pool.
-
-    Such a thread does not end until the exit hook of `concurrent.futures` runs.
-    """
+    """Return whether the thread belongs to a `concurrent.futures` pool, and so ends only in that module's exit hook."""
     workers = _pool_threads(_THREAD_POOLS, "_threads_queues")
     return thread in workers or thread in _pool_threads(_PROCESS_POOLS, "_threads_wakeups")
 

@@ -10,7 +10,7 @@ This module adds nicknames such as `@daily`, and supports clock changes of half 
 the spellings of other schedulers.
 
 An expression and its time zone are stored as one string, such as `0 9 * * mon-fri Europe/Berlin`. Every node receives
-that string, but only the cluster's elected leader evaluates it.
+that string, but only the owner evaluates it.
 """
 
 from __future__ import annotations

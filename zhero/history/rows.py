@@ -137,11 +137,7 @@ def _schedule_of(header: Header, number: int) -> str:
 
 
 class _Shown:
-    """Produces the stored form of one job's values.
-
-    Attributes:
-        is_cut: Whether a value has been shortened so far.
-    """
+    """Produces the stored form of one job's values. `is_cut` shows whether a value has been shortened so far."""
 
     def __init__(self, params: bytes, sensitive: tuple[str, ...]) -> None:
         self.is_cut = False

@@ -56,11 +56,7 @@ class HistoryConfig(NamedTuple):
 
 
 class HistoryService:
-    """The history of a running node. Use it only on the node's event loop.
-
-    Args:
-        ask: Submits a call to the engine.
-    """
+    """The history of a running node. Use it only on the node's event loop."""
 
     def __init__(
         self,

@@ -45,65 +45,35 @@ from .lookups import RECOVERY_WAIT_S, REPEAT_S
 from .network.network import NetworkConfig
 
 FIRST_SCAN_DELAY_S = 1.0
-"""Delay before the first scan for orphaned journals (journals that no process has locked).
-
-During the delay, other nodes that start at the same time can lock their own journals.
-"""
+"""Delay before the first scan, during which nodes that start at the same time can lock their own journals."""
 JOINING_SCAN_INTERVAL_S = 0.5
 """Time between scans for journals that no process uses, while this node waits for its peers after a restart."""
 SCAN_INTERVAL_S = 5.0
 SCAN_AFTER_DEPARTURE_S = 0.5
-"""Time to wait, after a member has left, before scanning for the journal that the member has left on disk.
-
-A stopping process leaves the cluster first and unlocks its journal last. An immediate scan would find the journal still
-locked.
-"""
+"""Delay of the scan after a member has left. A stopping process leaves first, and unlocks its journal last."""
 RETRY_INTERVAL_S = 60.0
-"""Time to wait before another attempt to recover the jobs in a stopped node's journal.
-
-Another attempt is needed if the last attempt failed or did not recover all jobs.
-"""
+"""Time until the next attempt, if the recovery of a journal has failed or has left jobs behind."""
 RECOVERY_POLL_S = 0.05
 RECONCILE_TIMEOUT_S = 10.0
-"""Time limit for the first phase of recovering a stopped node's journal.
-
-In this phase, a temporary node asks the cluster which shards in the journal have been taken over by other members. The
-`solo_after` setting is added to this limit.
-"""
+"""How long a recovery node may ask which of its shards were taken over, in addition to the `solo_after` setting."""
 HANDOFF_TIMEOUT_S = 5.0
-"""Time limit for passing the jobs of a recovered journal to other members.
-
-Jobs that were not passed on in time stay in the journal for a later attempt.
-"""
+"""Time limit for a recovery node's handoff. The remaining jobs stay in the journal for a later attempt."""
 SHUTDOWN_GRACE_S = 2.0
-"""How long the recovery of a stopped node's journal can continue after this process has begun to shut down.
-
-After this time, the recovery stops waiting for replies from the cluster, and transfers the journal's jobs to other
-members.
-"""
+"""How long a recovery node waits for replies after this process has begun to shut down. It then hands off its jobs."""
 RECOVERY_NODES_MAX_COUNT = 8
-"""Maximum number of journals that are recovered at the same time.
-
-Each recovery runs a temporary node, which needs four threads and a connection to every member.
-"""
+"""Maximum number of recovery nodes at a time. Each needs four threads and a connection to every member."""
 _RECOVERY_NODE_NAME = re.compile(r"-journal-\d+$")
 
 
 def can_run_recovery_nodes(config: NetworkConfig, endpoint: str, *, majority: bool) -> bool:
-    """Return whether this process can run temporary extra nodes to recover the journals of stopped nodes.
-
-    Args:
-        config: The network settings of this process's regular node.
-        endpoint: The address of the regular node.
-        majority: Whether the cluster uses `partition="majority"`.
-    """
-    # A temporary node listens on a spare port, so all members must be able to reach more than the port in `bind`.
+    """Return whether recovery nodes can run beside the regular node that has this configuration and endpoint."""
+    # A recovery node listens on a spare port, so all members must be able to reach more than the port in `bind`.
     host, port = split_endpoint(config.bind)
     _, advertised_port = split_endpoint(config.advertise)
     _, own_port = split_endpoint(endpoint)
     # If another local node has the configured port, this node already depends on other ports being reachable.
     may_use_spare_port = is_loopback(host) or port != own_port
-    # In majority mode, a temporary node would count as a member, and so would change the size of the majority.
+    # In majority mode, a recovery node would count as a member, and so would change the size of the majority.
     return may_use_spare_port and not advertised_port and not majority
 
 
@@ -114,15 +84,7 @@ def _count_local(members: list[MemberStatus]) -> int:
 
 
 class JournalAdopter:
-    """A background task that finds the journals of stopped nodes, and moves the jobs in these journals into the
-    cluster.
-
-    Args:
-        setup: The configuration of this process's regular node.
-        roots: A function that returns the parent directories of the nodes' data directories.
-        durability: The `durability` setting of the regular node.
-        driver: The driver of the regular node.
-    """
+    """A background task of a regular node that finds orphaned journals under `roots`, and recovers their jobs."""
 
     def __init__(
         self, setup: DriverSetup, roots: Callable[[], Iterable[Path]], durability: str, driver: Driver
@@ -142,14 +104,11 @@ class JournalAdopter:
         self._watcher: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start scanning in the background for journals that stopped nodes have left on disk."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
         self._expect_recovery()
 
     def scan_soon(self) -> None:
-        """Bring forward the next scan for the journals of stopped nodes. Call this method when a member has left or
-        died.
-        """
+        """Bring the next scan forward. Call this when a member has left or died."""
         self._scan_requested.set()
         self._expect_recovery()
 
@@ -235,7 +194,7 @@ class JournalAdopter:
         pids = [
             pid for folder, pid in holders.items() if folder in in_recovery or self._retry_at.get(folder, now) <= now
         ]
-        # A lock alone is not enough. The lock could belong to a node that has not joined yet, or to a temporary node
+        # A lock alone is not enough. The lock could belong to a node that has not joined yet, or to a recovery node
         # that is still recovering the journal.
         members = [
             status.member.pid
@@ -247,10 +206,7 @@ class JournalAdopter:
     # --- scanning -----------------------------------------------------------------------------------------------------
 
     def _lock_orphans(self, alive: Collection[NodeId], *, is_waiting_for_peers: bool) -> list[DataDir]:
-        """Lock and return the data directories of stopped nodes whose journals need recovery.
-
-        This call blocks, so run it in a thread.
-        """
+        """Lock and return the slots whose journals need recovery. This call blocks, so run it in a thread."""
         orphans: list[DataDir] = []
         now = time.monotonic()
         for folder in [folder for root in self._roots() for folder in unlocked_slots(root)]:
@@ -273,9 +229,7 @@ class JournalAdopter:
     # --- recovery nodes -----------------------------------------------------------------------------------------------
 
     async def _run_recovery_nodes(self) -> None:
-        """Recover the journals that the last scan found: run a temporary node for each, and move its jobs to the
-        cluster.
-        """
+        """Move the jobs of the journals that the last scan has found to the cluster."""
         # Start them together: former peers have replicas of each other's shards and wait for each other.
         await asyncio.gather(*[recovery_node.open() for recovery_node in self._recovery_nodes])
         if not self._stopping.is_set():
@@ -320,10 +274,7 @@ class _RecoveryNode:
         self._is_open = False
 
     async def open(self) -> None:
-        """Open the journal that is being recovered, and join the cluster.
-
-        If that fails, log a warning and leave the journal unchanged.
-        """
+        """Open the journal and join the cluster. If that fails, log a warning and leave the journal unchanged."""
         LOG.info("· recovering orphaned journal path=%s", self._data_dir.folder)
         try:
             await self._driver.open(self._stack)
@@ -338,10 +289,7 @@ class _RecoveryNode:
 
     @property
     def is_settled(self) -> bool:
-        """Whether this temporary node has finished checking which shards of its journal other members have taken over.
-
-        The value is also True if the node is not running.
-        """
+        """Whether the node has learned which of its shards other members have taken over, or is not running."""
         return not self._is_open or self._driver.is_settled
 
     def _handle_event(self, event: EngineEvent) -> None:
@@ -369,9 +317,7 @@ class _RecoveryNode:
         self._data_dir.close()
 
     def close_in_child(self) -> None:
-        """In a forked child process, close this node's sockets and files, which the child has inherited from its
-        parent.
-        """
+        """In a forked child process, close the inherited sockets and files of this node."""
         if self._is_open:
             self._driver.close_in_child()
         self._data_dir.close()
@@ -390,10 +336,7 @@ def _keep_or_remove_journal(data_dir: DataDir, alive: Collection[NodeId]) -> boo
 
 
 def _errors_only_logger() -> logging.Logger:
-    """Return a logger that logs only errors.
-
-    The temporary nodes that recover journals use this logger, so that they do not log when they join and leave.
-    """
+    """Return the logger for recovery nodes, which must not log when they join and leave."""
     logger = logging.Logger("zhero", logging.ERROR)
     logger.parent = LOG
     return logger

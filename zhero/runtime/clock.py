@@ -18,10 +18,7 @@ from functools import partial
 
 NS_PER_MS = 1_000_000
 READ_GAP_MAX_NS = 1_000_000
-"""Maximum time between reading the monotonic clock and reading the wall clock.
-
-If more time has passed, the two readings are not used to compute the offset between the clocks.
-"""
+"""Maximum time between the readings of the monotonic clock and the wall clock from which an offset is computed."""
 # This margin is large enough for sleeps of up to ten years.
 ROUNDING_NS = 1_000
 """Nanoseconds that are added to each sleep time, so that floating-point rounding never makes a sleep too short."""

@@ -150,10 +150,7 @@ class Lifecycle:
 
     @property
     def is_forked(self) -> bool:
-        """Whether this process is a fork of the process that started the node.
-
-        The check compares process ids, so it also detects forks that bypass Python's fork hooks.
-        """
+        """Whether this process is a fork of the one that started the node, even one that bypassed Python's hooks."""
         return self._pid not in (0, os.getpid())
 
     # --- start ----------------------------------------------------------------------------------------------------
@@ -296,10 +293,7 @@ class Lifecycle:
         return answer.lost
 
     async def _close(self) -> BaseException | None:
-        """Close the node's resources in reverse order of opening.
-
-        Return the exception if closing fails, or else None.
-        """
+        """Close the node's resources in reverse order of opening. Return the exception if that fails."""
         try:
             await self._stack.aclose()
         except GeneratorExit:
@@ -403,10 +397,7 @@ class Lifecycle:
     # --- shutdown from outside the task -------------------------------------------------------------------------------
 
     def on_heartbeat_failure(self) -> None:
-        """Stop the node because its heartbeat thread has ended.
-
-        Without heartbeats, the peers will declare the node dead.
-        """
+        """Stop the node because its heartbeat thread has ended, so that its peers will declare it dead."""
         if self._loop is not None and self._loop.is_closed():
             self._close_after_loop_closed()
         else:

@@ -21,23 +21,13 @@ from ..views.log import format_event
 
 WINDOW_S = 60.0
 LINES_MAX_COUNT = 1_000
-"""Maximum number of log lines about the cluster in `WINDOW_S` seconds.
-
-The limit is high enough to log hundreds of nodes that join and leave.
-"""
+"""Maximum number of lines about the cluster in `WINDOW_S`: enough for hundreds of nodes that join and leave."""
 MISBEHAVED_MAX_COUNT = 1_000
-"""Maximum number of misbehaving peers that the logger remembers in order to avoid repeated warnings.
-
-When this number is reached, the logger forgets all of these peers.
-"""
+"""The number of misbehaving peers that are remembered to avoid repeated warnings. At this number, all are forgotten."""
 
 
 class EventLogger:
-    """The rate-limited event log of one node.
-
-    Args:
-        now_s: A monotonic clock, in seconds.
-    """
+    """The rate-limited event log of one node."""
 
     def __init__(self, logger: logging.Logger, now_s: Callable[[], float] = time.monotonic) -> None:
         self._log = logger
@@ -93,10 +83,7 @@ class EventLogger:
         return True
 
     def _check_recently_logged(self, peer: Incarnation, now: float) -> bool:
-        """Return whether a warning about this peer was logged in the last `WINDOW_S` seconds.
-
-        If not, record `now` as the time of the latest warning.
-        """
+        """Return whether a warning about this peer was logged in the last `WINDOW_S`. If not, record one at `now`."""
         if now - self._misbehavior_logged_at.get(peer, -WINDOW_S) < WINDOW_S:
             return True
         if len(self._misbehavior_logged_at) >= MISBEHAVED_MAX_COUNT:

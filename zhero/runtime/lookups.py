@@ -34,20 +34,13 @@ from ..core.schema.requests import (
 
 LOOKUPS = (AwaitResult, FindJob, CancelJob, RetryDeadLetter, DiscardDeadLetter)
 RECOVERY_WAIT_S = 15.0
-"""Maximum time for which a job lookup is retried while the journals of stopped nodes are being recovered.
-
-If the job has still not been found after this time, the caller gets the answer "unknown job".
-"""
+"""Maximum time for which a lookup is repeated. After that, the caller gets the answer "unknown job"."""
 REPEAT_S = 0.2
 
 
 @dataclass(slots=True)
 class _Lookup:
-    """A request to find a job by its id, which is retried while the journals of stopped nodes are being recovered.
-
-    Attributes:
-        is_last_try: Whether the current try is the last one, because the recovery has finished or taken too long.
-    """
+    """A lookup that is being repeated. `is_last_try` is set once the recovery has finished or taken too long."""
 
     call: Call
     repeat: Callable[[], None]

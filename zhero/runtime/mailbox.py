@@ -35,10 +35,7 @@ class ThreadCall(Future[Answer]):
             super().set_exception(exception)
 
     def on_cancel(self, loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> None:
-        """Arrange for `callback` to run on the event loop when this call is cancelled.
-
-        The callback also runs if the call has already been cancelled.
-        """
+        """Run `callback` on the event loop when this call is cancelled, even if that has already happened."""
 
         def on_done(thread_call: Future[Answer]) -> None:
             if thread_call.cancelled():
@@ -70,20 +67,14 @@ class Mailbox:
         self._loop = asyncio.get_running_loop()
 
     def close(self) -> None:
-        """Fail all calls that have not reached the engine.
-
-        Call this on the event loop, or after the loop was closed.
-        """
+        """Fail all calls that have not reached the engine. Call this on the event loop, or after it was closed."""
         self._loop = None
         while self._collected:
             self._refuse(self._collected.popleft())
         self._collect()
 
     def put(self, call: Call) -> Future[Answer]:
-        """Submit a call to the engine from any thread, and return a future for the answer.
-
-        Cancel the future to stop waiting for the answer.
-        """
+        """Submit a call from any thread, and return a future for the answer. Cancel the future to stop waiting."""
         thread_call = ThreadCall()
         thread_call.call = call
         loop = self._loop

@@ -36,12 +36,7 @@ class Backoff:
 
 
 def retry_delay_ms(backoff: Backoff, tries: int, rng: random.Random) -> int:
-    """Return the delay before the next retry, in milliseconds.
-
-    Args:
-        tries: The number of tries that have failed so far, starting at 1.
-        rng: The source of randomness for the jitter.
-    """
+    """Return the delay before the next retry. `tries` is the number of failed tries, starting at 1."""
     try:
         base_ms = min(float(to_ms(backoff.max_ms)), to_ms(backoff.first_ms) * backoff.factor ** (tries - 1))
     except OverflowError:

@@ -27,10 +27,7 @@ FALLBACK_AFTER_S = 0.1
 
 
 class CallerThread:
-    """A replacement for `JobThreadPool` that is used in tests.
-
-    If possible, jobs run in the test's own thread, which is the thread that created this object.
-    """
+    """A replacement for `JobThreadPool` in tests. If possible, jobs run in the thread that created this object."""
 
     def __init__(self) -> None:
         self._thread_id = threading.get_ident()
@@ -42,11 +39,7 @@ class CallerThread:
         self._pool = pool
 
     async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
-        """Call `work` inside the given `contextvars` context.
-
-        If the test's thread calls `wait` within `FALLBACK_AFTER_S` seconds, that thread runs `work`. Otherwise a thread
-        of the fallback pool runs `work`.
-        """
+        """Call `work` in `context`: in the test's thread if that calls `wait` in time, or else in the fallback pool."""
         assert self._pool is not None
         loop = asyncio.get_running_loop()
         future: asyncio.Future[ResultOrAwaitable] = loop.create_future()

@@ -200,7 +200,7 @@ class Context:
     def planned_at(self) -> datetime | None:
         """The scheduled time of this run in the schedule's time zone, or None for a job that has no such time.
 
-        The runs of a task with the `cron` option have a scheduled time, and so do the jobs of a runtime schedule.
+        The runs of a task with the `cron` option have a scheduled time, and so do the jobs of a dynamic schedule.
 
         The value does not change if the run starts late or is retried. Use it in place of the current time, for example
         to work out "yesterday" for a daily report.
@@ -339,10 +339,7 @@ During such a call, this variable is set instead of `RUNNING`.
 
 
 def pending_save() -> concurrent.futures.Future[str]:
-    """Return a new future that will receive the reply to a request to save a checkpoint.
-
-    The future cannot be cancelled.
-    """
+    """Return a future for the reply to a checkpoint request. It cannot be cancelled."""
     future: concurrent.futures.Future[str] = concurrent.futures.Future()
     # The reply arrives even if the job stops waiting, and setting the result of a cancelled future would raise.
     future.set_running_or_notify_cancel()
@@ -365,10 +362,7 @@ def current_notes() -> AttemptNotes | None:
 
 
 def redact_current(text: str) -> str:
-    """Return a copy of the text that hides the values of the current job's sensitive arguments.
-
-    This also works inside a direct `task.run()` call.
-    """
+    """Hide the sensitive arguments of the current job, or of a direct `task.run()` call, in a text."""
     inline = INLINE.get(None)
     for running in (RUNNING.get(None), inline._running if inline else None):  # pyright: ignore[reportPrivateUsage]
         if running is not None and (redactor := running.redactor()) is not None:

@@ -31,12 +31,7 @@ class Suspended:
 
 
 class CoroutineRunner:
-    """The component that runs coroutine jobs on the event loop, without creating an asyncio task for each job.
-
-    Args:
-        context: The `contextvars` context. Each job runs in a new copy of it.
-        result_max_bytes: The size limit of an encoded result.
-    """
+    """The component that runs coroutine jobs, each in a new copy of `context`."""
 
     def __init__(self, context: Context, result_max_bytes: int) -> None:
         self.current_run: Run | None = None  # the job that occupies the loop right now; read by other threads
@@ -60,10 +55,7 @@ class CoroutineRunner:
         return SUCCEEDED if value is None else result_from_value(value, self._result_max_bytes)
 
     async def finish(self, awaitable: Awaitable[Any], context: Context, run: Run) -> CallResult:
-        """Await the awaitable that a synchronous task function returned.
-
-        `context` is the `contextvars` context that the function used. The awaitable runs in the same context.
-        """
+        """Await the awaitable that a synchronous task function returned, in the context that the function used."""
         coroutine, value = context.run(_start_awaitable, awaitable)
         if coroutine is not None:
             return await self.resume(Suspended(coroutine, context, value), run)
@@ -101,13 +93,7 @@ class CoroutineRunner:
 def _first_step(
     running: RunningJob, call: Callable[[dict[str, Any]], Any], values: dict[str, Any]
 ) -> tuple[Coroutine[Any, Any, Any] | None, Any]:
-    """Call the task function and run its coroutine until the coroutine first suspends or returns.
-
-    Call this function inside the job's `contextvars` context.
-
-    Returns:
-        `(coroutine, yielded value)` if the coroutine has suspended, or `(None, return value)` if it has returned.
-    """
+    """Call the task function and start its coroutine, like `_start_awaitable`. Call this in the job's context."""
     RUNNING.set(running)
     return _start_awaitable(call(values))
 

@@ -41,10 +41,7 @@ from .threads import JobThreadPool
 from .worker import InlineStep, Worker
 
 RUN_TIME_MARGIN = 1.5
-"""Safety factor for starting jobs during a shutdown.
-
-A job starts only if the remaining time is at least this factor times the mean run time of the job's task.
-"""
+"""During a shutdown, a job starts only if the remaining time is at least this multiple of its task's mean run time."""
 
 RUN_IS_STALE = "this run is stale (no longer valid), because the job has finished or was reassigned to another node"
 

@@ -106,10 +106,7 @@ def _add_stacks(summary: traceback.TracebackException, error: BaseException, tra
 
 
 def _skip_own_frames(trace: TracebackType | None) -> TracebackType | None:
-    """Return the traceback without zhero's own frames at its start.
-
-    If all frames belong to zhero, return the traceback unchanged.
-    """
+    """Return the traceback without zhero's own frames at its start, unless it has no other frames."""
     foreign = trace
     while foreign is not None and foreign.tb_frame.f_globals.get("__name__", "").startswith(_PACKAGE_PREFIX):
         foreign = foreign.tb_next

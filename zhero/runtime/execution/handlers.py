@@ -1,6 +1,6 @@
 """The executor's view of a task: what to call, where to run it, and what to do when it fails.
 
-After each run, `Handler.decide_disposition` decides whether the job is done, retried, postponed or dead-lettered.
+After each run, `Handler.decide_disposition` decides whether the job is done, retried, postponed or failed.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class Handler:
         return self.is_exclusive or bool(is_shared) or (self.retries_timeouts and self.has_retries_left(run))
 
     def decide_disposition(self, run: Run, result: CallResult, stop: Status | None, rng: random.Random) -> RunReport:
-        """Decide whether a job is done, retried, postponed, cancelled or dead-lettered.
+        """Decide whether a job is done, retried, postponed, cancelled or failed.
 
         Return the decision as a report for the node that stores the job (the primary).
 

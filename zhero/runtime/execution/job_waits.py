@@ -15,11 +15,7 @@ from .slots import ActiveRun
 
 
 class JobWaits:
-    """The waits of one executor's jobs.
-
-    Args:
-        active: A live view of the executor's running jobs.
-    """
+    """The waits of one executor's jobs. `active` is a live view of its running jobs."""
 
     def __init__(self, active: Mapping[JobId, ActiveRun]) -> None:
         self._closed = False
@@ -37,10 +33,7 @@ class JobWaits:
             _unblock_thread(resumed)
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
-        """Return a context manager that frees the current job's worker slot while the job waits for another job.
-
-        Outside a job, the context manager does nothing.
-        """
+        """Return a context manager that frees the slot of the current job, if any, while it waits for another job."""
         active = self.current_run()
         return nullcontext() if active is None else self._without_slot(active)
 
@@ -76,10 +69,7 @@ class JobWaits:
             self._wait_for_slot(active)
 
     def _wait_for_slot(self, active: ActiveRun) -> None:
-        """Block the calling thread until the thread's job has a worker slot again.
-
-        Return without a slot if the job has been asked to stop or the executor is closing.
-        """
+        """Block the job's thread until the job has a slot again, or is asked to stop, or the executor closes."""
         resumed: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._resuming_threads.add(resumed)  # before checking `_closed`, so that a concurrent `close` cannot miss it
         try:

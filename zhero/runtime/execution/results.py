@@ -35,7 +35,7 @@ class Raised:
             "retry": Retry the job if it has retries left.
             "snooze": Run the job again later, without counting a retry.
             "rest": Like "snooze", but also pause all jobs that share a rate or concurrency limit with this job.
-            "dead": Make the job a dead letter or, if the status is SKIPPED, finish it.
+            "dead": Fail the job permanently or, if the status is SKIPPED, finish it.
         status: The status of the run.
         delay_ms: The delay before the next run, or None to use the task's backoff.
         reported: Whether middleware in a child process has sent the error to an error tracker.
@@ -49,12 +49,7 @@ class Raised:
 
 
 class NonRetryable(BaseException):
-    """A wrapper for an exception that must not cause a retry, according to the task's options.
-
-    Attributes:
-        error: The exception that the task raised.
-        status: The status of the run.
-    """
+    """A wrapper for an exception that must not cause a retry, according to the task's options."""
 
     def __init__(self, error: Exception, status: Status) -> None:
         super().__init__(str(status))
@@ -87,10 +82,7 @@ def call_task(call: Callable[[dict[str, Any]], Any], params: bytes, result_max_b
 
 
 def decode_params(params: bytes) -> dict[str, Any] | Raised:
-    """Decode a job's arguments.
-
-    If the arguments are invalid, return a permanent failure, because a retry would fail in the same way.
-    """
+    """Decode a job's arguments. Invalid ones give a permanent failure, because a retry would fail in the same way."""
     try:
         values = decode(params)
     except ParamsInvalid as error:

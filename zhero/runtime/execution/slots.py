@@ -148,11 +148,7 @@ class Slots:
         self._start_worker(self)
 
     def release(self) -> None:
-        """Release a worker slot.
-
-        A running job that is ready to continue after waiting for another job gets the slot first. Queued jobs come
-        second.
-        """
+        """Release a slot. A job that has finished waiting for another job gets it before any queued job."""
         while self.resuming:
             if _grant(self.resuming.popleft()):
                 return
@@ -161,10 +157,7 @@ class Slots:
             self.activate_worker()
 
     async def park(self) -> None:
-        """Make an idle worker coroutine sleep until it is given a slot.
-
-        The worker must not hold a slot when it calls this method.
-        """
+        """Make an idle worker, which must not hold a slot, sleep until it is given one."""
         waiter = self.loop.create_future()
         self.parked.append(waiter)
         try:
@@ -277,10 +270,7 @@ class SlotPools:
         return starts_job
 
     def clear(self) -> None:
-        """Drop the jobs that are waiting for a worker slot.
-
-        Call this after the node has left the cluster. Other nodes will run these jobs.
-        """
+        """Drop the queued jobs after the node has left the cluster. Other nodes will run them."""
         for slots in self.by_name.values():
             slots.queue.clear()
             slots.start_by.clear()

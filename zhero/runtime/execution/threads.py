@@ -83,10 +83,7 @@ class JobThreadPool:
             self._busy_count -= 1
 
     def close(self) -> None:
-        """Stop the idle threads, without waiting for busy threads.
-
-        A busy thread exits when its job ends or when the process exits.
-        """
+        """Stop the idle threads, without waiting for busy ones. Those exit with their job or with the process."""
         with contextlib.suppress(Empty):
             while True:
                 self._calls.get_nowait()

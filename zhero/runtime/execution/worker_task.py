@@ -26,10 +26,7 @@ class WorkerTask(asyncio.Task[None]):
     __slots__ = ("_has_name", "_is_modified", "_references", "_weak_references")
 
     def record_baseline(self) -> None:
-        """Record the normal reference counts of this asyncio task, before it runs any job.
-
-        `is_untouched` compares against these counts to detect that a job has kept a reference to the asyncio task.
-        """
+        """Record the reference counts with which `is_untouched` compares. Call this before the first job."""
         self._has_name = self._is_modified = False
         self._weak_references = getweakrefcount(self)
         # Add 1 for the reference that the executor holds for each running job.
@@ -50,18 +47,12 @@ class WorkerTask(asyncio.Task[None]):
         )
 
     def add_done_callback(self, function: Callable[[Self], object], /, *, context: Context | None = None) -> None:
-        """Add a callback that runs when this asyncio task ends.
-
-        Adding a callback makes the asyncio task end together with the current job, instead of running further jobs.
-        """
+        """Add a callback, which makes this asyncio task end together with the current job."""
         self._is_modified = True
         super().add_done_callback(function, context=context)
 
     def set_name(self, value: object, /) -> None:
-        """Set the name of this asyncio task.
-
-        A renamed asyncio task ends together with the current job, so that later jobs do not inherit the name.
-        """
+        """Rename this asyncio task. It then ends with the current job, so that later jobs do not inherit the name."""
         self._is_modified = self._has_name = True
         super().set_name(value)
 

@@ -66,11 +66,7 @@ class InboxEntry(NamedTuple):
 
 
 class Inbox:
-    """The inbox of a data directory.
-
-    Args:
-        data_dir: The directory of a node's journal, or the parent of the numbered directories.
-    """
+    """The inbox of `data_dir`, which is the directory of a node's journal or the parent of the numbered directories."""
 
     def __init__(self, data_dir: Path) -> None:
         self.data_dir = data_dir

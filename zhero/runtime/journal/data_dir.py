@@ -102,7 +102,6 @@ class DataDir:
             write_atomically(file, " ".join(current))
 
     def close(self) -> None:
-        """Release the lock."""
         os.close(self._lock)
 
 
@@ -159,8 +158,6 @@ def make_private(file: Path) -> None:
 def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path] = ()) -> DataDir:
     """Lock and return the first free data directory under `root`.
 
-    The data directories are named 0, 1, 2 and so on, and are called *slots*.
-
     Args:
         warnings: Receives a message for each slot that is skipped because of a problem.
         former_roots: Directories that were used as `root` earlier. Their unlocked slots are moved to `root` first.
@@ -193,10 +190,7 @@ def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path]
 
 
 def _move_slot(folder: Path, root: Path, warnings: list[str]) -> None:
-    """Move the data directory `folder` into `root`, and name it with the lowest number that is not used there.
-
-    If the move fails, append a message to `warnings` instead of raising an exception.
-    """
+    """Move a slot to the lowest unused number in `root`. A failure only adds a message to `warnings`."""
     try:
         data_dir = DataDir(folder)
     except (DataDirLocked, DataDirInvalid) as error:
@@ -235,10 +229,7 @@ def _has_journal(folder: Path) -> bool:
 
 
 def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
-    """Return a dict that maps each data directory under `roots` to the id of the last process that locked it.
-
-    Directories without a journal are omitted. This function does not lock any directory.
-    """
+    """Return the id of the process that last locked each slot that has a journal. No slot is locked."""
     holders: dict[Path, int] = {}
     for folder in [folder for root in roots for folder in _slots(root)]:
         with contextlib.suppress(OSError, ValueError):  # another user's slot

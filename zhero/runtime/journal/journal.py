@@ -54,11 +54,7 @@ PAUSE_MAX_S = 3_600.0
 
 
 class _Statements(NamedTuple):
-    """A write that the event loop has encoded, but leaves to the thread.
-
-    Attributes:
-        error: The error with which the loop's own attempt has failed, if any.
-    """
+    """A write that the event loop has encoded but leaves to the thread, with the error of its own attempt, if any."""
 
     ticket: int
     ops: list[Op]
@@ -66,20 +62,13 @@ class _Statements(NamedTuple):
 
 
 def estimate_pages(ops: list[Op]) -> int:
-    """Estimate how many database pages these SQL statements write.
-
-    The estimate is one page per statement, plus the pages that the binary values fill.
-    """
+    """Estimate the pages that the statements write: one for each, plus those that the binary values fill."""
     size_bytes = sum(len(value) for _, rows in ops for row in rows for value in row if isinstance(value, bytes))
     return len(ops) + size_bytes // PAGE_BYTES
 
 
 class Journal(JournalDatabase):
-    """A node's journal: an open database, and the thread that writes to it. See `JournalDatabase` for the arguments.
-
-    Attributes:
-        speed: The record of slow writes.
-    """
+    """A node's journal: an open database, and the thread that writes to it. See `JournalDatabase` for the arguments."""
 
     def __init__(
         self,
@@ -316,10 +305,7 @@ class Journal(JournalDatabase):
         self._db.execute("COMMIT")
 
     def _release_reserve(self) -> bool:
-        """Free disk space by deleting the file that was created to reserve space. Return whether that file existed.
-
-        Also report the full disk through the `on_fault` callback, unless it has already been reported.
-        """
+        """Delete the reserve file, and report the full disk once. Return whether the file existed."""
         had_reserve = self._reserve.release()
         if not self._is_disk_full:
             self._is_disk_full = True
@@ -327,11 +313,7 @@ class Journal(JournalDatabase):
         return had_reserve
 
     def _wait_for_space(self) -> bool:
-        """Prepare to retry a write that failed because the disk is full. Return False if the write must not be retried.
-
-        This method frees the disk space that was reserved for this case. If no reserved space is left, it sleeps
-        briefly.
-        """
+        """Free the reserve, or sleep briefly if it is gone. Return False if the write must not be retried."""
         if not self._release_reserve():
             if self._closing.is_set():
                 return False

@@ -34,10 +34,7 @@ _, _unpack_broadcast = packer(_BroadcastRow, "all")
 
 
 def chunks_from_rows(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int, Chunk]:
-    """Convert the rows of an old journal, which has one row per job, into one `Chunk` of jobs for each stored shard.
-
-    Each row is `(segment, job id, kind, body)`, where `segment` is the number of the stored shard.
-    """
+    """Convert old rows of the form `(segment, job id, kind, body)` into one `Chunk` for each segment."""
     chunks: dict[int, Chunk] = {}
     for segment, raw, kind, body in rows:
         chunk, job = chunks.setdefault(segment, Chunk()), JobId(int.from_bytes(raw))

@@ -29,7 +29,7 @@ class JournalSummary:
     """A summary of the contents of a journal that no running node uses.
 
     Attributes:
-        jobs: The number of jobs, including dead letters, that the journal's node stored as the primary. None means that
+        jobs: The number of jobs, including failed jobs, that the journal's node stored as the primary. None means that
             the journal was too large or too damaged to count them.
         replica_sources: The other nodes of whose jobs the journal has backup copies.
         has_retained_state: Whether the journal has job results, ids of finished jobs, or schedules.
@@ -40,11 +40,7 @@ class JournalSummary:
     has_retained_state: bool = False
 
     def is_needed(self, alive: Collection[NodeId]) -> bool:
-        """Return whether the journal must be kept, because it may have the only copy of some jobs.
-
-        Args:
-            alive: The ids of the live nodes. Backup copies of these nodes' jobs are not a reason to keep the journal.
-        """
+        """Return whether the journal may have the only copy of a job. Replicas of the `alive` nodes do not count."""
         return self.jobs != 0 or not self.replica_sources <= set(alive)
 
 

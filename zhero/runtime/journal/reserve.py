@@ -40,10 +40,7 @@ class DiskReserve:
         self._probe = folder / "probe"
 
     def allocate(self) -> bool:
-        """Create the placeholder file if it does not exist.
-
-        Return False if that fails, for example for lack of space.
-        """
+        """Create the placeholder file if it is missing. Return False if that fails, for example for lack of space."""
         try:
             if not self._is_allocated():
                 self._write(self._file, RESERVE_BYTES)

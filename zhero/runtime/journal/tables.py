@@ -82,10 +82,7 @@ MIGRATIONS = {
 
 @dataclass(slots=True)
 class _SegmentRow:
-    """A row of the `shelves` table, which has the metadata of one shard or replica that the journal stores.
-
-    `dead` lists the ids of the shard's dead letters, oldest first.
-    """
+    """The metadata of one segment, as a row of `shelves`. `dead` lists the failed jobs, oldest first."""
 
     shard_id: ShardId
     is_replica: bool
@@ -400,10 +397,7 @@ class Tables:
         return ops
 
     def segment_op(self, segment: int) -> Op:
-        """Return the SQL statement that writes the metadata of one shard or replica.
-
-        `segment` is the number of that shard or replica in the journal.
-        """
+        """Return the SQL statement that writes the metadata of a segment."""
         body = _pack_state(self._segment_rows[segment])
         return "INSERT OR REPLACE INTO shelves VALUES (*)", [(segment, body, checksum(segment, body))]
 
@@ -437,10 +431,7 @@ def is_damage(error: sqlite3.Error) -> bool:
 
 
 def checksum(number: int, *parts: bytes) -> int:
-    """Return the CRC-32 checksum of the concatenated byte strings in `parts`.
-
-    `number` identifies the database row, and is used as the initial value of the CRC.
-    """
+    """Return the CRC-32 of the concatenated `parts`. Its initial value is `number`, which identifies the row."""
     crc = number & 0xFFFFFFFF
     for part in parts:
         crc = crc32(part, crc)

@@ -43,11 +43,8 @@ class ClientConnection:
     """A DEALER socket that is connected to one node and read on the running event loop.
 
     Args:
-        context: The ZeroMQ context for the socket.
-        endpoint: The node's address.
         local: The client's own incarnation, used as the sender of frames.
         tag: The bytes that identify the cluster in every frame.
-        keyring: The keys for encrypting the connection.
         key: The id of the encryption key that the node uses.
 
     Attributes:

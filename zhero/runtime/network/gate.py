@@ -46,10 +46,7 @@ LOG_INTERVAL_S = 60.0
 HANDSHAKE_WINDOW_S = HANDSHAKE_MS / 1000 + 1
 """Maximum time from accepting a connection until the connection is either authenticated or closed."""
 UNAUTHENTICATED_MAX_COUNT = 1_024
-"""Maximum number of unauthenticated connections.
-
-If a quarter of the process's file descriptor limit is less than this number, that lower value applies.
-"""
+"""Maximum number of unauthenticated connections, unless a quarter of the file descriptor limit is lower."""
 UNAUTHENTICATED_MIN_COUNT = 16
 RESUME_CHECK_INTERVAL_S = 0.25
 """Interval between checks of whether the node can accept new connections again after a flood of connections."""
@@ -118,11 +115,7 @@ class Gate:
 
     @contextlib.contextmanager
     def watching(self, listening: Socket, inflow: Inflow) -> Generator[None]:
-        """Start monitoring a listening socket. Bind the socket inside the `with` block.
-
-        Args:
-            inflow: Tracks the bytes that the socket's connections receive.
-        """
+        """Start monitoring a listening socket and its inflow. Bind the socket inside the `with` block."""
         monitor = open_monitor(self._context, listening, _EVENTS | HANDSHAKE_FAILED)
         try:
             yield
@@ -154,11 +147,7 @@ class Gate:
             self._wake_writer.send(b"!")
 
     def wait(self, seconds: float, *, interruptible: bool = True) -> None:
-        """Handle authentication requests and connection events for the given time.
-
-        Args:
-            interruptible: Whether to return early when `wake` is called.
-        """
+        """Handle authentication requests and connection events for `seconds`, or until `wake` if `interruptible`."""
         until = time.monotonic() + seconds
         while True:
             if self._is_paused and time.monotonic() >= self._resume_check_at:
@@ -220,10 +209,7 @@ class Gate:
     # --- authentication -----------------------------------------------------------------------------------------------
 
     def _authenticate(self, parts: list[bytes]) -> None:
-        """Answer one authentication request from libzmq: admit the connection if the client's key is allowed.
-
-        The request uses the ZeroMQ authentication protocol (ZAP, RFC 27).
-        """
+        """Answer one ZAP request (RFC 27) from libzmq: admit the connection if the client's key is allowed."""
         if b"" not in parts or self._zap is None:
             return
         # The parts are the routing envelope, an empty delimiter, version, request id, domain, address, identity,
@@ -297,9 +283,7 @@ class Gate:
         self._try_resume()
 
     def _try_resume(self) -> None:
-        """Close the connections that are waiting to be accepted. Then allow new connections if the connection flood is
-        over.
-        """
+        """Close the connections that are waiting to be accepted, and allow new ones if the flood is over."""
         now = time.monotonic()
         self._resume_check_at = now + RESUME_CHECK_INTERVAL_S
         self._drop_old_samples(now)

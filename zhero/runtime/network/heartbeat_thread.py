@@ -90,10 +90,7 @@ class HeartbeatThread:
         self._thread.start()
 
     def stop(self) -> None:
-        """Stop the thread, and wait until it has closed the heartbeat socket and exited.
-
-        Call this on the event loop.
-        """
+        """Stop the thread, and wait until it has closed its socket and exited. Call this on the event loop."""
         if self._timer is not None:
             self._timer.cancel()
         self._stopped.set()
@@ -103,10 +100,7 @@ class HeartbeatThread:
             self._thread = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
 
     def set_snapshot(self, snapshot: Frame, interval_ms: int, *, is_urgent: bool) -> None:
-        """Set the heartbeat frame that is published every `interval_ms`.
-
-        With `is_urgent`, also publish it immediately.
-        """
+        """Set the heartbeat frame that is published every `interval_ms`, and also immediately if `is_urgent`."""
         self._snapshot = snapshot, time.monotonic()
         self._interval_s = interval_ms / 1000
         if is_urgent:
@@ -208,10 +202,7 @@ class HeartbeatThread:
             self._log.exception("! heartbeat could not be published")
 
     def _warn_if_blocked(self, now: float, warned_mark: float) -> float:
-        """Log a warning if the event loop is blocked, unless the current blockage has already been logged.
-
-        `warned_mark` is the time at which the last logged blockage began. Return the updated value of `warned_mark`.
-        """
+        """Warn if the loop is blocked, unless that was logged for `warned_mark`. Return the mark last warned about."""
         mark = self._marked_at
         blocked_s = now - mark - self._idle_s
         if blocked_s <= self._warn_s or mark == warned_mark:

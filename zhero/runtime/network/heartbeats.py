@@ -40,10 +40,7 @@ from .sockets import (
 from .watched import Socket, WatchedSocket
 
 LOSS_REPORT_INTERVAL_S = 0.25
-"""Minimum time between two "connection lost" reports for one endpoint.
-
-If the connection is lost again sooner, the second report is delayed until this time has passed.
-"""
+"""Minimum time between two "connection lost" reports for one endpoint. A report that comes sooner is delayed."""
 # A wake-up costs several times as much as reading a heartbeat.
 BATCH_INTERVAL_S = 0.1
 """Maximum time for which a heartbeat waits, so that the node can read it together with others."""
@@ -59,7 +56,6 @@ class HeartbeatPublisher:
 
     Args:
         tag: The bytes that identify the cluster in every frame.
-        endpoint: The address to bind.
         keyring: The keys with which subscribers may connect.
         gate: Authenticates the subscribers, and counts the denied connections.
 
@@ -146,10 +142,7 @@ class HeartbeatSubscriber:
         self._socket.start()
 
     def connect(self, incarnation: Incarnation, endpoint: str, key: str = "") -> None:
-        """Subscribe to a member's heartbeats, or update the member's endpoint.
-
-        `key` is the id of the member's encryption key (`MemberInfo.secret_id`).
-        """
+        """Subscribe to a member's heartbeats, or update its endpoint. `key` is its `MemberInfo.secret_id`."""
         if self._endpoint_of.get(incarnation) == endpoint:
             return
         self.disconnect(incarnation)

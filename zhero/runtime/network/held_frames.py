@@ -40,11 +40,7 @@ class HeldFrame:
 
 
 class HeldFrames:
-    """The waiting frames of all peers.
-
-    Attributes:
-        by_sender: The frames of each peer that has any, in the order of their arrival.
-    """
+    """The waiting frames. `by_sender` lists those of each peer that has any, in the order of their arrival."""
 
     def __init__(self) -> None:
         self.by_sender: dict[Incarnation, list[HeldFrame]] = {}

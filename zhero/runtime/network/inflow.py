@@ -35,10 +35,7 @@ UNFINISHED_MAX_BYTES = 32 * MIB
 UNFINISHED_TOTAL_MAX_BYTES = 256 * MIB
 """Maximum size of all unfinished messages together."""
 PENDING_MAX_BYTES = 512 * MIB
-"""Maximum number of unread bytes on one connection while the event loop is blocked.
-
-The bytes are counted from the last complete message that was read.
-"""
+"""Maximum number of pending bytes on one connection while the event loop is blocked."""
 SUBSCRIBER_MAX_BYTES = 16 * 1024
 """Maximum total number of bytes that a heartbeat subscriber is allowed to send to this node.
 
@@ -119,11 +116,7 @@ class Inflow:
         self._connections.clear()
 
     def enforce_limits(self, port: int) -> list[str]:
-        """Shut down the connections that exceed a limit, and return the addresses of their peers.
-
-        Args:
-            port: The port on which the socket listens.
-        """
+        """Shut down the connections to `port` that exceed a limit, and return the addresses of their peers."""
         unfinished: list[tuple[int, int]] = []
         marked, self._marked = self._marked, set()
         for descriptor, usage in list(self._connections.items()):
@@ -194,10 +187,7 @@ def _borrowed(descriptor: int, port: int) -> Generator[socket.socket | None]:
 
 
 def close_inherited(descriptor: int, port: int) -> None:
-    """In a forked child process, close an inherited libzmq socket.
-
-    Do nothing if `descriptor` no longer refers to a socket on this port.
-    """
+    """In a forked child process, close an inherited libzmq descriptor if it is still a socket on this port."""
     with _borrowed(descriptor, port) as connection:
         if connection is not None:
             connection.close()

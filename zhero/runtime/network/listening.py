@@ -29,10 +29,7 @@ _ATTACH_FILTER, _DETACH_FILTER = 26, 27
 _DROP_ALL = struct.pack("HBBI", 0x06, 0, 0, 0)
 """A BPF program with one instruction, "return 0", which drops every packet."""
 _REJECT_BATCH_MAX_COUNT = 10_000
-"""Maximum number of connections that one call of `reject_pending` closes.
-
-This number is larger than the kernel's accept queue, so one call can empty that queue.
-"""
+"""Maximum number of connections that one `reject_pending` call closes: more than the kernel's accept queue holds."""
 
 
 class PausableListener:
@@ -42,7 +39,6 @@ class PausableListener:
 
     Attributes:
         descriptor: libzmq's file descriptor, not the duplicate.
-        port: The port on which the socket listens.
 
     Raises:
         OSError: No descriptor is left for the duplicate.
@@ -71,10 +67,7 @@ class PausableListener:
                 self._socket.setsockopt(socket.SOL_SOCKET, _DETACH_FILTER, 0)
 
     def reject_pending(self) -> int:
-        """Close all connections that are waiting to be accepted, and return how many there were.
-
-        This stops libzmq from trying to accept these connections.
-        """
+        """Close and count the connections that wait to be accepted, so that libzmq stops trying to accept them."""
         count = 0
         self._spare.release()
         while count < _REJECT_BATCH_MAX_COUNT:

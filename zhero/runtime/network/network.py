@@ -266,10 +266,7 @@ class Network:
         return any_port, inbox
 
     def _claim_shared_port(self) -> None:
-        """Take over the configured port if the local node that was using the port has stopped.
-
-        This node also keeps listening on its current port. Do nothing if this node already has the configured port.
-        """
+        """Listen on the configured port too, if another local node was holding it and has stopped."""
         if self._shared_endpoint and self.transport.bind_shared_port(self._shared_endpoint):
             self._entry, self._shared_endpoint = replace(self._entry, door=self._shared_endpoint), ""
             self._announce(self._entry)
@@ -304,10 +301,7 @@ class Network:
             self._discovery_task = None  # free it now: a KeyboardInterrupt during garbage collection can be lost
 
     async def _close(self) -> None:
-        """Close the sockets, and wait briefly for queued frames to be sent.
-
-        Close the heartbeat socket and the `Gate` before calling this method.
-        """
+        """Close the sockets, and wait briefly for queued frames to be sent. Close the publisher and the gate first."""
         self._is_open = False
         self._tasks.cancel()
         self.transport.close()
@@ -325,10 +319,7 @@ class Network:
     # --- effects ------------------------------------------------------------------------------------------------------
 
     def execute(self, effect: NetworkEffect) -> None:
-        """Perform a network operation that the engine has requested, such as sending a frame.
-
-        Do nothing if `listen` has not been called yet, or if the network is closed.
-        """
+        """Perform a network effect of the engine. Do nothing before `listen`, or after the network has closed."""
         if not self._is_open:
             return
         if isinstance(effect, Send):

@@ -32,10 +32,7 @@ from .watched import WatchedSocket
 TEMPORARY_CONNECTION_S = 5.0
 """Time for which a temporary connection stays open after its last use."""
 REFUSALS_BEFORE_REPORT_COUNT = 2
-"""Number of failed handshakes with a peer before this node reports that the peer refuses its connections.
-
-One failure is not enough, because the peer might simply be shutting down.
-"""
+"""Number of failed handshakes after which a refusal is reported. After one, the peer might just be shutting down."""
 TEMPORARY_CONNECTIONS_MAX_COUNT = 256
 _QUEUED_FRAMES_MAX = 1_000
 _UNREAD_REPLIES_MAX_COUNT = 100
@@ -140,10 +137,7 @@ class PeerConnections:
         return dealer
 
     def _reuse_temporary(self, address: tuple[str, str]) -> _Dealer | None:
-        """Reuse the temporary connection to this address as a permanent connection to a member.
-
-        Return the connection, or None if there is no temporary connection to this address.
-        """
+        """Make the temporary connection to this address permanent and return it, or return None if there is none."""
         dealer = self._temporary.pop(address, None)
         if dealer is not None:
             dealer.make_permanent()
@@ -235,11 +229,7 @@ class PeerConnections:
         return None
 
     def _handle_reply(self, endpoint: str, parts: list[bytes]) -> None:
-        """Handle a reply that arrived on a connection that is normally used only for sending.
-
-        If the reply says that the peer rejects this node, call `on_rejected`. Any other reply is only counted as
-        dropped.
-        """
+        """Count a reply on a send-only connection as dropped, and report it if it is a rejection."""
         if not parts:
             return
         self._drop("answer to a member")
@@ -262,10 +252,7 @@ class PeerConnections:
         self._on_rejected(endpoint, reason)
 
     def _rejection_reason(self, parts: list[bytes]) -> str | None:
-        """Return the reason why a peer has rejected this node, or None if the reply in `parts` is not a rejection.
-
-        A reply from another cluster or from an incompatible version counts as a rejection.
-        """
+        """Return the reason if a reply is a rejection or comes from another cluster or version, or else None."""
         try:
             frame = wire.decode(parts[0], self._tag)
         except wire.WireInvalid:

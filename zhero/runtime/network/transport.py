@@ -170,10 +170,7 @@ class Transport:
         self._context.term()
 
     def _subscriber_for(self, key: str) -> HeartbeatSubscriber:
-        """Return the socket that receives heartbeats from the members that use this encryption key.
-
-        A single socket serves all members, unless each node has its own key.
-        """
+        """Return the heartbeat socket for the members with this key. With a shared secret, one socket serves all."""
         key = key if self._keyring.is_per_node else ""
         if key not in self._subscribers:
             common = self._context, self._tag, self._keyring, self._rng, self._drop
@@ -183,10 +180,7 @@ class Transport:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def connect(self, member: MemberInfo) -> None:
-        """Prepare to send frames to a member, and subscribe to its heartbeats.
-
-        If the member is already connected, update its endpoints.
-        """
+        """Prepare to send frames to a member and subscribe to its heartbeats, or update its endpoints."""
         if self._is_open:
             self._routing_ids.pop(member.incarnation, None)
             key = self._keyring.mark_of(member.incarnation.node, member.secret_id)

@@ -22,11 +22,7 @@ def open_descriptors() -> set[int]:
 
 
 def find_obstacle(descriptors_before: Collection[int]) -> str:
-    """Return why children must not be forked from this process, or "" if they may be.
-
-    Args:
-        descriptors_before: The result of `open_descriptors` before the program was imported.
-    """
+    """Return why this process must not fork, or "". `descriptors_before` were open before the program's import."""
     for thread in threading.enumerate():
         if thread is not threading.current_thread():
             return f"importing the program starts the thread {thread.name!r}"

@@ -43,11 +43,7 @@ Connect = Callable[[Link, Program], None]
 
 
 def run_jobs(link: Link, loader: Loader | None, connect: Connect) -> NoReturn:
-    """Run jobs until the node retires this child, and then exit.
-
-    Args:
-        loader: The fork server's loader, or None if the program has not been loaded.
-    """
+    """Run jobs until the node retires this child, then exit. `loader` is None unless the program is already loaded."""
     program = Program.unpack(link.commands.get().payload)
     runner = _Runner(link, program, loader or Loader(program))
     watch_forks()

@@ -63,11 +63,7 @@ class ChildProcess:
 
 
 class Launcher:
-    """The component that starts the child processes of one pool. Use it only on that pool's event loop.
-
-    Attributes:
-        interpreter: The path of the Python interpreter.
-    """
+    """The component that starts the child processes of one pool. Use it only on that pool's event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.interpreter = _find_interpreter()
