@@ -152,7 +152,7 @@ def test_files_of_finished_jobs_are_removed(tmp_path, monkeypatch):
     assert sum(file.stat().st_size for file in spool_files(tmp_path)) < 30 * SIZE
     with opened(tmp_path) as recorder:
         assert recorder.journal.damage == []
-        assert [record.params for record in rebuilt(recorder.journal).records.values()] == [params_of(1)]
+        assert [record.params for record in rebuilt(recorder.journal).jobs.records.values()] == [params_of(1)]
 
 
 def test_write_to_a_full_disk_is_repeated(tmp_path, monkeypatch):
