@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Generator
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -16,8 +17,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zhero
-from zhero.cron import expressions
 from zhero.errors import JobNotFound, ParamsInvalid, TaskInvalid, TaskNotFound
+from zhero.runtime import driver
 from zhero.testing import TestNode
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -90,10 +91,8 @@ async def test_worker_runs_a_schedule_that_the_owner_cannot_evaluate(monkeypatch
         raise TaskInvalid("cronsim is not installed")
 
     ran.clear()
-    original = expressions.next_occurrence_ms
-    monkeypatch.setattr(expressions, "next_occurrence_ms", refuse)
+    monkeypatch.setattr(driver, "CODEC", replace(driver.CODEC, calendar=refuse))
     async with TestNode([sync], now=NEW_YEAR) as node:
-        monkeypatch.setattr(expressions, "next_occurrence_ms", original)  # Only the engine keeps the replacement.
         await node.plan("twice", sync, {"customer": 7}, cron="0 9 * * *", tz=BERLIN, times=2)
         await node.advance(3 * DAY)
         assert ran == [(7, f"twice 2026-01-0{day}T09:00+01:00") for day in (1, 2)]

@@ -17,13 +17,10 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
-from zhero.codec.matching import earlier_unique_keys, matches, read_param, unique_key
-from zhero.codec.restores import decode_part
-from zhero.codec.schedules import SCHEDULES
-from zhero.codec.splicing import VALUES
+from zhero.codec.for_engine import CODEC
 from zhero.core.engine import Engine
 from zhero.core.limits import PROFILES, Limits
-from zhero.core.schema.codec import NO_CODEC, Codec, NextCronTime
+from zhero.core.schema.codec import NO_CODEC, NextCronTime
 from zhero.core.schema.effects import (
     Connect,
     Disconnect,
@@ -120,9 +117,7 @@ class Peer:
             seeds=seeds,
             has_older_local_node=has_older_local_node,
             journal=disk is not None,
-            codec=Codec(
-                cluster.calendar, matches, read_param, unique_key, earlier_unique_keys, VALUES, SCHEDULES, decode_part
-            ),
+            codec=replace(CODEC, calendar=cluster.calendar),
             pools=pools,
         )
         self.events: list[EngineEvent] = []

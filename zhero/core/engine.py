@@ -30,10 +30,9 @@ The path of a job:
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any, TypeVarTuple
+from typing import TypeVarTuple
 
 from ..errors import Bug
 from .api.calls import Calls
@@ -88,7 +87,6 @@ class Engine:
         journal: bool = False,
         codec: Codec = NO_CODEC,
         pools: Sequence[str] = (ANY_QUEUE,),
-        **codec_fields: Any,
     ) -> None:
         """Create the engine.
 
@@ -97,9 +95,7 @@ class Engine:
             has_older_local_node: Whether an older node runs on this host; see `Joining.start`.
             journal: Whether the node has a journal. If so, nothing starts before `restore` is called.
             pools: The names of this node's slot pools (see `schema/queues.py`).
-            codec_fields: Replacements for single fields of `codec`.
         """
-        codec = replace(codec, **codec_fields)
         components = self._components = Components(
             lambda listener: Context(listener, me, limits, now_ms, rng, profile, codec, pools, journal), now_ms
         )

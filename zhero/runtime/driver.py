@@ -19,10 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ..cluster.identity import new_id
-from ..codec.matching import earlier_unique_keys, matches, read_param, unique_key
-from ..codec.restores import decode_part
-from ..codec.schedules import SCHEDULES
-from ..codec.splicing import VALUES
+from ..codec.for_engine import CODEC
 from ..concurrency.background import call_on_loop
 from ..concurrency.blocking import in_thread
 from ..core.engine import Engine
@@ -43,7 +40,6 @@ from ..core.schema.requests import (
     Refused,
 )
 from ..core.schema.values import TaskSpec
-from ..cron import expressions
 from ..errors import ConfigError, DataDirInvalid, ParamsInvalid
 from .clock import Clock
 from .driver_setup import CallWithParams, DriverSetup
@@ -106,14 +102,7 @@ class Driver:
             seeds=seeds,
             has_older_local_node=self._network.has_older_local_node,
             journal=journal is not None,
-            calendar=expressions.next_occurrence_ms,
-            matches=matches,
-            read_param=read_param,
-            key_of=unique_key,
-            earlier_keys_of=earlier_unique_keys,
-            values=VALUES,
-            schedules=SCHEDULES,
-            decode_part=decode_part,
+            codec=CODEC,
             pools=[*setup.pools],
         )
         self._connect_parts(stack)

@@ -1,7 +1,7 @@
 """The worker's part of dynamic schedules: the code of the built-in task `runPlan`.
 
 A job of that task is normally a *trigger*, which enqueues the job for one run through the node's enqueue middleware
-(see `core/dispatch/runtime_scheduler.py`). An owner that cannot evaluate the schedule's cron expression assigns the
+(see `core/dispatch/dynamic_scheduler.py`). An owner that cannot evaluate the schedule's cron expression assigns the
 schedule's row instead, and the worker must then advance the schedule as well.
 """
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from ..limits import STEPS_MAX_COUNT
-from ..schema.codec import ValueCodec as ValueCodec
+from ..schema.codec import ValueCodec
 from ..schema.ids import JobId, format_job_id, step_id
 from ..schema.payloads import ENCODED_NONE
 from ..schema.values import Failure, Outcome, Status

@@ -41,7 +41,7 @@ def chunks_from_rows(rows: Iterable[tuple[int, bytes, int, bytes]]) -> dict[int,
         if kind & _KEYED:
             chunk.keyed.append(job)
         kind &= ~_KEYED
-        # The body of a queued job has the format of `Shard.ready`. The body of a broadcast in progress includes its
+        # The body of a queued job has the format of `JobStore.ready`. The body of a broadcast in progress includes its
         # unfinished child jobs. Any other body is a job record.
         if kind in (_READY, _DELAYED):
             (chunk.ready if kind == _READY else chunk.delayed).append((job, body))

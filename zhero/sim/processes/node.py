@@ -15,14 +15,11 @@ from dataclasses import replace
 from random import Random
 from typing import Protocol
 
-from ...codec.matching import matches, read_param, unique_key
-from ...codec.restores import decode_part
-from ...codec.schedules import SCHEDULES
-from ...codec.splicing import VALUES
+from ...codec import for_engine
 from ...core.engine import Engine
 from ...core.limits import PROFILES
 from ...core.replication.log import ShardLog
-from ...core.schema.codec import NO_CODEC, Codec
+from ...core.schema.codec import NO_CODEC
 from ...core.schema.effects import (
     Caller,
     Connect,
@@ -94,7 +91,7 @@ _MORE_SHARE = 0.25
 _DISK_FAILURE_CALL_REF = -1
 """The id of the `Leave` call that a node sends to its own engine in order to shut down after a disk failure."""
 _NETWORK_INPUTS = ("receive", "heartbeat", "peer_lost", "probed", "seeds")
-CODEC = Codec(next_cron_time, matches, read_param, unique_key, NO_CODEC.earlier_keys_of, VALUES, SCHEDULES, decode_part)
+CODEC = replace(for_engine.CODEC, calendar=next_cron_time, earlier_keys_of=NO_CODEC.earlier_keys_of)
 
 
 class SimObserver(Protocol):
