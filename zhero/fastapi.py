@@ -19,7 +19,7 @@ import asyncio
 import inspect
 import json
 import sys
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from functools import lru_cache
 from importlib import import_module
@@ -82,7 +82,7 @@ def lifespan(
 
     @asynccontextmanager
     async def run_node(app: Any) -> AsyncGenerator[Any]:
-        node = nodes.Node([*_load_tasks(tasks), _run_function, _run_coroutine], **options)
+        node = nodes.Node([*load(() if tasks is None else tasks), _run_function, _run_coroutine], **options)
         async with nullcontext() if around is None else around(app) as state, node:
             app.state.zhero = node
             # Mounted applications replace scope["app"], but scope["router"] remains the outermost router.
@@ -90,13 +90,6 @@ def lifespan(
             yield state
 
     return run_node
-
-
-def _load_tasks(tasks: Any) -> Iterable[Any]:
-    if tasks is None:
-        return []
-    is_collection = isinstance(tasks, Iterable) and not isinstance(tasks, str | Mapping)
-    return load(cast("Iterable[Any]", tasks if is_collection else [tasks]))
 
 
 def _node(connection: HTTPConnection) -> nodes.Node:

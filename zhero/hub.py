@@ -330,11 +330,9 @@ class Hub(HubBase):
         Raises:
             JobNotFound: The job is unknown or has finished.
         """
-        return (
-            await jobs.with_job_id(
-                self._channel, job_id, lambda job: self._channel.request(FindJob(job, stack=True), JobList)
-            )
-        ).stack
+        channel = self._channel
+        found = await jobs.with_job_id(channel, job_id, lambda job: channel.request(FindJob(job, stack=True), JobList))
+        return found.stack
 
     async def queue_length(self, queue: Queue | str) -> QueueLength:
         """Return the number of jobs in a queue, across the cluster.

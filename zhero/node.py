@@ -20,7 +20,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from types import ModuleType, TracebackType
-from typing import Any, Self, TypeVar, cast
+from typing import Any, Self, TypeVar
 
 from ._version import __version__
 from .channel import Channel, channel_of, parent_node
@@ -59,7 +59,7 @@ from .tasks.decorator import task
 from .tasks.draft import Draft
 from .tasks.from_clients import validate_client_call
 from .tasks.limits import check_shared_limits, with_cluster_limit
-from .tasks.loader import load
+from .tasks.loader import is_collection, load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .tasks.permits import bind_limits, permit_tasks_for
 from .tasks.running_nodes import add_created_node, running_nodes
@@ -222,7 +222,6 @@ class Node(Hub):
             parsers.queue(queue)  # This warns about a built-in name.
         self.name = self.settings.name
         self._payload_max_bytes = self.settings.max_payload
-        self._log = LOG
         self._actions: dict[str, Task] = {}
         self._tasks: dict[str, Task] = {}
         self._handlers: dict[str, Handler] = {}  # once the node has started, only its event loop may use this
@@ -235,8 +234,7 @@ class Node(Hub):
         self._own_channel = self._create_channel()
         self._events: weakref.WeakSet[EventStream] = weakref.WeakSet()
         source = self.settings.tasks or () if tasks is None else tasks
-        is_collection = isinstance(source, Iterable) and not isinstance(source, str | Mapping)
-        self.set_tasks(cast("Iterable[Any]", source) if is_collection else [source])
+        self.set_tasks(source if is_collection(source) else [source])
         add_created_node(self)
 
     # --- tasks and actions ----------------------------------------------------------------------------------------
@@ -337,7 +335,7 @@ class Node(Hub):
             known = ", ".join([*SEVERITIES, *COLOURS])
             raise ParamsInvalid(f"log: unknown severity or colour {severity!r}; expected one of {known}")
         level, text = SEVERITIES.get(severity, logging.INFO), redact_current(str(message))
-        self._log.log_task_message(level, text, severity)
+        LOG.log_task_message(level, text, severity)
         if (notes := current_notes()) is not None:
             notes.add_line(logging.getLevelName(level), text)
 
@@ -374,7 +372,7 @@ class Node(Hub):
         await self.aclose()
 
     async def _open(self, stack: AsyncExitStack) -> Driver:
-        self._log.disabled = False  # `logging.config` disables existing loggers, but failures must always be logged
+        LOG.disabled = False  # `logging.config` disables existing loggers, but failures must always be logged
         self.settings = config = self.settings.for_current_process()
         self.name = self._lifecycle.name = config.name
         refuse_greenlets()
@@ -382,7 +380,7 @@ class Node(Hub):
         self._own_channel.renew_ids()
         exposure = "" if config.secret_file is None else permissions_warning(config.secret_file)
         if exposure:
-            self._log.warning("! %s: run `chmod 600` on the file if this host has other users", exposure)
+            LOG.warning("! %s: run `chmod 600` on the file if this host has other users", exposure)
         cluster = config.as_cluster()
         data_directory = self._data_directory = self._open_data_dir()
         if data_directory is not None:
@@ -410,7 +408,7 @@ class Node(Hub):
             clock=self._clock(),
             open_history=partial(HistoryService, history if config.history else HistoryConfig()),
         )
-        driver = Driver(setup, self._handlers, self._log)
+        driver = Driver(setup, self._handlers, LOG)
         stack.callback(self._unregister)
         for other in list(running_nodes):
             # These nodes run in the parent process.
@@ -448,7 +446,7 @@ class Node(Hub):
         """Stop the node if this process turns out to be the auto-reloader of a development server."""
         # With Flask's `app.run(debug=True)`, this process only watches files, and a child process serves the requests.
         if await wait_for_reloader():
-            self._log.info(
+            LOG.info(
                 "· node stopping node=%s: this process is now a reloader that only watches files, and its child "
                 "process serves requests",
                 self.name,
@@ -482,10 +480,10 @@ class Node(Hub):
         except DataDirInvalid as error:
             if not config.is_journal_optional:
                 raise
-            self._log.warning("! running without a journal node=%s error=%s", config.name, error)
+            LOG.warning("! running without a journal node=%s error=%s", config.name, error)
             return None
         for text in warnings:
-            self._log.warning("! %s", text)
+            LOG.warning("! %s", text)
         return found
 
     async def aclose(self, drain_timeout: float | timedelta | None = None) -> int:
@@ -663,11 +661,9 @@ class Node(Hub):
         Publish the event to the subscribers of `events`. If the event is a fatal error, stop the node. If the event
         reports that a member has died or left, request a scan for that member's journal.
         """
-        if self._events:
-            event = to_public_event(engine_event)
-            if event is not None:
-                for events in self._events:
-                    events.push(event)
+        if self._events and (event := to_public_event(engine_event)) is not None:
+            for events in self._events:
+                events.push(event)
         if isinstance(engine_event, IdentityTaken):
             self._lifecycle.fail("another process has taken the node's identity (its node id)")
         elif isinstance(engine_event, DiskFailed):

@@ -42,7 +42,6 @@ from .tasks.middleware import MiddlewareLike, enqueue_middleware
 from .tasks.task import Task
 from .tasks.times import duration_ms, timeout_s, timestamp_ms
 from .views.events import JobEvent
-from .views.models import JobView
 
 __all__ = ["TestNode"]
 
@@ -251,10 +250,8 @@ class TestNode(Node):
         """Return whether any running job is doing work, as opposed to waiting for a reply from the node."""
         if not await self.queue_length("processing"):
             return False
-        return any(not self._test_channel.pending_calls[job.id] for job in await self._running_jobs())
-
-    async def _running_jobs(self) -> list[JobView]:
-        return [job for job in (await self.all_jobs()).values() if job.state == "running"]
+        jobs = (await self.all_jobs()).values()
+        return any(job.state == "running" and not self._test_channel.pending_calls[job.id] for job in jobs)
 
 
 class _TestChannel(NodeChannel):

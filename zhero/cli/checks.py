@@ -188,16 +188,9 @@ def evaluate(observations: Observations) -> list[Finding]:
     """Run all checks of `zhero doctor`. Return the results, starting with what an operator should fix first."""
     findings = [_check_versions(observations.versions)]
     if isinstance(observations.setup, str):
-        findings.append(
-            Finding(
-                "settings",
-                "problem",
-                observations.setup,
-                "fix this first; the checks that need valid settings were skipped",
-            )
-        )
-        findings.append(_check_descriptors(observations.descriptors, 1))
-        return findings
+        advice = "fix this first; the checks that need valid settings were skipped"
+        findings.append(Finding("settings", "problem", observations.setup, advice))
+        return [*findings, _check_descriptors(observations.descriptors, 1)]
     setup = observations.setup
     members = len({node for result in setup.results.values() for node in result.members or ()})
     findings += [
@@ -278,18 +271,10 @@ def _check_descriptors(limit: int | None, members: int) -> Finding:
         return Finding("descriptors", "ok", f"the limit is {limit} open files")
     advice = f"raise the limit of open files: ulimit -n {max(4096, 2 * recommended)}"
     if limit < needed:
-        return Finding(
-            "descriptors",
-            "problem",
-            f"the limit is {limit} open files, but {members} members need {needed} open files",
-            advice,
-        )
-    return Finding(
-        "descriptors",
-        "warning",
-        f"the limit is {limit} open files: enough for now, but not for a larger cluster",
-        advice,
-    )
+        found = f"the limit is {limit} open files, but {members} members need {needed} open files"
+        return Finding("descriptors", "problem", found, advice)
+    found = f"the limit is {limit} open files: enough for now, but not for a larger cluster"
+    return Finding("descriptors", "warning", found, advice)
 
 
 def _check_runtime_dirs(directories: Collection[RuntimeDirState]) -> Finding:
@@ -297,12 +282,8 @@ def _check_runtime_dirs(directories: Collection[RuntimeDirState]) -> Finding:
     if len(errors) == len(directories):
         return Finding("runtime directory", "problem", errors[0])
     if errors:
-        return Finding(
-            "runtime directory",
-            "warning",
-            errors[0],
-            "nodes cannot register here, so a process that searches only this directory finds no node",
-        )
+        advice = "nodes cannot register here, so a process that searches only this directory finds no node"
+        return Finding("runtime directory", "warning", errors[0], advice)
     existing = [directory.path for directory in directories if directory.exists]
     if existing:
         return Finding("runtime directory", "ok", f"{', '.join(existing)}, private to this user")
@@ -347,12 +328,8 @@ def _check_bind(setup: SetupState) -> Finding:
 def _check_seed(seed: SeedState, setup: SetupState) -> Finding:
     what = f"seed {seed.name}"
     if seed.error:
-        return Finding(
-            what,
-            "problem",
-            f"the name cannot be resolved ({seed.error})",
-            "check the spelling of the host name and the DNS server",
-        )
+        advice = "check the spelling of the host name and the DNS server"
+        return Finding(what, "problem", f"the name cannot be resolved ({seed.error})", advice)
     tried = {endpoint: setup.results[endpoint] for endpoint in seed.endpoints if endpoint in setup.results}
     failed = {endpoint: result for endpoint, result in tried.items() if result.error}
     summary = "; ".join(
@@ -423,12 +400,8 @@ def _check_unresponsive_node(name: str, endpoint: str, result: NodeProbe, is_lag
     """Return a `zhero doctor` result that gives the likely reason why a node does not respond."""
     if is_lagging:
         found = f"{endpoint} {result.error}; the node still sends heartbeats, but its event loop is blocked"
-        return Finding(
-            f"node {name}",
-            "problem",
-            found,
-            "the node's log names the job that blocks the loop; run that job in a thread or a process",
-        )
+        advice = "the node's log names the job that blocks the loop; run that job in a thread or a process"
+        return Finding(f"node {name}", "problem", found, advice)
     if result.refused:
         advice = "the node has just stopped, or it listens at another address: check its `advertise` setting"
     else:
@@ -443,35 +416,20 @@ def _check_membership(responses: list[NodeProbe]) -> Finding:
         return Finding("cluster", "ok", "no node responds, so there is no cluster to check")
     if member_lists_differ(responses):
         summary = "; ".join(f"{name} sees {', '.join(sorted(view.values()))}" for name, view in views.items())
-        return Finding(
-            "cluster",
-            "problem",
-            f"nodes do not agree on the member list: {summary}",
-            "check that the nodes can reach each other (addresses, firewall); connected nodes agree within seconds",
-        )
+        advice = "check that the nodes can reach each other (addresses, firewall); connected nodes agree within seconds"
+        return Finding("cluster", "problem", f"nodes do not agree on the member list: {summary}", advice)
     count = len(next(iter(views.values())))
     summary = f"{count} members, and all responding nodes agree on the member list" if count > 1 else "one member"
-    suspects = sorted({name for result in responses for name in result.suspects})
-    if suspects:
-        return Finding(
-            "cluster", "warning", f"{summary}; no recent heartbeat from {', '.join(suspects)}", "check again soon"
-        )
-    silent = sorted({name for result in responses for name in result.silent})
-    if silent:
-        return Finding(
-            "cluster",
-            "warning",
-            f"{summary}; {', '.join(silent)} did not reply to other members",
-            "check the logs of the members that did not reply",
-        )
-    lagging = sorted({name for result in responses for name in result.lagging})
-    if lagging:
-        return Finding(
-            "cluster",
-            "warning",
-            f"{summary}; the event loop is lagging on {', '.join(lagging)}",
-            "check the logs of the lagging members",
-        )
+    suspects = {name for result in responses for name in result.suspects}
+    silent = {name for result in responses for name in result.silent}
+    lagging = {name for result in responses for name in result.lagging}
+    for names, problem, advice in (
+        (suspects, "no recent heartbeat from {}", "check again soon"),
+        (silent, "{} did not reply to other members", "check the logs of the members that did not reply"),
+        (lagging, "the event loop is lagging on {}", "check the logs of the lagging members"),
+    ):
+        if names:
+            return Finding("cluster", "warning", f"{summary}; {problem.format(', '.join(sorted(names)))}", advice)
     return Finding("cluster", "ok", summary)
 
 

@@ -36,8 +36,7 @@ from .output import (
     show_table,
     warn_unresponsive,
 )
-from .queues import QUEUE_COLUMNS, limits, pause, queue_rows, queues, resume, show_limits, uses_queues
-from .queues import format_pause as shown_pause
+from .queues import QUEUE_COLUMNS, format_pause, limits, pause, queue_rows, queues, resume, show_limits, uses_queues
 from .schedules import plan, schedules, show_periodic_tasks
 from .top import top
 from .ui import ui
@@ -144,7 +143,7 @@ def _orphaned_journals(args: argparse.Namespace, view: ClusterView) -> Iterator[
 def summary(view: ClusterView) -> Iterator[str]:
     """Yield the parts of a one-line cluster summary, such as "3 members" and "2 failed". Omit counts of zero."""
     if view.pauses:
-        yield f"PAUSED {', '.join(map(shown_pause, view.pauses))}"
+        yield f"PAUSED {', '.join(map(format_pause, view.pauses))}"
     active = [member for member in view.members if member.standing in ("alive", "suspect")]
     yield pluralize(len(active), "member")
     queues = view.queues
@@ -169,7 +168,7 @@ async def _show_details(client: Client, view: ClusterView) -> None:
     """Print the output of `zhero status --long`."""
     owner = view.owner.name if view.owner is not None else "no member"
     for pause_view in view.pauses:
-        print("PAUSED", shown_pause(pause_view))
+        print("PAUSED", format_pause(pause_view))
     print(f"cluster {client.cluster}, owner: {owner}, up {format_duration(view.uptime_ms)}")
     print("queues  ", "  ".join(f"{queue} {count}" for queue, count in view.queues.items()), f" failed {view.dead}")
     print()

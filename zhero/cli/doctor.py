@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import argparse
 from collections import Counter
+from dataclasses import asdict
 
 from ..diagnostics.logger import printable
 from ..errors import ConfigError
 from ..settings.resolve import Settings, resolve
 from .checks import Finding, Observations, SetupState, evaluate, stale_entries, worst_level
 from .output import show_json
+from .parser import connection_settings
 from .probes import observe
 
 
@@ -26,16 +28,7 @@ def doctor(args: argparse.Namespace) -> bool:
     findings = evaluate(observations)
     fixed = _remove_stale_entries(observations) if args.fix else []
     if args.json:
-        show_json(
-            {
-                "worst": worst_level(findings),
-                "fixed": fixed,
-                "checks": [
-                    {"what": finding.what, "level": finding.level, "found": finding.found, "advice": finding.advice}
-                    for finding in findings
-                ],
-            }
-        )
+        show_json({"worst": worst_level(findings), "fixed": fixed, "checks": [asdict(finding) for finding in findings]})
     else:
         _print_findings(findings, fixed)
     return worst_level(findings) != "problem"
@@ -52,8 +45,7 @@ def _resolve_settings(args: argparse.Namespace) -> Settings | str:
     except ConfigError as error:
         # `zhero doctor` prints this message as the result of a check, and continues with the other checks.
         return str(error)
-    names = ("cluster", "join", "secret_file", "insecure", "key_file", "allow")
-    return resolve(**{name: getattr(args, name) for name in names})
+    return resolve(cluster=args.cluster, **connection_settings(args))
 
 
 def _remove_stale_entries(observations: Observations) -> list[str]:

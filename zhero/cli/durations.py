@@ -48,9 +48,8 @@ def _task_rows(timeline: Timeline, slower: Sequence[Slowdown]) -> Iterator[Seque
 def _period_rows(timeline: Timeline, slower: Sequence[Slowdown]) -> Iterator[Sequence[object]]:
     """Yield a row for each period in which the task had jobs or nodes started."""
     for point in timeline.total:
-        events = ["nodes started" for deploy in timeline.deploys if point.at <= deploy.at < point.at + timeline.step][
-            :1
-        ]
+        has_deploy = any(point.at <= deploy.at < point.at + timeline.step for deploy in timeline.deploys)
+        events = ["nodes started"] if has_deploy else []
         events += [_describe(slowdown) for slowdown in slower if slowdown.since == point.at]
         if events or point != TimelinePoint(point.at):
             yield point.at, *_cells(point), ", ".join(events)

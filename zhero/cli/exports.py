@@ -19,10 +19,10 @@ from ..exports.restore import restore
 from ..views.exports import ExportSummary, ImportSummary
 from .job_lists import list_limit, show_failed, show_jobs
 from .output import pluralize, print_notice
+from .parser import connection_settings
 
 STANDARD_STREAM = "-"
 PROGRESS_INTERVAL_S = 1.0
-_CONNECTION_OPTIONS = ("join", "secret_file", "key_file", "allow", "insecure")
 
 
 class _ProgressLines:
@@ -62,19 +62,15 @@ def run_export_command(args: argparse.Namespace) -> bool:
 def _read_journals(args: argparse.Namespace, progress: Progress) -> StoppedCluster:
     if not args.data_dir:
         raise ConfigError("--salvage applies only to journals: add --data-dir")
-    for name in _CONNECTION_OPTIONS:
-        if getattr(args, name) is not None:
+    for name, value in connection_settings(args).items():
+        if value is not None:
             raise ConfigError(f"--data-dir reads journals and connects to no node: remove --{name.replace('_', '-')}")
     return read_stopped_cluster(args.data_dir, args.cluster, progress, salvage=args.salvage)
 
 
-def _client(args: argparse.Namespace) -> Client:
-    return Client(args.cluster, **{name: getattr(args, name) for name in _CONNECTION_OPTIONS})
-
-
 def _export(args: argparse.Namespace) -> None:
     async def download() -> Contents:
-        async with _client(args) as client:
+        async with Client(args.cluster, **connection_settings(args)) as client:
             return await contents_of_cluster(channel_of(client).ask, progress, salvage=args.salvage)
 
     progress = _ProgressLines()
@@ -97,7 +93,7 @@ def _export(args: argparse.Namespace) -> None:
 
 def _import(args: argparse.Namespace) -> None:
     async def upload() -> ImportSummary:
-        async with _client(args) as client:
+        async with Client(args.cluster, **connection_settings(args)) as client:
             return await restore(channel_of(client).ask, contents, progress, paused=args.paused)
 
     progress = _ProgressLines()

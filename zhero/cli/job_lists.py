@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import shlex
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 
 from ..client import Client
@@ -28,24 +29,15 @@ async def jobs(client: Client, args: argparse.Namespace) -> bool:
 
 
 def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
-    """Print a list of unfinished jobs."""
-    if args.json:
-        show_json(list(page.values()))
-    else:
-        show_table(
-            ("ID", "TASK", "STATE", "QUEUE", "NODE", "ATTEMPT", "RUN AT", "PROGRESS", "PARAMS", "WAITS BECAUSE"),
-            (
-                (
-                    *(job.id, task_label(job), state_label(job), job.queue_name, job.node, job.attempt, job.run_at),
-                    *(format_progress(job), format_params(job) or None),
-                    # The column RUN AT already shows when a delayed job is due.
-                    Untruncated.of(job.reason if job.state == "delayed" else format_reason(job.reason)),
-                )
-                for job in page.values()
-            ),
-        )
-        _note_more_pages(page)
-    warn_unresponsive(page.silent)
+    def cells(job: JobView) -> Sequence[object]:
+        # The column RUN AT already shows when a delayed job is due.
+        reason = Untruncated.of(job.reason if job.state == "delayed" else format_reason(job.reason))
+        progress, params = format_progress(job), format_params(job) or None
+        return state_label(job), job.queue_name, job.node, job.attempt, job.run_at, progress, params, reason
+
+    columns = ("STATE", "QUEUE", "NODE", "ATTEMPT", "RUN AT", "PROGRESS", "PARAMS", "WAITS BECAUSE")
+    _show_list(page.values(), args, columns, cells)
+    _note_missing_jobs(page, args)
 
 
 async def failed(client: Client, args: argparse.Namespace) -> bool:
@@ -63,22 +55,11 @@ async def failed(client: Client, args: argparse.Namespace) -> bool:
 
 
 def show_failed(page: JobViews, args: argparse.Namespace) -> None:
-    """Print a list of failed jobs."""
-    if args.json:
-        show_json(list(page.values()))
-    else:
-        show_table(
-            ("ID", "TASK", "STATUS", "AT", "ATTEMPT", "ERROR", "PARAMS"),
-            (
-                (
-                    *(job.id, task_label(job), job.status, job.ended_at or job.started_at, job.attempt, job.error),
-                    format_params(job),
-                )
-                for job in page.values()
-            ),
-        )
-        _note_more_pages(page)
-    warn_unresponsive(page.silent)
+    def cells(job: JobView) -> Sequence[object]:
+        return job.status, job.ended_at or job.started_at, job.attempt, job.error, format_params(job)
+
+    _show_list(page.values(), args, ("STATUS", "AT", "ATTEMPT", "ERROR", "PARAMS"), cells)
+    _note_missing_jobs(page, args)
 
 
 def _show_groups(groups: FailureGroups, args: argparse.Namespace) -> None:
@@ -106,9 +87,23 @@ def list_limit(args: argparse.Namespace) -> int | None:
     return args.limit or (None if args.json else DEFAULT_LIST_COUNT)
 
 
-def _note_more_pages(page: JobViews) -> None:
-    if page.more is not None:
+def _show_list(
+    jobs: Iterable[JobView],
+    args: argparse.Namespace,
+    columns: Sequence[str],
+    cells: Callable[[JobView], Sequence[object]],
+) -> None:
+    """Print jobs as JSON, or as a table in which `columns` follow the id and the task."""
+    if args.json:
+        show_json(list(jobs))
+    else:
+        show_table(("ID", "TASK", *columns), ((job.id, task_label(job), *cells(job)) for job in jobs))
+
+
+def _note_missing_jobs(page: JobViews, args: argparse.Namespace) -> None:
+    if page.more is not None and not args.json:
         print_notice(f"showing the first {len(page)} of {page.total} jobs: --limit {page.total} shows all")
+    warn_unresponsive(page.silent)
 
 
 async def history(client: Client, args: argparse.Namespace) -> bool:
@@ -124,19 +119,11 @@ async def history(client: Client, args: argparse.Namespace) -> bool:
         limit=args.limit,
         after=args.after,
     )
-    if args.json:
-        show_json(list(page))
-    else:
-        show_table(
-            ("ID", "TASK", "STATUS", "FINISHED", "DURATION", "ATTEMPT", "PARAMS", "RESULT OR ERROR"),
-            (
-                (
-                    *(job.id, task_label(job), state_label(job), job.ended_at, _duration(job), job.attempt),
-                    *(format_params(job) or None, _details(job)),
-                )
-                for job in page
-            ),
-        )
+
+    def cells(job: JobView) -> Sequence[object]:
+        return state_label(job), job.ended_at, _duration(job), job.attempt, format_params(job) or None, _details(job)
+
+    _show_list(page, args, ("STATUS", "FINISHED", "DURATION", "ATTEMPT", "PARAMS", "RESULT OR ERROR"), cells)
     if page.dropped:
         print_notice(f"the history is incomplete: {page.dropped} records of this period were dropped")
     if not page.on_disk:
@@ -148,19 +135,11 @@ async def history(client: Client, args: argparse.Namespace) -> bool:
 
 async def search(client: Client, args: argparse.Namespace) -> bool:
     page = await client.search(args.text, limit=args.limit, after=args.after)
-    if args.json:
-        show_json(list(page.values()))
-    else:
-        show_table(
-            ("ID", "TASK", "STATE", "ENQUEUED", "FINISHED", "PARAMS", "DETAILS"),
-            (
-                (
-                    *(job.id, task_label(job), state_label(job), job.enqueued_at, job.ended_at),
-                    *(format_params(job) or None, _details(job)),
-                )
-                for job in page.values()
-            ),
-        )
+
+    def cells(job: JobView) -> Sequence[object]:
+        return state_label(job), job.enqueued_at, job.ended_at, format_params(job) or None, _details(job)
+
+    _show_list(page.values(), args, ("STATE", "ENQUEUED", "FINISHED", "PARAMS", "DETAILS"), cells)
     _note_next_page(page.more)
     warn_unresponsive(page.silent)
     return True

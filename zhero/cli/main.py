@@ -35,7 +35,7 @@ from .completion import completion_script
 from .doctor import doctor
 from .generate import generate
 from .output import print_notice, show_json, show_table
-from .parser import build_parser
+from .parser import build_parser, connection_settings
 from .run import run
 
 SUCCESS, FAILED, WRONG_USAGE, NOT_REACHED, INTERRUPTED = 0, 1, 2, 3, 130
@@ -105,8 +105,7 @@ def _run_command(args: argparse.Namespace, parser: argparse.ArgumentParser) -> b
 
 
 async def _run_client_command(args: argparse.Namespace) -> bool:
-    security = {name: getattr(args, name) for name in ("secret_file", "insecure", "key_file", "allow")}
-    async with Client(args.cluster, args.join, **security) as client:
+    async with Client(args.cluster, **connection_settings(args)) as client:
         return await COMMANDS[args.command](client, args)
 
 

@@ -8,7 +8,6 @@ variable and a file.
 from __future__ import annotations
 
 import argparse
-import difflib
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -21,6 +20,7 @@ from ..cluster.directory import PORT_MAX
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
 from ..core.schema.search import STATES_BY_STAGE
 from ..diagnostics.logger import printable
+from ..diagnostics.spelling import closest_match
 from ..settings.units import number_or_text, parse_duration
 from ..views.redaction import redact_keys
 
@@ -57,8 +57,8 @@ class Parser(argparse.ArgumentParser):
 
 def _with_suggestion(message: str, unknown: str, known: list[str]) -> str:
     """Add a "did you mean" suggestion to an error message about an unknown command or option."""
-    suggestions = difflib.get_close_matches(unknown, known, 1)
-    return f"{message}; did you mean {suggestions[0]}?" if suggestions else message
+    suggestion = closest_match(unknown, known)
+    return f"{message}; did you mean {suggestion}?" if suggestion else message
 
 
 def _target_problem(args: argparse.Namespace) -> str | None:
@@ -67,6 +67,11 @@ def _target_problem(args: argparse.Namespace) -> str | None:
     if args.id is not None or args.held:
         return "--text and --error select failed jobs, and cannot be used with an ID or --held" if has_filter else None
     return None if has_filter or args.all is not None else "one of ID, --all, --text, --error and --held is required"
+
+
+def connection_settings(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the options with which a command reaches a node, by the names of their settings."""
+    return {name: getattr(args, name) for name in ("join", "secret_file", "key_file", "allow", "insecure")}
 
 
 def commands_of(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:

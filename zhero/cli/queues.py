@@ -9,7 +9,7 @@ from datetime import timedelta
 from ..client import Client
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..hub import set_pause
-from ..tasks.shell_values import guess_value
+from ..tasks.shell_values import guess_values
 from ..views.limits import LimitView
 from ..views.models import ClusterView
 from ..views.pauses import PauseView
@@ -89,7 +89,7 @@ async def pause(client: Client, args: argparse.Namespace) -> bool:
         silent = await client.pause(queue=args.queue, until=timedelta(milliseconds=for_ms) if for_ms else None)
     else:
         texts = dict(args.params)
-        silent = (await set_pause(client, args.name, _guess_values(texts), texts, for_ms=for_ms)).unreachable
+        silent = (await set_pause(client, args.name, guess_values(texts), texts, for_ms=for_ms)).unreachable
     if silent:
         print_notice(f"no reply from {', '.join(silent)}: these members may still start jobs that are paused")
     return True
@@ -100,7 +100,7 @@ async def resume(client: Client, args: argparse.Namespace) -> bool:
         is_resumed, problem = await client.resume(queue=args.queue), f"queue {args.queue} is not paused"
     else:
         texts = dict(args.params)
-        is_resumed = (await set_pause(client, args.name, _guess_values(texts), texts, is_resume=True)).done
+        is_resumed = (await set_pause(client, args.name, guess_values(texts), texts, is_resume=True)).done
         problem = f"task {args.name} is not paused with these arguments"
     return report_if_failed(is_resumed, f"nothing was resumed, because {problem}. `zhero status` lists the pauses")
 
@@ -110,10 +110,6 @@ async def _check_queue(client: Client, name: str) -> None:
     known = (await client.status()).named_queues
     if name not in known:
         print_notice(f"no task, node or waiting job uses the queue {name}; the queues are: {', '.join(known)}")
-
-
-def _guess_values(texts: dict[str, str]) -> dict[str, object]:
-    return {name: guess_value(text) for name, text in texts.items()}
 
 
 def format_pause(pause: PauseView) -> str:

@@ -24,6 +24,7 @@ from ..settings.fields import AUTO, NO_DATA
 from ..settings.process_kind import is_test
 from ..tasks.loader import Reloader
 from .output import print_notice
+from .parser import connection_settings
 
 RELOAD_INTERVAL_S = 0.5
 """The interval between checks for changed task files."""
@@ -134,11 +135,9 @@ def _make_node(args: argparse.Namespace) -> tuple[Node, Reloader | None]:
     sys.path.insert(0, str(Path.cwd()))  # Let task files and the application import each other by module name.
     options: dict[str, Any] = {
         name: getattr(args, name)
-        for name in (
-            *("tasks", "name", "bind", "join", "advertise", "profile", "cluster", "workers", "queues"),
-            *("secret_file", "insecure", "key_file", "allow"),
-        )
+        for name in ("tasks", "name", "bind", "advertise", "profile", "cluster", "workers", "queues")
     }
+    options |= connection_settings(args)
     options["data_dir"] = NO_DATA if args.no_data else args.data_dir
     options["durability"] = args.durability
     if args.node is None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from ..client import Client
 from ..cron.expressions import describe
 from ..tasks.schedules import Plan
-from ..tasks.shell_values import guess_value
+from ..tasks.shell_values import guess_values
 from ..views.models import JobView, PlanView
 from .job_text import format_last_run
 from .output import format_duration, format_time, print_notice, show_json, show_table, warn_unresponsive
@@ -35,20 +35,18 @@ def show_periodic_tasks(plans: Sequence[PlanView], last_runs: Mapping[str, JobVi
     """Print a table of the periodic tasks and their schedules."""
     show_table(
         ("PERIODIC", "RUNS", "ZONE", "NEXT", "LAST"),
-        [
-            (
-                *(schedule.name, _format_rule(schedule), schedule.tz or None, _format_next_run(schedule)),
-                format_last_run(last_runs.get(schedule.name)),
-            )
-            for schedule in plans
-        ],
+        [(*_periodic_row(task), format_last_run(last_runs.get(task.name))) for task in plans],
     )
 
 
-def _format_rule(plan: PlanView) -> str:
-    if plan.cron is None:
-        return f"every {format_duration(plan.frequency_ms)}"
-    return describe(f"{plan.cron} {plan.tz}") if plan.cron else "by cron"
+def _periodic_row(task: PlanView) -> Sequence[object]:
+    return task.name, _format_rule(task.cron, task.tz, task.frequency_ms), task.tz or None, _format_next_run(task)
+
+
+def _format_rule(cron: str | None, zone: str | None, frequency_ms: float) -> str:
+    if cron is None:
+        return f"every {format_duration(frequency_ms)}"
+    return describe(f"{cron} {zone}") if cron else "by cron"
 
 
 def _format_next_run(plan: PlanView) -> str:
@@ -71,7 +69,7 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
     schedule = await client.plan(
         args.name,
         args.task,
-        {name: guess_value(text) for name, text in args.params},
+        guess_values(dict(args.params)),
         cron=args.cron,
         tz=args.tz,
         frequency=round((args.every_s or 0) * 1000),
@@ -86,16 +84,12 @@ def _show_dynamic_schedules(plans: Sequence[Plan], last_runs: Mapping[str, JobVi
     """Print a table of the dynamic schedules."""
     show_table(
         ("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT", "LAST"),
-        [(*_row(schedule), format_last_run(last_runs.get(f"plan:{schedule.name}"))) for schedule in plans],
+        [(*_dynamic_row(schedule), format_last_run(last_runs.get(f"plan:{schedule.name}"))) for schedule in plans],
     )
 
 
-def _row(schedule: Plan) -> Sequence[object]:
-    when = (
-        f"every {format_duration(schedule.frequency)}"
-        if schedule.cron is None
-        else describe(f"{schedule.cron} {schedule.tz}")
-    )
+def _dynamic_row(schedule: Plan) -> Sequence[object]:
+    when = _format_rule(schedule.cron, schedule.tz, schedule.frequency)
     return schedule.name, schedule.task, schedule.params or None, when, schedule.tz, _format_next_job(schedule)
 
 

@@ -314,8 +314,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             except TaskNotFound as error:
                 raise TaskNotFound(
                     f"no running process has loaded the task {backend_task.name}: define or import it in the "
-                    "tasks.py of an "
-                    "installed application, then restart the web server or `manage.py zhero`"
+                    "tasks.py of an installed application, then restart the web server or `manage.py zhero`"
                 ) from error
             return job.id
 

@@ -17,7 +17,7 @@ from inspect import Parameter
 from typing import Any
 
 from ..errors import ParamsInvalid
-from ..tasks.functions import parameters_of
+from ..tasks.functions import POSITIONAL, parameters_of
 from ..tasks.middleware import EnqueueContext, Middleware
 from ..views.redaction import HIDDEN, redact_params
 
@@ -78,11 +78,7 @@ class Arguments:
         function: Callable[..., Any] = task.func
         self._task = task
         self.parameters = parameters_of(function).parameters[1 if task.takes_context else 0 :]
-        self._positional = [
-            parameter
-            for parameter in self.parameters
-            if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
-        ]
+        self._positional = [parameter for parameter in self.parameters if parameter.kind in POSITIONAL]
         self._varargs_name = next(
             (parameter.name for parameter in self.parameters if parameter.kind is parameter.VAR_POSITIONAL), ""
         )

@@ -5,12 +5,10 @@ Staff users can view the dashboard, and superusers can also use its actions.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-from ..hub import Hub
 from ..web.messages import Request
 from ..web.site import Dashboard, Source
 from .backend import Backend, process_for
@@ -55,11 +53,7 @@ def _respond(app: Dashboard, request: Any, path: str) -> Any:
         request.body,
         request.META.get("REMOTE_ADDR", ""),
     )
-    loop = asyncio.new_event_loop()  # `asyncio.run` would unset any event loop that this thread has.
-    try:
-        response = loop.run_until_complete(app.handle(web_request))
-    finally:
-        loop.close()
+    response = app.handle_sync(web_request)
     return HttpResponse(response.body, status=response.status, headers=dict(response.all_headers()))
 
 
@@ -69,5 +63,4 @@ def _hub() -> Source:
     Return None if the default backend is not a zhero backend. The dashboard then uses the only node in this process.
     """
     backend = task_backends["default"] if HAS_TASK_FRAMEWORK else None
-    hub: Hub | None = process_for(backend).hub() if isinstance(backend, Backend) else None
-    return hub
+    return process_for(backend).hub() if isinstance(backend, Backend) else None

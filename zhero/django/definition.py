@@ -16,7 +16,7 @@ from ..codec.function_adapter import scope_of
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.queues import DEFAULT_QUEUE, is_queue_name
 from ..diagnostics.logger import LOG
-from ..errors import ParamsInvalid, TaskInvalid
+from ..errors import ParamsInvalid
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..tasks import options as task_options
 from ..tasks.definition import TaskDefinition
@@ -166,10 +166,7 @@ def _without_conversion(annotation: Any, scope: AnnotationScope) -> Any:
 
 def _fields(origin: Any, options: Mapping[str, Any], parameters: list[Parameter]) -> dict[str, Any]:
     path = origin.module_path
-    try:
-        fields = task_options.normalize_names(options, task_options.NAMES, "option")
-    except ValueError as error:
-        raise TaskInvalid(f"task {path}: {error}") from None
+    fields = task_options.normalize_options(options, task_options.NAMES, f"task {path}")
     if fields.get("name", path) != path:
         LOG.warning("! option ignored task=%s name=%r: a Django task is named by its path", path, fields["name"])
     executor = "process" if fields.get("executor") == "process" else "thread"

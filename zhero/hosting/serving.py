@@ -7,7 +7,6 @@ the process.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import signal
 import threading
@@ -17,6 +16,7 @@ from datetime import timedelta
 from typing import Any, Self
 
 from ..concurrency.background import call_on_loop
+from ..concurrency.blocking import running_loop
 from ..diagnostics.logger import LOG
 from ..errors import NodeError, NotRunning
 from ..node import Node
@@ -25,8 +25,6 @@ from ..runtime.execution import forks
 # A supervisor may signal both a process and its group, so signals within this interval count as one.
 SIGNAL_MERGE_S = 0.5
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # SIGTERM last: once its handler is visible, both are installed
-
-_log = LOG
 
 
 def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
@@ -57,8 +55,7 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
         NotRunning: The node stopped because of a failure, which its log describes.
     """
     _require_main_thread()
-    with contextlib.suppress(RuntimeError):
-        asyncio.get_running_loop()
+    if running_loop() is not None:
         raise NodeError("zhero.run() would block the event loop of this thread: use `await zhero.serve(node)`")
     # Install the signal handlers before the loop exists. PID 1 in a container ignores signals for which it has no
     # handler, so an early signal would be lost.
@@ -93,9 +90,7 @@ async def _serve(node: Node, signals: _SignalCounter, drain_timeout: float | tim
         await node.__aenter__()
     stopped = asyncio.ensure_future(node.wait_stopped())
     if await _signal_came_first(signals.wait(1), stopped):
-        _log.info(
-            "· draining: waiting for running jobs to finish; signal again (Ctrl-C or SIGTERM) to stop immediately"
-        )
+        LOG.info("· draining: waiting for running jobs to finish; signal again (Ctrl-C or SIGTERM) to stop immediately")
         draining = asyncio.ensure_future(node.aclose(drain_timeout))
         if await _signal_came_first(signals.wait(2), draining):
             await node.aclose(0)

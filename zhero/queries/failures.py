@@ -82,10 +82,10 @@ def _pattern(error: str) -> str:
     return (kind + separator + _PART.sub(lambda found: found[1] or "*", message)).rstrip()
 
 
-async def group_failures(dead_letters: JobViews) -> FailureGroups:
+async def group_failures(failed: JobViews) -> FailureGroups:
     """Group failed jobs by task and error."""
     members: dict[tuple[str, str], list[JobView]] = {}
-    for count, job in enumerate(dead_letters.values(), 1):
+    for count, job in enumerate(failed.values(), 1):
         members.setdefault((job.name, error_pattern(job)), []).append(job)
         if not count % JOBS_PER_ITERATION:
             await asyncio.sleep(0)
@@ -98,7 +98,7 @@ async def group_failures(dead_letters: JobViews) -> FailureGroups:
         if not len(groups) % JOBS_PER_ITERATION:
             await asyncio.sleep(0)
     groups.sort(key=lambda group: (-group.count, group.name, group.error))
-    return FailureGroups(groups, dead_letters.silent)
+    return FailureGroups(groups, failed.silent)
 
 
 def has_error(job: JobInfo, error: str | None) -> bool:
@@ -122,7 +122,7 @@ async def count_successes(action: Callable[[T], Awaitable[bool]], jobs: Iterable
     async def apply(job: T) -> bool:
         try:
             return await action(job)
-        except JobNotFound:  # Another caller has already retried or discarded it.
+        except JobNotFound:  # The job has finished, or another caller acted first.
             return False
 
     return sum(await asyncio.gather(*map(apply, jobs)))

@@ -1,4 +1,4 @@
-"""Find jobs by their ids and list them, and convert the cluster's replies to `JobView` objects."""
+"""The operations of `Hub` on queued and failed jobs: finding one by its id, listing them, and changing many."""
 
 from __future__ import annotations
 
@@ -11,15 +11,7 @@ from ..channel import Channel
 from ..core.limits import NUMBER_MAX
 from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
 from ..core.schema.members import Incarnation
-from ..core.schema.requests import (
-    ActionResult,
-    Call,
-    ClusterStatus,
-    FindJob,
-    GetStatus,
-    JobList,
-    ListJobs,
-)
+from ..core.schema.requests import ActionResult, Call, ClusterStatus, FindJob, GetStatus, JobList, ListJobs
 from ..core.schema.search import STATES_BY_STAGE
 from ..core.schema.values import JobInfo, SortKey
 from ..errors import JobNotFound, NotReached, ParamsInvalid
@@ -53,8 +45,7 @@ async def with_job_id(channel: Channel, job_id: str, operation: Callable[[JobId]
 
     `job_id` can be an id that zhero generated, or an id that the application chose.
     """
-    if not isinstance(job_id, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-        raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
+    _check_job_id(job_id)
     job = parse_job_id(job_id)
     not_found: JobNotFound | None = None
     if job is not None:
@@ -96,8 +87,7 @@ async def _find_by_key(channel: Channel, key: str) -> JobId | None:
 
 async def find_finished(channel: Channel, job_id: str, not_found: JobNotFound) -> tuple[JobView, str | None]:
     """Return a job from the history and the queue that was chosen for it, or raise `not_found`."""
-    if not isinstance(job_id, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # a user may pass anything
-        raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
+    _check_job_id(job_id)
     found = await history_queries.find(channel.ask, parse_job_id(job_id), job_id)
     # The history does not have a custom id that is very long or contains a sensitive value.
     if not found.rows and (job := await _find_by_key(channel, job_id)) is not None:
@@ -135,7 +125,7 @@ async def _build_views(
 ) -> None:
     """Move each job from the list `infos` to the dict `views`, and convert it to a `JobView` on the way.
 
-    Only the jobs that `includes` selects are kept. This method pauses regularly to let other coroutines run.
+    Only the jobs that `includes` selects are kept. The function pauses regularly to let other coroutines run.
     """
     names: dict[Incarnation, str] | None = None
     # Empty `infos` gradually, because freeing a million objects at once would block the event loop.
@@ -182,6 +172,11 @@ def _parse_cursor(more: str) -> SortKey:
     if job is None or not at_ms.removeprefix("-").isdecimal() or abs(int(at_ms[:20])) > NUMBER_MAX:
         raise ParamsInvalid(f"after={more!r}: not a valid cursor; pass the `more` attribute of the previous page")
     return int(at_ms), job
+
+
+def _check_job_id(job_id: object) -> None:
+    if not isinstance(job_id, str):
+        raise TypeError(f"a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
 
 
 def check_text(text: object) -> None:

@@ -208,10 +208,8 @@ class Settings:
             name_origin = "a test run has its own cluster"
         elif self.origins["cluster"] == "default":
             former = tuple(dict.fromkeys(name for _, name in self.project.former_clusters(self.title)))
-            name_origin, name_warning = (
-                f"project {self.project.title(self.title)} in {self.project.deployment.path}",
-                self.project.warning,
-            )
+            name_origin = f"project {self.project.title(self.title)} in {self.project.deployment.path}"
+            name_warning = self.project.warning
         security = self.secret, self.insecure, self.identity
         return Cluster(self.cluster, self.join, self.runtime_dir, *security, former, name_origin, name_warning)
 
@@ -332,8 +330,7 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
     if values["join"] and origins["solo_after"] == "default":
         values["solo_after"] = JOIN_TIMEOUT_MS / 1000
     _choose_security(values, origins, sources)
-    _require_journal_for_durable_disk(values, origins)
-    _require_journal_for_history(values, origins)
+    _require_journal(values, origins)
     wants_journal = origins["durability"] != "default" and values["durability"] != "memory"
     # The journal is on by default, except in a test run or when the project cannot be identified reliably.
     is_optional = origins["data_dir"] == origins["durability"] == "default" and (
@@ -351,7 +348,9 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
         )
     if origins["durable_disk"] == "default":
         # A node with `join` may run in a container, whose disk vanishes with it.
-        values["durable_disk"] = _has_journal(values) and not values["join"]
+        values["durable_disk"] = (
+            values["data_dir"] is not None and values["durability"] != "memory" and not values["join"]
+        )
     if values["quorum"] and values["partition"] != "majority":
         raise ConfigError(
             f'quorum = {values["quorum"]} ({origins["quorum"]}): this setting requires partition = "majority"'
@@ -385,31 +384,23 @@ def _choose_slots(values: dict[str, Any], origins: dict[str, str], sources: list
         values["workers"], origins["workers"] = sum(values["queues"].values()), "the sum of queues"
 
 
-def _has_journal(values: Mapping[str, Any]) -> bool:
-    return values["data_dir"] is not None and values["durability"] != "memory"
-
-
-def _require_journal_for_history(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
-    """Raise `ConfigError` if a history file is configured while another setting disables the journal."""
+def _require_journal(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
+    """Raise `ConfigError` if `durable_disk` or a history file is configured while a setting disables the journal."""
+    disabling = {"data_dir": None, "durability": "memory"}
+    name = next((name for name, off in disabling.items() if origins[name] != "default" and values[name] == off), None)
+    if name is None:
+        return
+    conflict = f"but {name} ({origins[name]}) disables the journal: remove one of the two settings"
+    if values["durable_disk"]:
+        raise ConfigError(
+            f"durable_disk = true ({origins['durable_disk']}): this setting requires a journal, {conflict}"
+        )
     given = next((name for name in ("history", "history_bytes") if origins[name] != "default"), None)
-    for name, disabling_value in (("data_dir", None), ("durability", "memory")):
-        is_disabled = origins[name] != "default" and values[name] == disabling_value
-        # The auto-reloader's own node has no journal, whatever the settings are.
-        if given and values["history"] and is_disabled and not is_reloader():
-            raise ConfigError(
-                f"{given} ({origins[given]}): the history is stored beside the journal, but {name} ({origins[name]}) "
-                "disables the journal: remove one of the two settings, or set history = false"
-            )
-
-
-def _require_journal_for_durable_disk(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
-    """Raise `ConfigError` if `durable_disk` is declared while another setting disables the journal."""
-    for name, disabling_value in (("data_dir", None), ("durability", "memory")):
-        if values["durable_disk"] and origins[name] != "default" and values[name] == disabling_value:
-            raise ConfigError(
-                f"durable_disk = true ({origins['durable_disk']}): this setting requires a journal, but {name} "
-                f"({origins[name]}) disables the journal: remove one of the two settings"
-            )
+    # The auto-reloader's own node has no journal, whatever the settings are.
+    if given and values["history"] and not is_reloader():
+        raise ConfigError(
+            f"{given} ({origins[given]}): the history is stored beside the journal, {conflict}, or set history = false"
+        )
 
 
 def _default_name() -> str:
@@ -426,12 +417,8 @@ def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
     name = f"{values['cluster'][:TITLE_MAX_LENGTH]}-reloader-{os.getpid()}"
     values.update(cluster=name, join=(), bind="tcp://127.0.0.1:0", advertise=None, data_dir=None, durability="memory")
     values.update(workers=0, queues={}, durable_disk=False)
-    origins.update(
-        dict.fromkeys(
-            (*DEPLOYMENT_SETTINGS, "workers"),
-            "ignored, because this process is the debug reloader of a development server",
-        )
-    )
+    origin = "ignored, because this process is the debug reloader of a development server"
+    origins.update(dict.fromkeys((*DEPLOYMENT_SETTINGS, "workers"), origin))
 
 
 def _journal_root(project: Project) -> Path:

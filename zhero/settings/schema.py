@@ -35,7 +35,5 @@ def _descriptions() -> dict[str, str]:
     """
     # Python 3.13 removes the indentation of docstrings, and earlier versions keep it.
     _, _, attributes = inspect.cleandoc(Settings.__doc__ or "").partition("Attributes:\n")
-    descriptions: dict[str, str] = {}
-    for name, text in re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", attributes, re.M):
-        descriptions[name] = " ".join(text.split())
-    return descriptions
+    entries = re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", attributes, re.M)
+    return {name: " ".join(text.split()) for name, text in entries}

@@ -78,7 +78,7 @@ class _DecoratorBase:
             raise TaskInvalid(f"zhero.task decorates a function, not {function!r}; pass options as keyword arguments")
         function_name = getattr(function, "__name__", "<function>")
         label = f"task {self._options.get('name', function_name)}"
-        fields = _normalize_names(self._options, options.NAMES, label)
+        fields = options.normalize_options(self._options, options.NAMES, label)
         if "<" not in function_name:
             fields.setdefault("name", function_name)
         if is_classmethod or is_method(function):
@@ -215,7 +215,7 @@ def _instantiate(definition: type[Task]) -> Task:
 
 def _from_fields(raw_fields: Mapping[str, Any]) -> Task:
     label = f"task {raw_fields.get('name', '<nameless>')}"
-    fields = _normalize_names(raw_fields, (*options.NAMES, "run"), label)
+    fields = options.normalize_options(raw_fields, (*options.NAMES, "run"), label)
     missing = next((field for field in DICT_FORM_FIELDS if field not in fields), None)
     if missing is not None:
         raise TaskInvalid(f"{label}: {missing} is missing")
@@ -246,10 +246,3 @@ def _read_attributes(definition: object) -> dict[str, Any]:
         ):
             raise TaskInvalid(f"{definition!r}: unknown option {attribute}; did you mean {suggestion}?")
     return fields
-
-
-def _normalize_names(raw_fields: Mapping[str, Any], known: tuple[str, ...], label: str) -> dict[str, Any]:
-    try:
-        return options.normalize_names(raw_fields, known, "option")
-    except ValueError as error:
-        raise TaskInvalid(f"{label}: {error}") from None

@@ -180,8 +180,8 @@ class TaskDefinition:
     def _source(self, task: object) -> TaskSource:
         """Return the module name and attribute name that a child process uses to import this task."""
         module = sys.modules.get(self.declaration.__module__)
+        path = getattr(module, "__file__", None)
         if self.options.factory:
-            path = getattr(module, "__file__", None)
             return TaskSource(self.declaration.__module__, path, "", self.name, self.options.factory)
         names = [name for name, value in vars(module).items() if value is task] if module is not None else []
         is_bound_method = inspect.ismethod(self.function) and not isinstance(self.declaration, type)
@@ -200,24 +200,21 @@ class TaskDefinition:
                 f"task at the top level of {self.declaration.__module__}, as in `{self.name} = "
                 f"obj.{self.declaration.__name__}`"
             )
-        if not names and self.signature.takes_dict and not isinstance(self.declaration, type):
+        is_unnamed_function = not names and not isinstance(self.declaration, type)
+        if is_unnamed_function and self.signature.takes_dict:
             raise TaskInvalid(
                 f"task {self.name}: executor='process': this task is not assigned to a module-level name, so a child "
                 "process can import only the plain function, and would not pass the arguments as one `params` dict; "
                 "decorate the function with @zhero.task, or give it named parameters"
             )
-        if (
-            not names
-            and (self.options.retry_on or self.options.discard_on or self.options.middleware)
-            and not isinstance(self.declaration, type)
-        ):
+        if is_unnamed_function and (self.options.retry_on or self.options.discard_on or self.options.middleware):
             raise TaskInvalid(
                 f"task {self.name}: executor='process': this task is not assigned to a module-level name, so a child "
                 "process can import only the plain function, and would ignore `retry_on`, `discard_on` and "
                 "`middleware`; decorate the function with @zhero.task"
             )
         attribute = names[0] if names else self.declaration.__qualname__
-        return TaskSource(self.declaration.__module__, getattr(module, "__file__", None), attribute, self.name)
+        return TaskSource(self.declaration.__module__, path, attribute, self.name)
 
     # --- validation ---------------------------------------------------------------------------------------------------
 

@@ -33,7 +33,7 @@ from ..views.redaction import Redactor
 from .job import Job, ResultLoader
 from .job_options import NO_OPTIONS
 from .middleware import run_enqueue_hooks
-from .shell_values import guess_value
+from .shell_values import guess_values
 from .template import HubBase, JobTemplate
 
 BATCH_MAX_COUNT = Limits().batch_max_count
@@ -105,8 +105,7 @@ def prepare_texts(hub: HubBase, template: JobTemplate, params: Mapping[str, Any]
     """Prepare one job from the command line or the dashboard. `params` came from JSON, and `texts` are unparsed."""
     if template.definition is not None:
         return prepare(hub, template, [template.definition.signature.read_typed(template.task, params, texts)])
-    guesses = {name: guess_value(text) for name, text in texts.items()}
-    return replace(prepare(hub, template, [{**params, **guesses}]), texts=texts)
+    return replace(prepare(hub, template, [{**params, **guess_values(texts)}]), texts=texts)
 
 
 def _iterate(task: str, batch: Any) -> Iterable[Any]:

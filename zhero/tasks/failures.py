@@ -7,16 +7,15 @@ be done later, because only the text of the exception is sent on from there.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from typing import Any
 
 from ..core.schema.values import Status
 from ..errors import JobTimedOut
 from ..runtime.execution.groups import find_signal, matches
 from ..runtime.execution.results import NonRetryable
+from .middleware import Call
 from .options import ParsedOptions
-
-Call = Callable[[dict[str, Any]], Any]
 
 
 def retries_timeouts(options: ParsedOptions) -> bool:

@@ -1,4 +1,4 @@
-"""Placeholders for values that exist only when a workflow runs, and the failures that a cleanup step receives."""
+"""The arguments of workflow steps: placeholders, the failures that a cleanup step receives, and step options."""
 
 from __future__ import annotations
 

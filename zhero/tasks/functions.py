@@ -28,7 +28,8 @@ from typing import Any
 
 from ..core.lazy_dataclass import dataclass
 
-_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _RECEIVERS = frozenset({"self", "cls", "_self", "_cls", "this", "_"})
 """The names of a first parameter that identify a function as a method."""
 
@@ -55,13 +56,9 @@ def parameters_of(function: AnyFunction) -> ParameterList:
         TypeError, ValueError: `inspect` cannot determine the signature.
     """
     if inspect.ismethod(function):
-        parameter_list = parameters_of(function.__func__)
-        return ParameterList(
-            parameter_list.parameters[1:]
-            if _starts_positional(parameter_list.parameters[:1])
-            else parameter_list.parameters,
-            parameter_list.by_position,
-        )
+        unbound = parameters_of(function.__func__)
+        skipped = 1 if _starts_positional(unbound.parameters) else 0
+        return ParameterList(unbound.parameters[skipped:], unbound.by_position)
     inner = getattr(function, "__wrapped__", None)
     if inner is None or hasattr(function, "__signature__"):
         return ParameterList(list(inspect.signature(function).parameters.values()))
@@ -69,7 +66,7 @@ def parameters_of(function: AnyFunction) -> ParameterList:
         wrapper_parameters = list(inspect.signature(function, follow_wrapped=False).parameters.values())
     except ValueError:  # a wrapper written in C, such as that of functools.cache
         return parameters_of(inner)
-    if not {parameter.kind for parameter in wrapper_parameters} & {Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD}:
+    if not any(parameter.kind in VARIADIC for parameter in wrapper_parameters):
         return ParameterList(wrapper_parameters)
     return _apply_decorator(wrapper_parameters, _DecoratorEffect.read(function, inner), parameters_of(inner))
 
@@ -143,7 +140,7 @@ def _wrapper_chain(function: AnyFunction) -> Iterator[AnyFunction]:
 
 
 def _starts_positional(parameters: list[Parameter]) -> bool:
-    return bool(parameters) and parameters[0].kind in _POSITIONAL
+    return bool(parameters) and parameters[0].kind in POSITIONAL
 
 
 # --- decorators that forward arguments --------------------------------------------------------------------------------
@@ -262,18 +259,14 @@ def _apply_decorator(
         inner: The parameters of the wrapped function.
     """
     kinds = {parameter.kind for parameter in wrapper_parameters}
-    named = [
-        parameter
-        for parameter in wrapper_parameters
-        if parameter.kind not in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-    ]
+    named = [parameter for parameter in wrapper_parameters if parameter.kind not in VARIADIC]
     names = {parameter.name for parameter in named}
-    positional = [parameter for parameter in inner.parameters if parameter.kind in _POSITIONAL]
+    positional = [parameter for parameter in inner.parameters if parameter.kind in POSITIONAL]
     hidden = {parameter.name for parameter in positional[: decorator.injected_count]} | decorator.injected | names
     passed = [parameter for parameter in inner.parameters if parameter.name not in hidden]
     only_by_position = Parameter.VAR_KEYWORD not in kinds
     if only_by_position:
-        passed = [parameter for parameter in passed if parameter.kind in _POSITIONAL]
+        passed = [parameter for parameter in passed if parameter.kind in POSITIONAL]
     passed = [
         parameter.replace(default=None) if parameter.name in decorator.defaulted else parameter for parameter in passed
     ]
@@ -281,8 +274,8 @@ def _apply_decorator(
     consumed = [
         Parameter(parameter, Parameter.KEYWORD_ONLY, default=None) for parameter in sorted(decorator.consumed - known)
     ]
-    first = [parameter for parameter in named if parameter.kind in _POSITIONAL]
-    rest = [parameter for parameter in named if parameter.kind not in _POSITIONAL]
+    first = [parameter for parameter in named if parameter.kind in POSITIONAL]
+    rest = [parameter for parameter in named if parameter.kind not in POSITIONAL]
     return ParameterList(
         [*first, *passed, *rest, *consumed], only_by_position or decorator.by_position or inner.by_position
     )

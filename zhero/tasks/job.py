@@ -13,15 +13,7 @@ from typing import Any, Generic, TypeVar, cast, overload
 from ..channel import Channel, blocking, error_for, require_no_event_loop
 from ..codec.values import decode
 from ..core.schema.ids import JobId, display_id
-from ..core.schema.requests import (
-    Accepted,
-    ActionResult,
-    Answer,
-    AwaitResult,
-    CancelJob,
-    JobResult,
-    Refused,
-)
+from ..core.schema.requests import Accepted, ActionResult, Answer, AwaitResult, CancelJob, JobResult, Refused
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotAccepted, NotReached, TaskInvalid

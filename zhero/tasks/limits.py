@@ -1,4 +1,4 @@
-"""Cluster-wide concurrency limits and rate limits, as users declare them.
+"""Concurrency limits and rate limits, as users declare them, and the parser of rates such as "100/min".
 
 There are three ways to declare a limit:
 
@@ -21,8 +21,7 @@ from datetime import timedelta
 from typing import Any, Literal, Protocol, cast
 
 from ..core.limits import DURATION_MAX_MS, LIMITS_MAX_COUNT, NAME_MAX_LENGTH, RUNNING_MAX_COUNT
-from ..core.schema.constraints import ALL_TASKS, TAKE_TASK_PREFIX
-from ..core.schema.constraints import LimitSpec as CoreLimit
+from ..core.schema.constraints import ALL_TASKS, TAKE_TASK_PREFIX, LimitSpec
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK
@@ -32,6 +31,9 @@ from .times import timeout_s
 
 _NAME_MAX = NAME_MAX_LENGTH - len(TAKE_TASK_PREFIX)
 _NAME = re.compile(r"[^\s()](?:[^()]*[^\s()])?")
+_NUMBER = r"\d{1,12}(?:\.\d{1,12})?|\.\d{1,12}"
+_RATE = re.compile(rf"\s*({_NUMBER})(?:\s*/\s*|\s+per\s+)({_NUMBER})?\s*([A-Za-z]+)\s*", re.ASCII)
+_UNITS_MS = {unit: length_ms for unit, length_ms in UNITS_MS.items() if unit != "ms"}  # "100/ms" is rather a typo.
 
 
 class PermitSource(Protocol):
@@ -108,9 +110,7 @@ class Limit:
         parts = [repr(self.name)] if self.name else []
         defaults = {"running": None, "rate": None, "burst": 1, "in_order": False, "per": "cluster"}
         parts += [
-            f"{option_name}={getattr(self, option_name)!r}"
-            for option_name, default in defaults.items()
-            if getattr(self, option_name) != default
+            f"{name}={value!r}" for name, default in defaults.items() if (value := getattr(self, name)) != default
         ]
         return f"zhero.Limit({', '.join(parts)})"
 
@@ -156,7 +156,7 @@ class Limit:
         return self._permits
 
 
-def limit_spec(limit: Limit, name: str = "", by: str = "", default: bytes = b"") -> CoreLimit:
+def limit_spec(limit: Limit, name: str = "", by: str = "", default: bytes = b"") -> LimitSpec:
     """Convert a limit to the `LimitSpec` that the engine uses.
 
     Args:
@@ -174,7 +174,7 @@ def limit_spec(limit: Limit, name: str = "", by: str = "", default: bytes = b"")
 
 def parse_limit(
     name: str, *, running: object = None, rate: object = None, burst: object = 1, in_order: object = False
-) -> CoreLimit:
+) -> LimitSpec:
     """Validate the settings of a limit, and return them as the `LimitSpec` that the engine uses.
 
     Raises:
@@ -195,7 +195,7 @@ def parse_limit(
         raise ValueError("burst requires rate")
     if not (max_running or in_order or starts):
         raise ValueError("a limit needs running=..., rate=... or in_order=True")
-    return CoreLimit(name, 1 if in_order else max_running or 0, "", b"", in_order, starts, per_ms, burst)
+    return LimitSpec(name, 1 if in_order else max_running or 0, "", b"", in_order, starts, per_ms, burst)
 
 
 def parse_running(value: object) -> int | None:
@@ -210,7 +210,7 @@ def parse_running(value: object) -> int | None:
     return value
 
 
-def limits_from_options(values: Mapping[str, Any], label: str) -> tuple[CoreLimit, ...]:
+def limits_from_options(values: Mapping[str, Any], label: str) -> tuple[LimitSpec, ...]:
     """Return the limits that a task's options declare.
 
     Args:
@@ -264,12 +264,12 @@ def with_cluster_limit(spec: TaskSpec, running: int) -> TaskSpec:
         or spec.name.startswith(TAKE_TASK_PREFIX)
     ):
         return spec
-    return replace(spec, limits=(*spec.limits, CoreLimit(ALL_TASKS, running)))
+    return replace(spec, limits=(*spec.limits, LimitSpec(ALL_TASKS, running)))
 
 
 def check_shared_limits(specs: Iterable[TaskSpec]) -> None:
     """Raise `TaskInvalid` if two tasks have limits with the same name but different settings."""
-    known: dict[str, tuple[str, CoreLimit]] = {}
+    known: dict[str, tuple[str, LimitSpec]] = {}
     for spec in specs:
         for limit in spec.limits:
             plain = replace(limit, by="", default=b"")
@@ -279,11 +279,6 @@ def check_shared_limits(specs: Iterable[TaskSpec]) -> None:
                     f"task {spec.name}: the limit {limit.name!r} has different settings in task {task}: "
                     "create one zhero.Limit and pass it to both tasks"
                 )
-
-
-_NUMBER = r"\d{1,12}(?:\.\d{1,12})?|\.\d{1,12}"
-_RATE = re.compile(rf"\s*({_NUMBER})(?:\s*/\s*|\s+per\s+)({_NUMBER})?\s*([A-Za-z]+)\s*", re.ASCII)
-_UNITS_MS = {unit: length_ms for unit, length_ms in UNITS_MS.items() if unit != "ms"}  # "100/ms" is rather a typo.
 
 
 def parse_rate(value: object) -> tuple[int, int]:

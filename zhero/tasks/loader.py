@@ -28,6 +28,7 @@ from ..core.lazy_dataclass import dataclass
 from ..diagnostics.logger import LOG
 from ..errors import TaskDuplicate, TaskInvalid, ZheroError
 from .decorator import DICT_FORM_FIELDS, task_from
+from .function_names import LOADER_PREFIX
 from .task import Task
 from .template import definition_of
 
@@ -76,7 +77,7 @@ def _find(source: object, base: Path) -> Iterator[_FoundTask]:
             for file in _list_files(Path(folder)):
                 if file != Path(folder, "__init__.py").resolve():
                     yield from _tasks_in_file(file, _import(file))
-    elif _is_collection(source):
+    elif is_collection(source):
         for number, item in enumerate(source, 1):
             if isinstance(item, str | Path | ModuleType):
                 yield from _find(item, base)
@@ -86,8 +87,8 @@ def _find(source: object, base: Path) -> Iterator[_FoundTask]:
         yield _FoundTask(task_from(source), source, "the tasks argument")
 
 
-def _is_collection(source: object) -> TypeGuard[Iterable[object]]:
-    return isinstance(source, Iterable) and not isinstance(source, Mapping)
+def is_collection(source: object) -> TypeGuard[Iterable[object]]:
+    return isinstance(source, Iterable) and not isinstance(source, str | Mapping)
 
 
 def _deduplicate(found: Iterable[_FoundTask]) -> list[Task]:
@@ -202,7 +203,7 @@ def _is_same_file(path: str, file: Path) -> bool:
 
 def _synthetic_name(file: Path) -> str:
     digest = blake2b(str(file).encode(errors="surrogateescape"), digest_size=4).hexdigest()
-    return f"zhero_tasks_{digest}_{file.stem}"
+    return f"{LOADER_PREFIX}{digest}_{file.stem}"
 
 
 class _UncachedLoader(SourceFileLoader):

@@ -178,6 +178,14 @@ def normalize_names(fields: Mapping[str, object], known: Collection[str], kind: 
     return found
 
 
+def normalize_options(fields: Mapping[str, object], known: Collection[str], label: str) -> dict[str, Any]:
+    """Call `normalize_names` for the options of a task, and raise `TaskInvalid` if it fails."""
+    try:
+        return normalize_names(fields, known, "option")
+    except ValueError as error:
+        raise TaskInvalid(f"{label}: {error}") from None
+
+
 def describe_unknown(key: object, known: Collection[str], kind: str) -> str:
     """Return the error message for a field that is not among `known`, with the name that was probably meant."""
     canonical = canonical_name(key) if isinstance(key, str) else ""

@@ -72,10 +72,10 @@ def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
     There is one internal task for each named cluster-wide limit that any of `tasks` uses.
     """
     limits = [limit for owner in tasks for limit in owner.limits if limit.per == "cluster"]
-    return {f"{TAKE_TASK_PREFIX}{limit.name}": _start_of(limit) for limit in limits}
+    return {f"{TAKE_TASK_PREFIX}{limit.name}": _permit_task(limit) for limit in limits}
 
 
-def _start_of(limit: Limit) -> Task:
+def _permit_task(limit: Limit) -> Task:
     async def begin() -> None:
         """Do nothing. Each job of this task counts one call of Limit.take() against the limit."""
         # The elected leader finishes these jobs itself, so no worker calls this function.

@@ -18,8 +18,6 @@ from ..diagnostics.logger import LOG
 from .running_nodes import running_nodes
 from .task import Task
 
-_log = LOG
-
 
 @runtime_checkable
 class HasTasks(Protocol):
@@ -41,7 +39,7 @@ def replace_redefined_task(new: Task, function: Callable[..., Any]) -> None:
         old = tasks.get(new.name)
         if old is not None and _is_redefinition(function, getattr(old, "__wrapped__", None)):
             node.set_tasks([new if existing is old else existing for existing in tasks.values()])  # type: ignore[attr-defined]
-            _log.info("task redefined task=%s: its next job runs the new code", new.name)
+            LOG.info("task redefined task=%s: its next job runs the new code", new.name)
 
 
 def _is_redefinition(new: object, old: object) -> bool:

@@ -10,7 +10,7 @@ annotation, or if the node does not have the task.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import date, datetime, time
 from decimal import Decimal
 from enum import Enum
@@ -53,6 +53,10 @@ def guess_value(text: str) -> Any:
     except (ValueError, RecursionError):
         return text
     return text if type(value) in (int, float) and json.dumps(value) != text else value
+
+
+def guess_values(texts: Mapping[str, str]) -> dict[str, Any]:
+    return {name: guess_value(text) for name, text in texts.items()}
 
 
 def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:

@@ -29,10 +29,8 @@ from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.schema.definitions import Definition
 from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
-from .functions import parameters_of
+from .functions import POSITIONAL, VARIADIC, parameters_of
 from .shell_values import guess_value, parse_as, refuses_strings
-
-_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 class Signature:
@@ -207,8 +205,7 @@ class Signature:
         if wrong is not None:
             raise ParamsInvalid(
                 f"task {task}: all arguments are passed in the dict `params`, so {wrong!r} cannot be passed "
-                "separately: put it "
-                "in the dict, or rename the function's first parameter"
+                "separately: put it in the dict, or rename the function's first parameter"
             )
         if len(kwargs) > 1:  # these are the keys of the dict, and one of them happens to be "params"
             return kwargs
@@ -288,11 +285,8 @@ class Signature:
 
 
 def _begins_with(parameters: list[Parameter], name: str) -> bool:
-    return bool(parameters) and parameters[0].name == name and parameters[0].kind in _POSITIONAL
+    return bool(parameters) and parameters[0].name == name and parameters[0].kind in POSITIONAL
 
 
 def _is_required(parameter: Parameter) -> bool:
-    return parameter.default is Parameter.empty and parameter.kind not in (
-        Parameter.VAR_POSITIONAL,
-        Parameter.VAR_KEYWORD,
-    )
+    return parameter.default is Parameter.empty and parameter.kind not in VARIADIC

@@ -12,10 +12,7 @@ import math
 from datetime import UTC, datetime, timedelta
 from typing import TypeGuard
 
-from ..core.limits import (
-    DURATION_MAX_MS,
-    FREQUENCY_MIN_MS,
-)
+from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SURELY_SECONDS = frozenset((60, 1800, 3600, 7200, 10800, 14400, 21600, 28800, 43200, 86400, 604800))

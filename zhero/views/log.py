@@ -11,8 +11,6 @@ from ..core.schema.events import EngineEvent, JobFinished
 from ..diagnostics.logger import indented, printable
 from .event_table import TEXTS, Description
 
-__all__ = ["UNTRUSTED_MAX_LENGTH", "format_event", "printable", "sanitize_untrusted"]
-
 UNTRUSTED_MAX_LENGTH = 200
 """The maximum number of characters of untrusted text in a log line."""
 
@@ -20,11 +18,8 @@ UNTRUSTED_MAX_LENGTH = 200
 def sanitize_untrusted(text: str) -> str:
     """Escape and truncate text from an untrusted source, so that it is safe to log."""
     escaped = printable(text[:UNTRUSTED_MAX_LENGTH])
-    return (
-        escaped
-        if len(text) <= UNTRUSTED_MAX_LENGTH and len(escaped) <= UNTRUSTED_MAX_LENGTH
-        else escaped[:UNTRUSTED_MAX_LENGTH] + "..."
-    )
+    is_whole = max(len(text), len(escaped)) <= UNTRUSTED_MAX_LENGTH
+    return escaped if is_whole else escaped[:UNTRUSTED_MAX_LENGTH] + "..."
 
 
 def format_event(event: EngineEvent) -> tuple[int, str] | None:

@@ -1,4 +1,4 @@
-"""Public snapshots of jobs, members, schedules and the cluster.
+"""Public snapshots of jobs, members, schedules, lost shards and the cluster, and their conversion to JSON.
 
 A *view* is an immutable snapshot; each query returns a new one. In a view, ids are strings, timestamps are aware
 datetimes in UTC, arguments are decoded, and a value that does not apply is None.
@@ -209,7 +209,7 @@ def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -
         enqueued_at=to_datetime(info.enqueued_at_ms),
         run_at=None if is_never(info.run_at_ms) else to_datetime(info.run_at_ms),
         started_at=to_datetime(info.started_at_ms),
-        node=_member_name(info.node, names or {}) if info.node is not None else None,
+        node=None if info.node is None else (names or {}).get(info.node) or info.node.node.hex()[:8],
         parent=format_job_id(info.parent) if info.parent != NO_JOB else None,
         number=info.number,
         status=info.outcome.status_name if info.outcome is not None else None,
@@ -626,7 +626,3 @@ def _to_zoned_datetime(at_ms: int, zone: str) -> datetime:
         return in_zone(at_ms, zone)
     except TaskInvalid:  # This process may know fewer time zones than the members do.
         return in_zone(at_ms, "UTC")
-
-
-def _member_name(incarnation: Incarnation, names: Mapping[Incarnation, str]) -> str:
-    return names.get(incarnation) or incarnation.node.hex()[:8]

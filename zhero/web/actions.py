@@ -10,8 +10,9 @@ from difflib import get_close_matches
 from typing import Any, cast
 
 from ..diagnostics.logger import LOG
-from ..errors import JobNotFound, ParamsInvalid
+from ..errors import ParamsInvalid
 from ..hub import Hub
+from ..queries.failures import count_successes
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.template import template_for
 from ..views.log import sanitize_untrusted
@@ -65,15 +66,7 @@ async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, A
 _FILTERS = ("task", "text", "error")
 
 
-async def _retry(hub: Hub, payload: Payload) -> int:
-    return await _apply_to_dead_letters(payload, hub.retry, hub.retry_failed)
-
-
-async def _discard(hub: Hub, payload: Payload) -> int:
-    return await _apply_to_dead_letters(payload, hub.discard, hub.discard_failed)
-
-
-async def _apply_to_dead_letters(
+async def _apply_to_failed(
     payload: Payload, by_id: Callable[[str], Awaitable[bool]], by_filter: Callable[..., Awaitable[int]]
 ) -> int:
     """Act on the permanently failed jobs that the request selects. Return the number of affected jobs."""
@@ -109,13 +102,7 @@ async def _apply_to_ids(payload: Payload, operation: Callable[[str], Awaitable[b
     if len(cast("list[object]", ids)) > IDS_MAX_COUNT:
         raise ParamsInvalid(f"`ids` is too long: at most {IDS_MAX_COUNT} job ids are allowed in one request")
 
-    async def apply(job_id: str) -> bool:
-        try:
-            return await operation(job_id)
-        except JobNotFound:  # The job has finished, or another user acted first.
-            return False
-
-    return sum(await asyncio.gather(*map(apply, cast("list[str]", ids))))
+    return await count_successes(operation, cast("list[str]", ids))
 
 
 async def _enqueue(hub: Hub, payload: Payload) -> str:
@@ -155,28 +142,8 @@ async def _resume(hub: Hub, payload: Payload) -> bool:
     return any(resumed)
 
 
-async def _start_task(hub: Hub, payload: Payload) -> bool:
-    return await hub.start_task(_string_field(payload, "task"))
-
-
-async def _stop_task(hub: Hub, payload: Payload) -> bool:
-    return await hub.stop_task(_string_field(payload, "task"))
-
-
 async def _run_plan(hub: Hub, payload: Payload) -> str:
     return (await hub.run_plan(_string_field(payload, "name"))).id
-
-
-async def _pause_plan(hub: Hub, payload: Payload) -> None:
-    await hub.pause_plan(_string_field(payload, "name"))
-
-
-async def _resume_plan(hub: Hub, payload: Payload) -> None:
-    await hub.resume_plan(_string_field(payload, "name"))
-
-
-async def _remove_plan(hub: Hub, payload: Payload) -> None:
-    await hub.remove_plan(_string_field(payload, "name"))
 
 
 def _string_field(payload: Payload, name: str, *, optional: bool = False) -> str:
@@ -189,17 +156,17 @@ def _string_field(payload: Payload, name: str, *, optional: bool = False) -> str
 
 
 ACTIONS: dict[str, Action] = {
-    "retry": _retry,
-    "discard": _discard,
+    "retry": lambda hub, payload: _apply_to_failed(payload, hub.retry, hub.retry_failed),
+    "discard": lambda hub, payload: _apply_to_failed(payload, hub.discard, hub.discard_failed),
     "run-again": _run_again,
     "cancel": _cancel,
     "enqueue": _enqueue,
     "pause": _pause,
     "resume": _resume,
-    "start-task": _start_task,
-    "stop-task": _stop_task,
+    "start-task": lambda hub, payload: hub.start_task(_string_field(payload, "task")),
+    "stop-task": lambda hub, payload: hub.stop_task(_string_field(payload, "task")),
     "run-plan": _run_plan,
-    "pause-plan": _pause_plan,
-    "resume-plan": _resume_plan,
-    "remove-plan": _remove_plan,
+    "pause-plan": lambda hub, payload: hub.pause_plan(_string_field(payload, "name")),
+    "resume-plan": lambda hub, payload: hub.resume_plan(_string_field(payload, "name")),
+    "remove-plan": lambda hub, payload: hub.remove_plan(_string_field(payload, "name")),
 }

@@ -8,13 +8,12 @@ from typing import Any
 
 from ..channel import channel_of
 from ..client import Client
-from ..core.schema.requests import GetStats, Refused, Stats
+from ..core.schema.requests import GetStats, Stats
 from ..cron.expressions import describe
-from ..errors import Bug
 from ..hub import Hub
 from ..node import Node
+from ..tasks.schedules import Plan
 from ..views.models import ClusterView, JobView, PlanView, to_json_value
-from ..views.refusals import error_from_refusal
 from .messages import Query
 from .truncation import ROW_MAX_LENGTH, truncate
 
@@ -70,12 +69,7 @@ def _cluster_name(hub: Hub) -> str:
 
 async def fetch_stats(hub: Hub, call: GetStats) -> Stats:
     """Return the cluster's counters, with the details that `Hub.stats` leaves out."""
-    answer = await channel_of(hub).ask(call)
-    if isinstance(answer, Refused):
-        raise error_from_refusal(answer)
-    if not isinstance(answer, Stats):
-        raise Bug("unexpected reply type for a statistics query")
-    return answer
+    return await channel_of(hub).request(call, Stats)
 
 
 async def fetch_minutes(hub: Hub, query: Query, task: str | None = None) -> list[int]:
@@ -89,7 +83,7 @@ async def fetch_minutes(hub: Hub, query: Query, task: str | None = None) -> list
 
 async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the periodic tasks, and the dynamic schedules."""
-    status, runtime_schedules, last_runs = await asyncio.gather(hub.status(), hub.plans(), hub.last_runs())
+    status, dynamic_schedules, last_runs = await asyncio.gather(hub.status(), hub.plans(), hub.last_runs())
     return {
         "tasks": [
             {**item.to_dict(), "when": _describe_cron(item), "last_run": _last_run(last_runs.get(item.name))}
@@ -99,10 +93,10 @@ async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
             {
                 **truncate(item.to_dict(), ROW_MAX_LENGTH),
                 "name": item.name,
-                "when": None if item.cron is None else describe(f"{item.cron} {item.tz}"),
+                "when": _describe_cron(item),
                 "last_run": _last_run(last_runs.get(f"plan:{item.name}")),
             }
-            for item in runtime_schedules
+            for item in dynamic_schedules
         ],
         "silent": status.silent,
     }
@@ -117,6 +111,6 @@ def _last_run(job: JobView | None) -> dict[str, Any] | None:
     }
 
 
-def _describe_cron(plan: PlanView) -> str | None:
+def _describe_cron(plan: PlanView | Plan) -> str | None:
     """Describe a cron schedule in English. Return None for an interval schedule."""
     return describe(f"{plan.cron} {plan.tz}") if plan.cron else None

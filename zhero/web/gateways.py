@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from http import HTTPStatus
 from typing import Any
@@ -113,11 +112,7 @@ def _handle_wsgi(site: Dashboard, environ: dict[str, Any]) -> Response:
         environ.get("SERVER_PROTOCOL", "HTTP/1.1").rpartition("/")[2],
         environ,
     )
-    loop = asyncio.new_event_loop()  # `asyncio.run` would unset any event loop that this thread has.
-    try:
-        return loop.run_until_complete(site.handle(request))
-    finally:
-        loop.close()
+    return site.handle_sync(request)
 
 
 def _redirect_to_slash(path: str) -> Response:

@@ -17,12 +17,18 @@ from dataclasses import replace
 from ..channel import channel_of
 from ..core.schema.members import Incarnation, MemberInfo, MemberState
 from ..core.schema.queues import QueueStatus
-from ..core.schema.requests import DURATION_BUCKETS_MS, ClusterStatus, GetStats, GetStatus, MemberStats, Refused, Stats
+from ..core.schema.requests import (
+    DURATION_BUCKETS_MS,
+    ClusterStatus,
+    GetStats,
+    GetStatus,
+    MemberStats,
+    MemberStatus,
+    Stats,
+)
 from ..core.schema.values import QUEUE_BY_STATE, JobState
-from ..errors import Bug
 from ..hub import Hub
 from ..views.queues import QueueView, queue_views
-from ..views.refusals import error_from_refusal
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -44,14 +50,10 @@ async def render_metrics(hub: Hub) -> str:
         NotRunning: The node or client is not running.
         NotReached: No node replied.
     """
+    channel = channel_of(hub)
     status, stats = await asyncio.gather(
-        channel_of(hub).ask(GetStatus()), channel_of(hub).ask(GetStats(per_member=True))
+        channel.request(GetStatus(), ClusterStatus), channel.request(GetStats(per_member=True), Stats)
     )
-    for answer in (status, stats):
-        if isinstance(answer, Refused):
-            raise error_from_refusal(answer)
-    if not isinstance(status, ClusterStatus) or not isinstance(stats, Stats):
-        raise Bug("unexpected reply type for a status or statistics query")
     return "".join(_families(status, stats))
 
 
@@ -67,17 +69,14 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     yield from _backlog_families(status, members)
     yield from _queue_families(status)
     yield from _loss_families(status, members, names)
-    yield _format_family("zhero_members", "gauge", "Number of cluster members", [("", {}, len(active))])
-    yield _format_family(
-        "zhero_members_silent",
-        "gauge",
-        "Number of members that did not reply to the metrics query",
-        [("", {}, len(status.unreachable))],
+    yield _gauge("zhero_members", "Number of cluster members", len(active))
+    yield _gauge(
+        "zhero_members_silent", "Number of members that did not reply to the metrics query", len(status.unreachable)
     )
     help_text = "Number of tasks that have waiting jobs but are not defined on any member"
-    yield _format_family("zhero_tasks_missing", "gauge", help_text, [("", {}, len(status.missing))])
+    yield _gauge("zhero_tasks_missing", help_text, len(status.missing))
     help_text = "Number of active rules that pause a queue, or all or some jobs of a task"
-    yield _format_family("zhero_pauses", "gauge", help_text, [("", {}, len(status.pauses))])
+    yield _gauge("zhero_pauses", help_text, len(status.pauses))
     slots = [
         ("", {"node": names[entry.member.incarnation], "state": state}, count)
         for entry in active
@@ -85,28 +84,20 @@ def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:
     ]
     yield _format_family("zhero_slots", "gauge", "Number of busy and free worker slots on each member", slots)
 
-    def gauge_by_member(name: str, help_text: str, value: Mapping[Incarnation, int]) -> str:
-        return _format_family(
-            name,
-            "gauge",
-            help_text,
-            [("", {"node": names[incarnation]}, count) for incarnation, count in value.items()],
-        )
+    def gauge_by_member(name: str, help_text: str, value: Callable[[MemberStatus], int]) -> str:
+        samples = [("", {"node": names[entry.member.incarnation]}, value(entry)) for entry in active]
+        return _format_family(name, "gauge", help_text, samples)
 
     yield gauge_by_member(
-        "zhero_jobs_degraded",
-        "Number of under-replicated jobs on each member",
-        {entry.member.incarnation: entry.degraded for entry in active},
+        "zhero_jobs_degraded", "Number of under-replicated jobs on each member", lambda entry: entry.degraded
     )
     yield gauge_by_member(
         "zhero_owner",
         "1 if the member is the owner, which manages the delayed queue, otherwise 0",
-        {entry.member.incarnation: int(entry.owner) for entry in active},
+        lambda entry: int(entry.owner),
     )
     yield gauge_by_member(
-        "zhero_member_lagging",
-        "1 if the member's event loop is lagging, otherwise 0",
-        {entry.member.incarnation: int(entry.lagging) for entry in active},
+        "zhero_member_lagging", "1 if the member's event loop is lagging, otherwise 0", lambda entry: int(entry.lagging)
     )
 
 
@@ -137,11 +128,8 @@ def _backlog_families(status: ClusterStatus, members: list[MemberStats]) -> Iter
         "zhero_jobs", "gauge", "Jobs by state", [("", {"state": entry}, count) for entry, count in jobs.items()]
     )
     oldest_s = max((age for _, _, age in ages), default=0.0)
-    yield _format_family(
-        "zhero_oldest_ready_seconds",
-        "gauge",
-        "Longest time that a job has been ready to run without starting",
-        [("", {}, oldest_s)],
+    yield _gauge(
+        "zhero_oldest_ready_seconds", "Longest time that a job has been ready to run without starting", oldest_s
     )
 
 
@@ -266,6 +254,10 @@ def _node_labels(members: Iterable[MemberInfo]) -> dict[Incarnation, str]:
         incarnation: name if name_counts[name] == 1 else f"{name} ({incarnation.node.hex()[:8]})"
         for incarnation, name in names.items()
     }
+
+
+def _gauge(name: str, help_text: str, value: float) -> str:
+    return _format_family(name, "gauge", help_text, [("", {}, value)])
 
 
 def _format_family(name: str, kind: str, help_text: str, samples: _Samples) -> str:

@@ -5,8 +5,10 @@ The dashboard does no background work. Each request causes at most a few queries
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cache
@@ -14,7 +16,7 @@ from pathlib import Path
 
 from ..concurrency.blocking import in_thread
 from ..diagnostics.logger import LOG
-from ..errors import ConfigError, JobNotFound, NodeError, NotBound, NotReached, NotRunning, TaskError, ZheroError
+from ..errors import ConfigError, JobNotFound, NodeError, NotBound, NotReached, TaskError, ZheroError
 from ..hub import Hub
 from ..node import Node
 from ..tasks.running_nodes import running_nodes
@@ -109,6 +111,11 @@ class Dashboard:
         except Exception:
             LOG.exception("! dashboard request failed method=%s path=%r", request.method, request.path)
             return json_response({"error": "internal error in the dashboard; see the server's log"}, 500)
+
+    def handle_sync(self, request: Request) -> Response:
+        # `asyncio.run` would unset any event loop that this thread has.
+        with closing(asyncio.new_event_loop()) as loop:
+            return loop.run_until_complete(self.handle(request))
 
     async def _route(self, request: Request) -> Response:
         is_read = request.method in ("GET", "HEAD")
@@ -208,7 +215,7 @@ def _status_of(error: ZheroError) -> int:
         return 404
     if isinstance(error, TaskError):
         return 400
-    return 503 if isinstance(error, NotReached | NotRunning | NodeError) else 409
+    return 503 if isinstance(error, NotReached | NodeError) else 409
 
 
 @cache

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
@@ -38,11 +39,7 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
     task.
     """
     status, stats = await asyncio.gather(hub.status(), fetch_stats(hub, GetStats(per_member=True)))
-    member_counts: dict[str, int] = {}
-    for member in status.members:
-        if member.standing == "alive":
-            for name in member.tasks:
-                member_counts[name] = member_counts.get(name, 0) + 1
+    member_counts = Counter(name for member in status.members if member.standing == "alive" for name in member.tasks)
     histograms = _merged_histograms(stats)
     pauses: dict[str, list[dict[str, Any]]] = {}
     for item in status.pauses:
@@ -52,7 +49,7 @@ async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
         "tasks": [
             {
                 "name": name,
-                "members": member_counts.get(name, 0),
+                "members": member_counts[name],
                 "counts": stats.tasks.get(name, {}),
                 "waiting": _waiting_count(stats, name),
                 "pauses": pauses.get(name, []),
