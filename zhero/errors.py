@@ -265,7 +265,7 @@ class TooMany(Snooze):
 
 
 class Skip(Signal):
-    """A signal that the job's work is no longer needed. The job finishes without a result, and is not a dead letter.
+    """A signal that the job's work is no longer needed. The job finishes without a result, and is not a failed job.
 
     Raise it before the job has had any effect, because a skipped run does not count against a rate limit.
 
@@ -280,4 +280,4 @@ class Skip(Signal):
 
 
 class Discard(Signal):
-    """A signal to stop retrying the job. The job becomes a dead letter, even if it has retries left."""
+    """A signal to stop retrying the job. The job becomes a failed job, even if it has retries left."""

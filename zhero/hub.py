@@ -188,14 +188,14 @@ class Hub(HubBase):
         limit: int | None = None,
         after: str | None = None,
     ) -> JobViews:
-        """List the dead letters: the jobs that have failed permanently.
+        """List the jobs that have failed permanently, also known as dead letters.
 
         Args:
             name: List only jobs of this task.
             text: List only jobs that contain this text in an argument or in their error, as for `all_jobs`.
             error: List only the jobs of the `FailureGroup` with this `error`. A page can then be shorter than `limit`,
                 and `total` also counts the other errors.
-            limit: The page size. The newest jobs come first. By default, all dead letters are listed.
+            limit: The page size. The newest jobs come first. By default, all failed jobs are listed.
             after: The `more` cursor of the previous page.
 
         Returns:
@@ -207,7 +207,7 @@ class Hub(HubBase):
         return await jobs.list_jobs(self._channel, ListJobs(name, dead=True, text=text), limit, after, error)
 
     async def failure_groups(self, name: str | None = None, *, text: str = "") -> FailureGroups:
-        """Group the dead letters by task and error. `name` and `text` select them as for `failed_jobs`.
+        """Group the failed jobs by task and error. `name` and `text` select them as for `failed_jobs`.
 
         Returns:
             A list of `FailureGroup`, largest first. Its attribute `silent` names the members that did not reply.
@@ -216,22 +216,22 @@ class Hub(HubBase):
         return await group_failures(await jobs.list_jobs(self._channel, call, None, None))
 
     async def retry_failed(self, name: str | None = None, *, text: str | None = None, error: str | None = None) -> int:
-        """Retry all dead letters that `failed_jobs` lists for these arguments, and return how many were requeued.
+        """Retry all failed jobs that `failed_jobs` lists for these arguments, and return how many were requeued.
 
         Raises:
-            ParamsInvalid: A filter is an empty string, which would select every dead letter.
-            NotReached: A member did not reply. The dead letters of the other members have been retried.
+            ParamsInvalid: A filter is an empty string, which would select every failed job.
+            NotReached: A member did not reply. The failed jobs of the other members have been retried.
         """
         return await jobs.change_failed(self._channel, name, text, error, RetryDeadLetter)
 
     async def discard_failed(
         self, name: str | None = None, *, text: str | None = None, error: str | None = None
     ) -> int:
-        """Delete all dead letters that `failed_jobs` lists for these arguments, and return how many were deleted.
+        """Delete all failed jobs that `failed_jobs` lists for these arguments, and return how many were deleted.
 
         Raises:
-            ParamsInvalid: A filter is an empty string, which would select every dead letter.
-            NotReached: A member did not reply. The dead letters of the other members have been deleted.
+            ParamsInvalid: A filter is an empty string, which would select every failed job.
+            NotReached: A member did not reply. The failed jobs of the other members have been deleted.
         """
         return await jobs.change_failed(self._channel, name, text, error, DiscardDeadLetter)
 
@@ -280,17 +280,17 @@ class Hub(HubBase):
         return job
 
     async def queued_job(self, job_id: str) -> JobView:
-        """Return a snapshot of an unfinished job or a dead letter, without reading the history.
+        """Return a snapshot of an unfinished job or a failed job, without reading the history.
 
         Raises:
-            JobNotFound: The job is unknown, or has finished and is not a dead letter.
+            JobNotFound: The job is unknown, or has finished and is not a failed job.
         """
         return await jobs.with_job_id(self._channel, job_id, partial(jobs.queued_view, self._channel))
 
     async def search(self, text: str, *, limit: int = 50, after: str | None = None) -> JobViews:
         """Find jobs in any state by their id, task name, error or any argument value, ignoring case.
 
-        Unfinished jobs come first, then dead letters, and then the history. `sensitive` arguments are not searched.
+        Unfinished jobs come first, then failed jobs, and then the history. `sensitive` arguments are not searched.
 
         Args:
             text: The text or number to find.
@@ -370,7 +370,7 @@ class Hub(HubBase):
         return await self._change_job(job_id, CancelJob)
 
     async def retry(self, job_id: str) -> bool:
-        """Run a permanently failed job (a dead letter) again, with its full number of retries.
+        """Run a permanently failed job again, with its full number of retries.
 
         This also releases a job whose state is "doubtful".
 
@@ -378,7 +378,7 @@ class Hub(HubBase):
             job_id: The id of the job.
 
         Returns:
-            True if the job was requeued, or False if it is not a dead letter or a newer unique job has replaced it.
+            True if the job was requeued, or False if it is not a failed job or a newer unique job has replaced it.
             Also False for a workflow that has failed only because a step was cancelled, discarded or lost.
 
         Raises:
@@ -387,13 +387,13 @@ class Hub(HubBase):
         return await self._change_job(job_id, RetryDeadLetter)
 
     async def discard(self, job_id: str) -> bool:
-        """Delete a permanently failed job (a dead letter), or cancel a job whose state is "doubtful".
+        """Delete a permanently failed job, or cancel a job whose state is "doubtful".
 
         Args:
             job_id: The id of the job.
 
         Returns:
-            True if the job was deleted, or False if it is not a dead letter.
+            True if the job was deleted, or False if it is not a failed job.
 
         Raises:
             JobNotFound: The job is unknown.
@@ -693,7 +693,7 @@ class Hub(HubBase):
         return to_stats_view(await self._channel.request(GetStats(), Stats))
 
     async def status(self) -> ClusterView:
-        """Return a snapshot of the cluster: its members, its elected leader (`owner`), and the length of each queue.
+        """Return a snapshot of the cluster: its members, its owner, and the length of each queue.
 
         The attribute `silent` of the snapshot names the members that did not reply.
         """
@@ -702,7 +702,7 @@ class Hub(HubBase):
     # --- backup and restore ---------------------------------------------------------------------------------------
 
     async def export_jobs(self, file: str | PathLike[str], *, salvage: bool = False) -> ExportSummary:
-        """Write the cluster's jobs, dead letters, schedules and pauses to a file, as `zhero export` does.
+        """Write the cluster's jobs, failed jobs, schedules and pauses to a file, as `zhero export` does.
 
         Args:
             file: The file to create or replace. It contains sensitive values, and gets the mode 600.

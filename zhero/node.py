@@ -150,7 +150,7 @@ class Node(Hub):
         durability: The failures that an accepted job survives. "process" (the default) covers the death of every
             process. "power" also covers a power loss, at the cost of a disk sync. "memory" writes nothing to disk.
         durable_disk: Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the
-            leader and as backups. Defaults to True if the node has a journal and `join` is not set.
+            owner and as backups. Defaults to True if the node has a journal and `join` is not set.
         history: How long finished jobs stay in the history file beside the journal, in seconds or as a `timedelta`.
             Defaults to seven days. With False, they are kept only in memory, for their `result_ttl`.
         history_bytes: The size limit of that file, in bytes or as a text. Defaults to "256MiB".
@@ -610,14 +610,14 @@ class Node(Hub):
     def owner(self) -> MemberView | None:
         """The cluster's elected leader, which manages the delayed queue, as far as this node knows.
 
-        The value is None before this node has joined the cluster, and for a short time after the leader has died.
+        The value is None before this node has joined the cluster, and for a short time after the owner has died.
         Reading this property raises the same errors as `members`.
         """
         return next((member for member in self.members() if member.owner), None)
 
     @property
     def is_owner(self) -> bool:
-        """True if this node is the cluster's elected leader (see `owner`). Raises the same errors as `members`."""
+        """True if this node is the cluster's `owner`. Raises the same errors as `members`."""
         owner = self.owner
         return owner is not None and owner.is_me
 
@@ -656,11 +656,7 @@ class Node(Hub):
             driver.update_listening()
 
     def _handle_event(self, engine_event: EngineEvent) -> None:
-        """Handle an event from the engine, on the node's event loop.
-
-        Publish the event to the subscribers of `events`. If the event is a fatal error, stop the node. If the event
-        reports that a member has died or left, request a scan for that member's journal.
-        """
+        """Publish an event of the engine and react to it. This method runs on the node's event loop."""
         if self._events and (event := to_public_event(engine_event)) is not None:
             for events in self._events:
                 events.push(event)

@@ -82,7 +82,7 @@ class Sentry(Middleware):
                 context.headers["sentry-trace"] = parent
             context.add_baggage(sentry_sdk.get_baggage() or "")
             if self._monitors and (schedule := _running_schedule()) is not None:
-                # The job of a runtime schedule is an ordinary job, so its worker cannot look the schedule up.
+                # The job of a dynamic schedule is an ordinary job, so its worker cannot look the schedule up.
                 timing = schedule.definition.timing
                 context.headers[_MONITOR_HEADER] = json.dumps(_monitor(schedule.name, timing.cron, timing.every_ms))
                 context.optional.add(_MONITOR_HEADER)

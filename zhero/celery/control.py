@@ -28,11 +28,7 @@ _log = logging.getLogger("zhero")
 
 
 class Command:
-    """One control command.
-
-    Args:
-        request: The body of the message that Celery broadcasts to its workers.
-    """
+    """One control command. `request` is the body of the message that Celery broadcasts to its workers."""
 
     def __init__(self, hub: Hub, request: Mapping[str, Any]) -> None:
         self._hub = hub

@@ -36,11 +36,7 @@ _log = logging.getLogger("celery.worker.strategy")
 
 
 class Run:
-    """One run of a job.
-
-    Args:
-        compares_arguments: Whether `unique` or a limit depends on the job's arguments.
-    """
+    """One run of a job. `compares_arguments` is whether `unique` or a limit depends on the job's arguments."""
 
     def __init__(self, task: Any, params: dict[str, Any], *, compares_arguments: bool) -> None:
         self._task = task
@@ -75,7 +71,7 @@ class Run:
             if self._next is not None:  # The result backend has failed after the task had sent its retry.
                 raise Retry(repr(error), run_in=max(0.0, self._delay_s(self._next))) from error
             try:
-                self._save(None, None)  # If the dead letter is retried, the task starts afresh.
+                self._save(None, None)  # If the failed job is retried, the task starts afresh.
             except Interrupted:  # The job will get another attempt, which must not run the task.
                 self._save(self._retry, self._job.tries)
                 raise

@@ -95,7 +95,6 @@ class NodeProbe:
         error: The reason why the probe failed, or "" if the node replied.
         refused: Whether the host refused the connection.
         node: The node's id.
-        name: The node's name.
         version: The node's version of zhero.
         ahead_ms: The node's clock minus the local clock, or None if the node does not report its time.
         uncertainty_ms: The maximum measurement error of `ahead_ms`.
@@ -123,7 +122,6 @@ class SetupState:
     """What `zhero doctor` has observed about this host's configuration and nodes. Requires valid settings.
 
     Attributes:
-        settings: The resolved settings.
         cluster: The cluster, with the name that its running nodes use.
         runtime_dirs: The directories through which nodes on this host discover each other.
         entries: The nodes' registration files in those directories.
@@ -166,14 +164,7 @@ class Observations:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one check of `zhero doctor`, printed as one line.
-
-    Attributes:
-        what: The subject of the check.
-        level: The severity.
-        found: A description of what the check found.
-        advice: The recommended action, or "" if there is none.
-    """
+    """The result of one check, printed as one line. `what` is its subject, and `advice` the recommended action."""
 
     what: str
     level: Level
@@ -235,7 +226,6 @@ def stale_entries(setup: SetupState) -> list[LocalEntry]:
 
 
 def worst_level(findings: Iterable[Finding]) -> Level:
-    """Return the most severe level ("ok", "warning" or "problem") among the results of the checks."""
     levels = {finding.level for finding in findings}
     return "problem" if "problem" in levels else "warning" if "warning" in levels else "ok"
 

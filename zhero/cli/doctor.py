@@ -16,14 +16,7 @@ from .probes import observe
 
 
 def doctor(args: argparse.Namespace) -> bool:
-    """Run the checks and print their results. With `--fix`, also remove the registration files of dead nodes.
-
-    Returns:
-        True if no check found a problem.
-
-    Raises:
-        ConfigError: A command-line option is invalid.
-    """
+    """Print the results of the checks, and return whether none found a problem. `--fix` removes stale entries."""
     observations = observe(_resolve_settings(args))
     findings = evaluate(observations)
     fixed = _remove_stale_entries(observations) if args.fix else []

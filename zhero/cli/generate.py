@@ -47,16 +47,13 @@ _UNITS_MS = {"days": 86_400_000, "hours": 3_600_000, "minutes": 60_000, "seconds
 
 
 def generate(name: str, scope: str, frequency_ms: int, folder: Path) -> list[Path]:
-    """Write the files of a new task.
+    """Write the files of a new task, and return their paths.
 
     Args:
         name: The name of the task. It is converted to snake case, and also names the function and the files.
         scope: "any" or "all".
         frequency_ms: The interval between runs, or 0 for a task that is not periodic.
         folder: The tasks folder. It is created if necessary.
-
-    Returns:
-        The paths of the new files.
 
     Raises:
         TaskInvalid: The name, the folder name or the frequency is invalid.

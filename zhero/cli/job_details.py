@@ -77,7 +77,6 @@ async def _show_outcome(client: Client, args: argparse.Namespace) -> None:
 
 
 def _job_fields(job: JobView) -> Iterator[tuple[str, object]]:
-    """Yield the labels and values that `zhero job` prints for a job."""
     yield "id", job.id
     yield "task", job.name
     yield "queue", job.queue_name

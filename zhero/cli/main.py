@@ -42,11 +42,7 @@ SUCCESS, FAILED, WRONG_USAGE, NOT_REACHED, INTERRUPTED = 0, 1, 2, 3, 130
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run a command and return its exit code.
-
-    Args:
-        argv: The arguments, without the program name. The default is `sys.argv[1:]`.
-    """
+    """Run a command and return its exit code. `argv` defaults to `sys.argv[1:]`."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")  # Do not fail on a character that the terminal cannot show.

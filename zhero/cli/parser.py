@@ -56,7 +56,6 @@ class Parser(argparse.ArgumentParser):
 
 
 def _with_suggestion(message: str, unknown: str, known: list[str]) -> str:
-    """Add a "did you mean" suggestion to an error message about an unknown command or option."""
     suggestion = closest_match(unknown, known)
     return f"{message}; did you mean {suggestion}?" if suggestion else message
 

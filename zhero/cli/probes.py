@@ -53,11 +53,7 @@ NODES_MAX_COUNT = 500
 
 
 def observe(settings: Settings | str) -> Observations:
-    """Inspect this host and the cluster for `zhero doctor`, and return the observations.
-
-    Args:
-        settings: The resolved settings, or an error message if the settings are invalid.
-    """
+    """Inspect this host and the cluster. If the settings are invalid, `settings` is the error message."""
     versions = {
         "python": platform.python_version(),
         "zhero": __version__,

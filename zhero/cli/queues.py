@@ -62,7 +62,6 @@ async def limits(client: Client, args: argparse.Namespace) -> bool:
 
 
 def show_limits(views: Sequence[LimitView]) -> None:
-    """Print a table of limits."""
     show_table(
         ("LIMIT", "ALLOWS", "RUNNING", "WAITING", "NEXT START", "TASKS"),
         (

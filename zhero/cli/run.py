@@ -57,15 +57,7 @@ class ConsoleFormatter(logging.Formatter):
 
 
 def run(args: argparse.Namespace) -> bool:
-    """Run a node until it stops.
-
-    Returns:
-        True if no accepted job was lost.
-
-    Raises:
-        ZheroError: The node could not be created or started, for example with `ConfigError`, `TaskInvalid` or
-            `BindFailed`.
-    """
+    """Run a node until it stops, and return whether all accepted jobs have survived."""
     handler = logging.StreamHandler()
     handler.setFormatter(ConsoleFormatter(colours=sys.stderr.isatty()))
     logger = logging.getLogger("zhero")
@@ -103,11 +95,7 @@ async def _serve(args: argparse.Namespace, logger: logging.Logger, made: tuple[N
 
 
 def _read_password(file: Path) -> str:
-    """Read a password from the first line of a file.
-
-    Raises:
-        ConfigError: The file cannot be read, or the password is too short.
-    """
+    """Read a password from the first line of a file."""
     try:
         password = file.read_text(encoding="utf-8").partition("\n")[0].strip()
     except (OSError, UnicodeDecodeError) as error:

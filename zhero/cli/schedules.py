@@ -32,7 +32,6 @@ async def schedules(client: Client, args: argparse.Namespace) -> bool:
 
 
 def show_periodic_tasks(plans: Sequence[PlanView], last_runs: Mapping[str, JobView]) -> None:
-    """Print a table of the periodic tasks and their schedules."""
     show_table(
         ("PERIODIC", "RUNS", "ZONE", "NEXT", "LAST"),
         [(*_periodic_row(task), format_last_run(last_runs.get(task.name))) for task in plans],
@@ -81,7 +80,6 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
 
 
 def _show_dynamic_schedules(plans: Sequence[Plan], last_runs: Mapping[str, JobView]) -> None:
-    """Print a table of the dynamic schedules."""
     show_table(
         ("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT", "LAST"),
         [(*_dynamic_row(schedule), format_last_run(last_runs.get(f"plan:{schedule.name}"))) for schedule in plans],

@@ -45,14 +45,7 @@ With the default, the demo takes half a minute on a small machine.
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the demo.
-
-    Args:
-        argv: The arguments without the program name. Defaults to `sys.argv[1:]`.
-
-    Returns:
-        The exit code.
-    """
+    """Run the demo and return its exit code. `argv` defaults to `sys.argv[1:]`."""
     options = _parse_arguments(argv)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):

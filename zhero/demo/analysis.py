@@ -80,16 +80,11 @@ class TotalCounts(TypedDict):
 
 
 def standard_library() -> Path:
-    """Return the directory of this interpreter's standard library."""
     return Path(sysconfig.get_path("stdlib"))
 
 
 def list_sources(root: Path, limit: int = SOURCES_MAX_COUNT) -> list[str]:
-    """List the source files under `root`, excluding installed packages.
-
-    Returns:
-        The first `limit` paths in sorted order, relative to `root` and with forward slashes.
-    """
+    """Return the first `limit` source files under `root` as sorted relative paths, excluding installed packages."""
     found: list[str] = []
     for folder, subfolders, files in os.walk(root):
         subfolders[:] = [name for name in subfolders if name not in SKIPPED_FOLDERS]
@@ -191,14 +186,7 @@ def _walk(tree: ast.Module) -> _WalkResult:
 
 
 def analyse_all(root: Path, paths: Iterable[str], on_file_done: Callable[[], object]) -> dict[str, FileCounts]:
-    """Analyze the files one after another in this process.
-
-    Args:
-        on_file_done: Called after each file.
-
-    Returns:
-        The counts of each file, keyed by path.
-    """
+    """Analyze the files one after another in this process, and return their counts by path."""
     counts: dict[str, FileCounts] = {}
     for path in paths:
         counts[path] = analyse_file(root, path)

@@ -85,7 +85,6 @@ class DemoEvaluation:
 
     @property
     def passed(self) -> bool:
-        """Whether the run had no problems."""
         return not self.problems
 
     @property

@@ -81,7 +81,6 @@ async def serve(name: str, cluster: str, runtime_dir: str, workers: int) -> None
 
 
 def main() -> None:
-    """Parse the command line and run a node."""
     parser = argparse.ArgumentParser(prog="python -m zhero.demo.node", description="Run one node of the demo.")
     for field in ("name", "cluster", "runtime_dir"):
         parser.add_argument(field)

@@ -41,10 +41,7 @@ class DemoNodeProcess:
     readers: list[asyncio.Task[None]] = field(default_factory=list[asyncio.Task[None]])
 
     async def enqueue(self, root: Path, paths: list[str]) -> dict[str, str]:
-        """Make the node enqueue one analysis job per file.
-
-        Returns:
-            The path of each accepted job, keyed by job id.
+        """Make the node enqueue one analysis job per file, and return the path of each accepted job by job id.
 
         Raises:
             ChildProcessError: The node refused the batch or exited.
@@ -55,15 +52,7 @@ class DemoNodeProcess:
 
 
 class DemoNodes:
-    """An async context manager that owns the demo's node processes.
-
-    Args:
-        folder: The directory in which the nodes' runtime directory is created.
-        run_log: The path of the run log.
-        cluster: The cluster name.
-        workers: The number of workers per node.
-        print_line: Prints one line for the user.
-    """
+    """An async context manager that owns the demo's node processes. Their runtime directory is created in `folder`."""
 
     def __init__(self, folder: Path, run_log: Path, cluster: str, workers: int, print_line: PrintLine) -> None:
         self.running: dict[str, DemoNodeProcess] = {}

@@ -39,11 +39,7 @@ def not_parsed(figures: TotalCounts) -> list[TableRow]:
 
 
 def as_markdown(figures: TotalCounts, python: str) -> str:
-    """Return the report as Markdown.
-
-    Args:
-        python: The version of the Python whose standard library was analyzed.
-    """
+    """Return the report on the standard library of the Python version `python`."""
     parts = [f"# The standard library of Python {python}"]
     parts += ["## All files", _table(TOTALS, totals(figures))]
     parts += ["## Functions with the most branches", _table(MOST_BRANCHING, most_branching(figures))]

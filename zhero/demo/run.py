@@ -5,8 +5,8 @@ results. It keeps only job ids and timestamps, so every result has to come from 
 
 - Start the nodes web-1 to web-3. web-1 enqueues the jobs for two thirds of the files.
 - When 25 % of the files are finished, kill web-1, which is the primary of all jobs. Start web-4.
-- When the cluster has recovered, the elected leader enqueues the remaining jobs.
-- When 60 % of the files are finished, enqueue a delayed job. Kill the leader, and start web-5.
+- When the cluster has recovered, the owner (the elected leader) enqueues the remaining jobs.
+- When 60 % of the files are finished, enqueue a delayed job. Kill the owner, and start web-5.
 - When all files are finished, fetch each result by its job id.
 
 Every wait has a timeout. After a timeout, the script records a problem for the evaluation and continues.
@@ -46,7 +46,7 @@ FIRST_KILL, SECOND_KILL = 0.25, 0.6
 DELAY_S = 4.0
 """The delay of the demo's delayed job, in seconds.
 
-The demo kills the elected leader during this delay, to show that the job survives.
+The demo kills the owner during this delay, to show that the job survives.
 """
 
 START_S = 40.0
@@ -77,13 +77,7 @@ CLIENT_TIMEOUT_S = 3.0
 
 @dataclass(frozen=True, slots=True)
 class DemoInput:
-    """The files to analyze and the demo's working directory.
-
-    Attributes:
-        root: The directory that contains the source files.
-        paths: The source files, relative to `root`.
-        folder: The directory for the nodes' runtime files and the run log.
-    """
+    """The source files to analyze, relative to `root`, and the `folder` for runtime files and the run log."""
 
     root: Path
     paths: Sequence[str]
@@ -157,12 +151,7 @@ class DemoMonitor:
         self._since_s = time.monotonic()
 
     def _choose_node(self) -> DemoNodeProcess:
-        """Return a running node from which to fetch the cluster status. Prefer a node that the demo is not about to
-        kill.
-
-        Raises:
-            ChildProcessError: No node is ready.
-        """
+        """Return a running node to query for the status, preferably one that the demo is not about to kill."""
         owner = None if self.view is None else self.view.owner
         # A node that is killed during a query never replies.
         next_victims = {FIRST_NAMES[0], None if owner is None else owner.name}
@@ -282,7 +271,6 @@ class DemoScript:
         self._outcome = DemoOutcome(kills=nodes.kills, problems=nodes.problems)
 
     async def run(self) -> DemoOutcome:
-        """Run all steps and return the outcome."""
         await self._start_cluster()
         middle = max(1, int(len(self._input.paths) * FIRST_SHARE))
         started_s = time.monotonic()
@@ -292,7 +280,7 @@ class DemoScript:
         await self._start("web-4")
         await self._wait_for_recovery(FIRST_NAMES[0])
         owner = self._owner()
-        # Enqueue the last third only now, so that the leader still has unfinished jobs when it is killed, however fast
+        # Enqueue the last third only now, so that the owner still has unfinished jobs when it is killed, however fast
         # the machine is.
         await self._enqueue(owner, self._input.paths[middle:])
         await self._wait_for_progress(SECOND_KILL)

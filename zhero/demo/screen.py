@@ -30,9 +30,7 @@ CELL_MAX_LENGTH = 90
 class DemoScreen(Protocol):
     """The interface through which the demo prints its output."""
 
-    def print_line(self, text: str) -> None:
-        """Print one line."""
-        ...
+    def print_line(self, text: str) -> None: ...
 
     def bar(self, title: str, total: int) -> AbstractContextManager[Advance]:
         """Return a context manager that shows a progress bar and yields a function that advances it by one."""
@@ -42,17 +40,11 @@ class DemoScreen(Protocol):
         """Return a context manager for a live display of the cluster. It yields a function that updates the display."""
         ...
 
-    def print_table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-        """Print a table."""
-        ...
+    def print_table(self, title: str, headers: Sequence[str], rows: Iterable[Sequence[str]]) -> None: ...
 
 
 def choose_screen(*, plain: bool) -> DemoScreen:
-    """Return a live terminal display if stdout is a terminal and `rich` is installed, or else plain text output.
-
-    Args:
-        plain: Use plain text even on a terminal.
-    """
+    """Return a live display if stdout is a terminal, `rich` is installed and `plain` is false."""
     if plain or not sys.stdout.isatty() or importlib.util.find_spec("rich") is None:
         return PlainScreen()
     return RichScreen()

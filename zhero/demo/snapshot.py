@@ -19,9 +19,7 @@ class DemoSnapshot:
         elapsed_s: The time since the demo started.
         view: The latest cluster status, or None if none has been received.
         finished: The number of files whose analysis has finished at least once.
-        total: The total number of files.
         shares: The number of runs that each node has started.
-        killed: The names of the killed nodes.
     """
 
     elapsed_s: float

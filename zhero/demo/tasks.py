@@ -44,11 +44,7 @@ async def make_round() -> None:
 
 @zhero.task(description="record a delayed run", priority=10, result_ttl=RESULT_TTL_S, announce=False)
 async def ring(api: zhero.Node) -> str:
-    """Record in the run log that the delayed job has run.
-
-    Returns:
-        The name of the node that ran the job.
-    """
+    """Record in the run log that the delayed job has run, and return the name of its node."""
     append_entry(DELAYED)
     return api.name
 

@@ -102,11 +102,7 @@ class Process:
     # --- node and producer ----------------------------------------------------------------------------------------
 
     def node(self, *, renew: bool = False) -> Node:
-        """Return the node of this process without starting it.
-
-        Args:
-            renew: Whether to replace a node that has been stopped.
-        """
+        """Return the node of this process without starting it. With `renew`, replace a node that has been stopped."""
         hub = self._hub
         if not isinstance(hub, Node) or self._pid != os.getpid():
             self.discover()  # without the lock: another thread may be importing a module that defines a task

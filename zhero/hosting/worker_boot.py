@@ -31,11 +31,7 @@ POLL_S = 0.02
 
 
 def defer_to_workers(start: Callable[[], None]) -> bool:
-    """If this process is the master process of a web server, make each worker that it forks call `start`.
-
-    Returns:
-        True if this process is such a master process.
-    """
+    """Return whether this is a web server's master process. If so, make each worker that it forks call `start`."""
     uwsgi = _uwsgi()
     if uwsgi is not None and uwsgi.worker_id() == 0:
         _after_uwsgi_fork(uwsgi, start)

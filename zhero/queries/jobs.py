@@ -149,7 +149,7 @@ async def change_failed(
     channel: Channel, name: str | None, text: str | None, error: str | None, change: Callable[[JobId], Call]
 ) -> int:
     for argument, value in {"name": name, "text": text, "error": error}.items():
-        if value == "":  # An unset variable must not select every dead letter.
+        if value == "":  # An unset variable must not select every failed job.
             raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all failed jobs")
     call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
     check_text(call.text)
@@ -162,11 +162,7 @@ async def change_failed(
 
 
 def _parse_cursor(more: str) -> SortKey:
-    """Parse a pagination cursor (`JobViews.more`), and return the sort key of the last job on the previous page.
-
-    Raises:
-        ParamsInvalid: The cursor is invalid.
-    """
+    """Return the sort key of the last job on the previous page, given its `JobViews.more`."""
     at_ms, _, digits = str(more).partition(".")
     job = parse_job_id(digits)
     if job is None or not at_ms.removeprefix("-").isdecimal() or abs(int(at_ms[:20])) > NUMBER_MAX:

@@ -529,13 +529,7 @@ def _check_advertised_port(settings: Settings) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _SettingsSource:
-    """The raw settings from one source.
-
-    Attributes:
-        values: The raw values, by setting name.
-        origin: A function that returns the origin to display for a setting name.
-        base: The directory against which relative paths are resolved.
-    """
+    """The raw settings of one source. `origin` describes where one was set, and paths are relative to `base`."""
 
     values: Mapping[str, object]
     origin: Callable[[str], str]

@@ -37,10 +37,7 @@ class ParamsFunction(Protocol[C_co]):
 
 
 class ApiParamsFunction(Protocol[C_co]):
-    """The type of a task function with the signature `(api, params)`.
-
-    `api` receives the node, and `params` receives all job arguments as one dict.
-    """
+    """The type of a task function `(api, params)`, which receives the node and all job arguments as one dict."""
 
     def __call__(self, api: Never, params: dict[str, Any]) -> C_co: ...
 

@@ -104,12 +104,7 @@ class TaskDefinition:
         return self.dump(where, is_partial=True)
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
-        """Raise `ParamsInvalid` if the task marks any argument in `params` as sensitive.
-
-        Args:
-            params: Arguments that are about to be stored where operators can see them.
-            shown: A description of that place for the error message, such as "a schedule".
-        """
+        """Raise `ParamsInvalid` if `params` has a sensitive argument. `shown` names where operators would see it."""
         hidden = next((name for name in params if name in self.options.spec.sensitive), None)
         if hidden is not None:
             raise ParamsInvalid(

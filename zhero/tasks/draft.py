@@ -26,11 +26,6 @@ _MAPPING = (dict, Mapping)  # `dict` comes first because checking it is much fas
 # Cached, because a program passes the same few sets of field names many times.
 @functools.lru_cache(maxsize=128)
 def _normalize_names(*fields: str) -> tuple[str, ...]:
-    """Convert the field names that were passed to `Node.task` to snake_case.
-
-    Raises:
-        ValueError: A field is unknown, or is given in two spellings, such as `run_at` and `runAt`.
-    """
     return tuple(options.normalize_names(dict.fromkeys(fields), _DRAFT_FIELDS, "job field"))
 
 

@@ -450,12 +450,7 @@ class Flow:
 
 
 def _steps_in(value: object) -> tuple[list[FlowStep], bool] | None:
-    """Return the workflow steps whose results a task argument refers to.
-
-    Returns:
-        A pair: the steps, and whether `value` is a list of steps instead of a single step. None if `value` refers to no
-            step.
-    """
+    """Return the workflow steps that an argument refers to and whether it is a list, or None for a plain value."""
     if isinstance(value, FlowStep):
         return [value], False
     if not isinstance(value, list | tuple):

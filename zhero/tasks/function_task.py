@@ -145,11 +145,7 @@ class FunctionTask(Task, Generic[Q, P, C_co, R_co]):
 
 
 class MethodTask(FunctionTask[Q, P, C_co, R_co]):
-    """A decorated method that is not bound to an object. Accessing it on an object returns a `FunctionTask`.
-
-    Args:
-        function: The method to decorate: an ordinary method or a `classmethod`.
-    """
+    """A decorated method or classmethod that is not bound. Accessing it on an object returns a `FunctionTask`."""
 
     def __init__(self, function: Any, fields: Mapping[str, Any], label: str) -> None:
         self._is_classmethod = isinstance(function, classmethod)

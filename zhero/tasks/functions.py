@@ -251,13 +251,6 @@ def _string_literals(nodes: list[ast.expr]) -> set[str]:
 def _apply_decorator(
     wrapper_parameters: list[Parameter], decorator: _DecoratorEffect, inner: ParameterList
 ) -> ParameterList:
-    """Return the parameters that a decorated function accepts.
-
-    Args:
-        wrapper_parameters: The parameters of the decorator's wrapper function.
-        decorator: The changes that the wrapper makes to the arguments.
-        inner: The parameters of the wrapped function.
-    """
     kinds = {parameter.kind for parameter in wrapper_parameters}
     named = [parameter for parameter in wrapper_parameters if parameter.kind not in VARIADIC]
     names = {parameter.name for parameter in named}

@@ -172,7 +172,7 @@ class Job(Generic[R_co]):
         """Yield a snapshot of the job now and after each change. The last snapshot shows how the job finished.
 
         The job is polled a few times per second, so a state that lasts only briefly may be missed. In the last
-        snapshot, `state` is "dead" if the job is a dead letter. Otherwise it equals `status`, such as "succeeded" or
+        snapshot, `state` is "dead" if the job has failed for good. Otherwise it equals `status`, such as "succeeded" or
         "cancelled". Call `result` afterwards to get the job's result.
 
         Example:

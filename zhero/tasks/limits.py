@@ -175,11 +175,7 @@ def limit_spec(limit: Limit, name: str = "", by: str = "", default: bytes = b"")
 def parse_limit(
     name: str, *, running: object = None, rate: object = None, burst: object = 1, in_order: object = False
 ) -> LimitSpec:
-    """Validate the settings of a limit, and return them as the `LimitSpec` that the engine uses.
-
-    Raises:
-        ValueError: An argument is invalid. The message says what is expected.
-    """
+    """Convert the settings of a limit to a `LimitSpec`, or raise a `ValueError` that says what is expected."""
     if not isinstance(in_order, bool):
         raise ValueError("in_order: expected True or False")
     max_running = parse_running(running)
@@ -199,7 +195,6 @@ def parse_limit(
 
 
 def parse_running(value: object) -> int | None:
-    """Validate a concurrency limit, where None means no limit. Raise `ValueError` if it is invalid."""
     if value is None:
         return None
     if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= RUNNING_MAX_COUNT:
@@ -211,15 +206,7 @@ def parse_running(value: object) -> int | None:
 
 
 def limits_from_options(values: Mapping[str, Any], label: str) -> tuple[LimitSpec, ...]:
-    """Return the limits that a task's options declare.
-
-    Args:
-        values: The parsed options, including `name`.
-        label: How error messages refer to the task.
-
-    Raises:
-        TaskInvalid: The options conflict.
-    """
+    """Return the limits that a task's parsed options declare. Raise `TaskInvalid` if the options conflict."""
     shared = cast("Sequence[Limit]", values.get("limits") or ())
     keywords = {"running": "max_running", "rate": "rate", "in_order": "in_order"}
     given = {option_name: values[option] for option_name, option in keywords.items() if values.get(option)}

@@ -38,13 +38,7 @@ FileStamp = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class _FoundTask:
-    """A discovered task.
-
-    Attributes:
-        task: The task.
-        source: The object from which the task was created.
-        location: Where the task was found, for error messages.
-    """
+    """A task, the object from which it was created, and where it was found (for error messages)."""
 
     task: Task
     source: object
@@ -105,10 +99,7 @@ def _deduplicate(found: Iterable[_FoundTask]) -> list[Task]:
 
 
 def _list_files(path: Path) -> list[Path]:
-    """Return the Python files under `path` that may define tasks, in sorted order.
-
-    Return an empty list if `path` does not exist.
-    """
+    """Return the Python files under `path` that may define tasks, in sorted order."""
     path = path.resolve()
     if path.is_file():
         return [path]

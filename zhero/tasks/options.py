@@ -63,13 +63,9 @@ class ParsedOptions:
         spec: The options that the node sends to the other cluster members, such as the name, schedule and limits.
         description: The task's description. If empty, the first line of the function's docstring is used.
         timeout_ms: The time limit of one run, or None for no limit.
-        retries: How many times a failed job is run again.
-        backoff: The delays between retries.
         executor: Where the function runs: on the event loop, in a thread or in a child process.
         retry_on: The exceptions that cause a retry, or None for all exceptions.
         discard_on: The exceptions that discard the job.
-        middleware: The task's own middleware.
-        child: The options for child processes.
         on_failure: The task that handles this task's failures, or None.
         factory: How a child process creates the task, as in `TaskSource.finder`.
     """
@@ -157,15 +153,10 @@ def canonical_name(word: str) -> str:
 
 
 def normalize_names(fields: Mapping[str, object], known: Collection[str], kind: str) -> dict[str, object]:
-    """Return a copy of `fields` in which every key is converted to snake_case.
-
-    Args:
-        fields: The fields as the user wrote them.
-        known: The allowed snake_case names.
-        kind: How error messages refer to a field, such as "option".
+    """Return a copy of `fields` with snake_case keys. `kind` is how errors refer to a field, such as "option".
 
     Raises:
-        ValueError: A field is unknown, or is given in both spellings.
+        ValueError: A field is not in `known`, or is given in both spellings.
     """
     found: dict[str, object] = {}
     for key, value in cast("Mapping[object, object]", fields).items():
@@ -204,11 +195,7 @@ def suggest_option(word: str) -> str | None:
 
 
 def parse_option(field: str, value: object, label: str) -> Any:
-    """Parse one task option.
-
-    Raises:
-        TaskInvalid: The value is invalid. The message starts with `label` and names the option.
-    """
+    """Parse one task option, or raise a `TaskInvalid` that starts with `label` and names the option."""
     try:
         return OPTIONS[field].parse(value)
     except ValueError as error:

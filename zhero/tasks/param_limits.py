@@ -46,8 +46,6 @@ def with_param_limits(spec: TaskSpec, signature: Signature, *, is_final: bool = 
     """Return a copy of `spec` with the limits from the parameter annotations of the task's function added.
 
     Args:
-        spec: The description of the task.
-        signature: The signature of the task's function.
         is_final: Whether the task's module has finished loading. If False, an annotation that cannot be evaluated yet
             is skipped.
 

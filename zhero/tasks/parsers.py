@@ -36,11 +36,6 @@ _warned_names: set[str] = set()
 
 
 def name(value: object) -> str:
-    """Validate the name of a task or a schedule.
-
-    Raises:
-        ValueError: The name is empty, too long, or not a printable string.
-    """
     if not isinstance(value, str) or not value.strip():
         raise ValueError("expected a non-empty string")
     if len(value) > NAME_MAX_LENGTH or not value.isprintable() or value != value.strip():
@@ -51,14 +46,12 @@ def name(value: object) -> str:
 
 
 def flag(value: object) -> bool:
-    """Return the value if it is a bool. Otherwise raise `ValueError`."""
     if not isinstance(value, bool):
         raise ValueError("expected True or False")
     return value
 
 
 def priority(value: object) -> int:
-    """Return the value if it is an integer in the range of priorities. Otherwise raise `ValueError`."""
     if not isinstance(value, int) or isinstance(value, bool) or abs(value) > PRIORITY_MAX:
         raise ValueError(
             f"expected an integer from {-PRIORITY_MAX} to {PRIORITY_MAX}; jobs with a higher priority run first"
@@ -186,14 +179,14 @@ def queue(value: object) -> str:
 
 
 def job_count(value: object) -> int | None:
-    """Validate the option `jobs_per_child`. Raise `ValueError` if it is invalid."""
+    """Validate the option `jobs_per_child`."""
     if value is None or (isinstance(value, int) and not isinstance(value, bool) and value >= 1):
         return value
     raise ValueError("expected an integer of at least 1, or None for no limit")
 
 
 def memory_bytes(value: object) -> int | None:
-    """Convert the option `child_memory` to bytes. Raise `ValueError` if it is invalid."""
+    """Convert the option `child_memory` to bytes."""
     if value is None:
         return None
     size = parse_size(value)

@@ -1,7 +1,7 @@
 """The implementation of `Limit.take`, with which code outside a job can share a rate or concurrency limit with jobs.
 
 `Limit.take` enqueues a *permit request*, which is a job that is subject to the limit, and waits until it has finished.
-The limit therefore counts these calls and real jobs together. The elected leader finishes a permit request as soon as
+The limit therefore counts these calls and real jobs together. The owner finishes a permit request as soon as
 the limit allows, without a worker.
 """
 
@@ -25,11 +25,7 @@ from .task import Task
 
 
 class NodePermitSource:
-    """The implementation of `Limit.take` for one limit and one node.
-
-    Args:
-        tasks: The names of the node's tasks that have the limit.
-    """
+    """The implementation of `Limit.take` for one limit and one node. `tasks` names its tasks that have the limit."""
 
     def __init__(self, node: HasChannel[Channel], limit: str, tasks: Container[str]) -> None:
         self._node = weakref.ref(node)  # a limit lasts as long as its module, and must not keep the node alive
@@ -55,12 +51,10 @@ class NodePermitSource:
         ]
 
     async def take(self, cost: int) -> None:
-        """Enqueue `cost` permit requests, and wait until they have finished."""
         for job in self._request_permits(cost):
             await job.result()
 
     def take_sync(self, cost: int, timeout: float | None) -> None:
-        """Enqueue `cost` permit requests, and block the calling thread until they have finished."""
         deadline_s = None if timeout is None else time.monotonic() + timeout
         for job in self._request_permits(cost):
             job.result_sync(None if deadline_s is None else max(0, deadline_s - time.monotonic()))
@@ -78,7 +72,7 @@ def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:
 def _permit_task(limit: Limit) -> Task:
     async def begin() -> None:
         """Do nothing. Each job of this task counts one call of Limit.take() against the limit."""
-        # The elected leader finishes these jobs itself, so no worker calls this function.
+        # The owner finishes these jobs itself, so no worker calls this function.
 
     return task(name=f"{TAKE_TASK_PREFIX}{limit.name}", limits=[limit], announce=False, priority=PRIORITY_MAX)(begin)
 

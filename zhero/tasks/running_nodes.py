@@ -80,7 +80,6 @@ def any_hub(name: str, task: object) -> HubBase:
     """Return the node that `default_node` chooses or, if that node cannot be used in this process, a producer.
 
     Args:
-        name: The name of the task being enqueued.
         task: The task itself, or None if the caller has only its name.
 
     Raises:

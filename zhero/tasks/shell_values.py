@@ -60,11 +60,7 @@ def guess_values(texts: Mapping[str, str]) -> dict[str, Any]:
 
 
 def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
-    """Parse the text as the type that the annotation `hint` describes.
-
-    Raises:
-        ValueError: The text is not a valid value of that type.
-    """
+    """Parse the text as the type that the annotation `hint` describes, or raise `ValueError`."""
     kinds = classes_of(hint, scope)
     for kind in kinds:
         if issubclass(kind, Enum):

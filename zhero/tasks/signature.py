@@ -214,11 +214,7 @@ class Signature:
         return dict(cast("Mapping[str, Any]", kwargs["params"]))
 
     def check(self, task: str, params: Mapping[str, Any]) -> None:
-        """Check that the function can be called with these argument names.
-
-        Raises:
-            ParamsInvalid: An argument is missing or unexpected, or its name is not a string.
-        """
+        """Raise `ParamsInvalid` if an argument is missing or unexpected, or its name is not a string."""
         if type(params) is dict and self._required <= params.keys() <= self._names:
             return
         for key in cast("Mapping[object, Any]", params):

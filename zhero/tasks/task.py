@@ -164,7 +164,7 @@ class Task(TaskBase):
         result_ttl: How long the result of a finished job stays available.
         reenqueue_on_error: Whether a periodic task stays scheduled after a failed run.
         history: Whether finished jobs are written to the history file. If not, they are known for `result_ttl`.
-        sensitive: Names of parameters whose values are redacted from job lists, dead letters, logs, events and errors.
+        sensitive: Names of parameters whose values are redacted from job lists, failed jobs, logs, events and errors.
         unique: Which jobs count as duplicates. With True, jobs are duplicates if all their arguments are equal. With a
             parameter name or a tuple of names, only those arguments are compared. Enqueueing a duplicate returns the
             existing job. Pass a `Unique` for other behavior.

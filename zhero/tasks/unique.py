@@ -60,11 +60,7 @@ class Unique:
 
 
 def parse_unique(value: object) -> UniqueRule | None:
-    """Parse the `unique` option. Return None if it turns deduplication off.
-
-    Raises:
-        ValueError: The value is invalid. The message says what is expected.
-    """
+    """Parse the `unique` option, or raise `ValueError`. Return None if it turns deduplication off."""
     if value is None or value is False:
         return None
     if value is True:

@@ -86,7 +86,6 @@ class StepView:
 
 
 def to_step_view(step: StepSpec) -> StepView:
-    """Create a `StepView` from the engine's description of a step."""
     return StepView(step.number, step.needs, step.each, step.is_element, step.is_cleanup)
 
 
@@ -176,12 +175,6 @@ class JobView:
 
 
 def to_job_view(info: JobInfo, names: Mapping[Incarnation, str] | None = None) -> JobView:
-    """Create a `JobView` from the engine's internal description of a job.
-
-    Args:
-        info: The engine's description of the job.
-        names: A map from each member's identity (`Incarnation`) to the member's name.
-    """
     queue = QUEUE_BY_STATE.get(info.state)
     failure = info.outcome.failure if info.outcome is not None else None
     params, progress = decode_dict(info.params) or {}, info.progress
@@ -322,13 +315,7 @@ class MemberView:
 
 
 def to_member_view(status: MemberStatus, me: Incarnation | None = None, silent: Collection[str] = ()) -> MemberView:
-    """Create a `MemberView` from the engine's internal description of a member.
-
-    Args:
-        status: The engine's description of the member.
-        me: The identity of the local node, which is used to set `is_me`. None if there is no local node.
-        silent: The names of members that did not reply to the status query.
-    """
+    """Describe a member. `me` is the local node, if any, and `silent` names the members that did not reply."""
     member = status.member
     return MemberView(
         id=member.incarnation.node.hex(),
@@ -382,7 +369,6 @@ class PlanView:
 
 
 def to_plan_view(info: ScheduleInfo) -> PlanView:
-    """Create a `PlanView` from the engine's internal description of a schedule."""
     is_cron = info.frequency_ms == CRON_FREQUENCY_MS
     cron, zone = split_zone(info.cron) if is_cron else (None, None)
     return PlanView(
@@ -434,7 +420,6 @@ class LossView:
 
 
 def to_loss_view(loss: ShardLoss) -> LossView:
-    """Create a `LossView` from the engine's internal record of a lost shard."""
     at = _EPOCH + timedelta(milliseconds=loss.at_ms)
     return LossView(loss.name, loss.shard_id.name, loss.jobs, at, loss.awaits_journal)
 
@@ -495,7 +480,6 @@ class ClusterView:
 
 
 def to_cluster_view(status: ClusterStatus) -> ClusterView:
-    """Create a `ClusterView` from the engine's internal description of the cluster."""
     return ClusterView(
         members=tuple(to_member_view(member, silent=status.unreachable) for member in status.members),
         queues=cast("dict[QueueName, int]", dict(status.queues)),
@@ -546,7 +530,6 @@ class StatsView:
 
 
 def to_stats_view(stats: Stats) -> StatsView:
-    """Create a `StatsView` from the engine's internal counters."""
     return StatsView(
         totals=dict(stats.totals),
         tasks={task: dict(counts) for task, counts in stats.tasks.items()},
@@ -578,7 +561,6 @@ def to_json_value(value: object, depth: int = _MAX_DEPTH) -> Any:
     """Convert a value to JSON-compatible types. Anything that JSON cannot represent becomes its `repr`.
 
     Args:
-        value: Any value, such as job arguments, a result or a view.
         depth: The number of nested levels to convert. Deeper containers become "...".
     """
     if value is None or isinstance(value, bool | int | str):

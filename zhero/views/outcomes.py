@@ -129,14 +129,7 @@ class Outcomes(Mapping[str, MemberOutcome[R_co]]):
 def to_outcomes(
     parts: Sequence[ChildResult], job_id: str, task: str, load: Callable[[Any], Any] | None = None
 ) -> Outcomes[Any]:
-    """Create the `Outcomes` of a broadcast job from the results of the individual members.
-
-    Args:
-        parts: The result of the job on each member.
-        job_id: The id of the broadcast job.
-        task: The name of the task.
-        load: A function that converts each decoded result to the task's return type.
-    """
+    """Combine the members' results of a broadcast job. `load` converts each one to the task's return type."""
     name_counts = Counter(part.member.name for part in parts)
     members: dict[str, MemberOutcome[Any]] = {}
     for part in parts:

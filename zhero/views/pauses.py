@@ -41,7 +41,6 @@ class PauseView:
 
 
 def to_pause_view(pause: Pause) -> PauseView:
-    """Create a `PauseView` from the engine's internal record of a pause rule."""
     until = in_zone(pause.until_ms, "UTC") if pause.until_ms else None
     queue = pause.task.removeprefix(QUEUE_PAUSE_PREFIX) if pause.task.startswith(QUEUE_PAUSE_PREFIX) else None
     return PauseView(

@@ -102,7 +102,6 @@ class Redactor:
         """Return the text with every sensitive value replaced by `HIDDEN`.
 
         Args:
-            text: The text to redact.
             truncated_at: "begin" or "end" if the text may have been cut off at that side. The cut can leave only a part
                 of a sensitive value in the text, and that part is hidden too.
         """

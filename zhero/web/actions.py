@@ -31,17 +31,7 @@ Action = Callable[[Hub, Payload], Awaitable[Any]]
 
 
 async def run_action(hub: Hub, name: str, body: bytes, user: str) -> dict[str, Any]:
-    """Perform a dashboard operation such as retry or cancel, log it, and return the JSON response.
-
-    Args:
-        hub: The node or client that performs the action.
-        name: A key of `ACTIONS`.
-        body: The action's arguments, as a JSON object.
-        user: The user's name, for the log.
-
-    Raises:
-        ParamsInvalid: The body is not valid for this action.
-    """
+    """Perform one of the `ACTIONS` with the JSON arguments in `body`, log it, and return the JSON response."""
     try:
         payload = json.loads(body)
     except (ValueError, RecursionError) as error:

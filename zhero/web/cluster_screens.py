@@ -42,7 +42,6 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 async def members(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the members of the cluster."""
     status = await hub.status()
     return {"members": _members(status), "silent": status.silent}
 

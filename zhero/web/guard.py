@@ -94,7 +94,6 @@ class Guard:
 
     Args:
         allow: The application's own check. If it is None, a request must carry one of the tokens.
-        tokens: A function that returns the valid tokens.
         read_only: Whether admitted users are forbidden to change anything.
         uses_basic_auth: Whether to reply to a refused request with a basic authentication challenge.
     """
@@ -114,10 +113,7 @@ class Guard:
         self._uses_basic_auth = uses_basic_auth
 
     async def authorize(self, request: Request) -> Visitor | Response:
-        """Check access for a request.
-
-        Return a `Visitor` if access is granted, and otherwise the error response to send.
-        """
+        """Return a `Visitor` if access is granted, and otherwise the error response to send."""
         allowed = self._allow(request)
         if inspect.isawaitable(allowed):
             allowed = await allowed

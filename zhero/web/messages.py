@@ -47,8 +47,6 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """An HTTP response from the dashboard."""
-
     status: int
     body: bytes
     content_type: str = "text/plain; charset=utf-8"
@@ -70,6 +68,5 @@ def text_response(status: int, message: str, **headers: str) -> Response:
 
 
 def json_response(value: object, status: int = 200) -> Response:
-    """Return a JSON response."""
     # Escape everything except ASCII, so that lone surrogates cannot break the encoding and the output is safe to embed.
     return Response(status, json.dumps(value, separators=(",", ":")).encode(), "application/json")

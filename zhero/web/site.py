@@ -191,11 +191,7 @@ class Dashboard:
         return Response(200, (await render_metrics(self._hub())).encode(errors="backslashreplace"), CONTENT_TYPE)
 
     def _hub(self) -> Hub:
-        """Return the node or client to query.
-
-        Raises:
-            NotBound: The dashboard was given no node or client, and this process does not run exactly one node.
-        """
+        """Return the node or client that the dashboard was given, or else the only node of this process."""
         if isinstance(self._source, Hub):
             return self._source
         if self._source is not None:

@@ -33,11 +33,7 @@ _PERCENTILES = ("p50_ms", "p95_ms", "wait_p50_ms", "wait_p95_ms")
 
 
 async def tasks(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the list of tasks for the dashboard.
-
-    Each entry has the task's job counters, run durations and pause rules, and the number of members that can run the
-    task.
-    """
+    """Return each task's job counters, run durations and pause rules, and the number of members that can run it."""
     status, stats = await asyncio.gather(hub.status(), fetch_stats(hub, GetStats(per_member=True)))
     member_counts = Counter(name for member in status.members if member.standing == "alive" for name in member.tasks)
     histograms = _merged_histograms(stats)
