@@ -134,7 +134,7 @@ def _run_demo(options: argparse.Namespace, folder: Path, screen: DemoScreen) -> 
 
 def _show_figures(figures: TotalCounts, file: Path | None, screen: DemoScreen) -> None:
     if figures["not_parsed"]:
-        screen.print_table("files that do not parse", report.NOT_PARSED, report.not_parsed(figures))
+        screen.print_table("files that do not parse", report.NOT_PARSED, figures["not_parsed"])
     screen.print_table("functions with the most branches", report.MOST_BRANCHING, report.most_branching(figures))
     screen.print_table("all files", report.TOTALS, report.totals(figures))
     if file is not None:

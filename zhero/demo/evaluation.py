@@ -13,7 +13,7 @@ A job is allowed to run again only if its node was killed before the node had re
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
@@ -92,10 +92,8 @@ class DemoEvaluation:
         """The demo's second-to-last output line, which gives the job counts as `key=value` pairs for scripts."""
         # Sum over all killed nodes. `running` plus `untold` (finished but not reported) is an upper bound for
         # `repeated`.
-        running, unreported = (
-            sum(item.running for item in self.interrupted),
-            sum(item.unreported for item in self.interrupted),
-        )
+        running = sum(item.running for item in self.interrupted)
+        unreported = sum(item.unreported for item in self.interrupted)
         return f"jobs={self.jobs} done={self.done} repeated={self.repeated} running={running} untold={unreported}"
 
     @property
@@ -182,10 +180,7 @@ def _find_unexplained_repeats(ran_on: Mapping[str, Sequence[str]], killed: set[s
 
 def count_runs_by_node(entries: Sequence[RunLogEntry]) -> dict[str, int]:
     """Return how many file analysis jobs each node started, with the highest count first."""
-    counts: defaultdict[str, int] = defaultdict(int)
-    for item in entries:
-        if item.kind == STARTED:
-            counts[item.node] += 1
+    counts = Counter(item.node for item in entries if item.kind == STARTED)
     return dict(sorted(counts.items(), key=lambda share: (-share[1], share[0])))
 
 

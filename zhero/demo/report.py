@@ -33,18 +33,13 @@ def most_branching(figures: TotalCounts) -> list[TableRow]:
     return [(str(branches), name, f"{path}:{line}") for branches, path, name, line in figures["most_branching"]]
 
 
-def not_parsed(figures: TotalCounts) -> list[TableRow]:
-    """Return the rows for the `NOT_PARSED` table."""
-    return list(figures["not_parsed"])
-
-
 def as_markdown(figures: TotalCounts, python: str) -> str:
     """Return the report on the standard library of the Python version `python`."""
     parts = [f"# The standard library of Python {python}"]
     parts += ["## All files", _table(TOTALS, totals(figures))]
     parts += ["## Functions with the most branches", _table(MOST_BRANCHING, most_branching(figures))]
     if figures["not_parsed"]:
-        parts += ["## Files that do not parse", _table(NOT_PARSED, not_parsed(figures))]
+        parts += ["## Files that do not parse", _table(NOT_PARSED, figures["not_parsed"])]
     return "\n\n".join(parts) + "\n"
 
 

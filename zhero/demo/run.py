@@ -303,9 +303,9 @@ class DemoScript:
             raise TimeoutError(f"{len(FIRST_NAMES)} nodes did not form a cluster within {START_S:.0f} s")
         self._screen.print_line(f"· {', '.join(FIRST_NAMES)} formed a cluster; {self._owner()} is the elected leader")
 
-    async def _start(self, name: str) -> DemoNodeProcess:
+    async def _start(self, name: str) -> None:
         self._screen.print_line(f"· starting {name}")
-        return await self._nodes.start(name)
+        await self._nodes.start(name)
 
     async def _enqueue(self, name: str, paths: Sequence[str]) -> None:
         jobs = await self._nodes.running[name].enqueue(self._input.root, list(paths))

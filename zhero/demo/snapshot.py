@@ -31,7 +31,7 @@ class DemoSnapshot:
 
     def rows(self) -> list[tuple[str, ...]]:
         """Return the rows for `MEMBER_COLUMNS`: the current members, oldest first, and then the former members."""
-        members = sorted(self._members(), key=lambda member: member.joined)
+        members = sorted(self.view.members if self.view else (), key=lambda member: member.joined)
         names = {member.name for member in members}
         rows: list[tuple[str, ...]] = [
             (
@@ -70,9 +70,6 @@ class DemoSnapshot:
             f"{self.elapsed_s:5.1f} s  {self.finished}/{self.total} files | {members or 'no members'} | "
             f"{self.format_queues()}"
         )
-
-    def _members(self) -> tuple[MemberView, ...]:
-        return () if self.view is None else self.view.members
 
     def _is_running(self, member: MemberView) -> bool:
         return member.standing in ("alive", "suspect") and member.name not in self.killed
