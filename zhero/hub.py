@@ -96,7 +96,10 @@ class Hub(HubBase):
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
             NotReached: No reply arrived, so it is unknown whether the job was enqueued.
         """
-        template = template_for(task, self).with_options(options)
+        template = template_for(task, self)
+        if template.options.unique is not None and options.get("id") is not None:  # The id overrides the task's rule.
+            template = template._replace(options=template.options._replace(unique=None))
+        template = template.with_options(options)
         (job,) = await submit(self, prepare(self, template, [{} if params is None else params]))
         return job
 

@@ -225,3 +225,8 @@ def test_batch_and_workflow_wait_in_the_inbox_for_the_next_node(tmp_path):
     finally:
         close_sessions()
         second.stop()
+
+
+async def test_id_of_a_hub_call_overrides_the_unique_option_of_the_task(node):
+    jobs = [await node.enqueue(hang.options(unique=True), id=key) for key in ("a", "b")]
+    assert [(job.id, job.existed) for job in jobs] == [("a", False), ("b", False)]
