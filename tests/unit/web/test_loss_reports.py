@@ -11,14 +11,16 @@ import pytest
 
 from tests.support.commands import STATUS, run_command
 from tests.support.engine_cluster import Peer
+from tests.support.fake_hub import FakeHub
 from tests.support.losses import LOSS, NO_BACKUPS, idle_cluster, lose
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.requests import Answer, Call, GetStatus
 from zhero.web.metrics import render_metrics
 
 
-class PeerHub:
+class PeerHub(FakeHub):
     def __init__(self, peer: Peer) -> None:
+        super().__init__()
         self._peer = peer
 
     async def ask(self, call: Call) -> Answer:
