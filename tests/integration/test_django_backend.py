@@ -28,7 +28,8 @@ def test_task_options_can_refer_to_the_arguments_of_a_django_task(project):
 @task(unique="customer", sensitive=["card"])
 def charge(customer: Annotated[int, zhero.Limit(running=1)], card):
     raise ValueError(card)
-assert [limit.by for limit in hub.tasks["__main__.charge"].spec.limits] == ["customer"]
+from zhero.tasks.template import definition_of
+assert [limit.by for limit in definition_of(hub.tasks["__main__.charge"]).spec.limits] == ["customer"]
 hub.pause_sync("__main__.charge", {"customer": 7})
 first = charge.enqueue(7, "4111-secret")
 assert charge.enqueue(7, card="other").id == first.id
@@ -63,7 +64,7 @@ def verbose():
 
 small = grow.get_result(ended(grow.enqueue({}, 2, size=1)).id)
 assert (small.args, small.kwargs, seen[small.id]) == ([{}, 2], {"size": 1}, ("SUCCESSFUL", "x"))
-assert ended(grow.enqueue({}, size=hub.payload_max_bytes)).status == "SUCCESSFUL"
+assert ended(grow.enqueue({}, size=hub.settings.max_payload)).status == "SUCCESSFUL"
 for failing, kind in ((exits, SystemExit), (hangs, zhero.JobTimedOut), (verbose, Long)):
     result = ended(failing.enqueue())
     assert result.errors[0].exception_class is kind, result.errors

@@ -10,6 +10,7 @@ import pytest
 
 import zhero
 from tests.support.waiting import until
+from zhero.tasks.template import definition_of
 from zhero.testing import TestNode
 
 pytestmark = pytest.mark.anyio
@@ -212,7 +213,7 @@ def test_task_class_may_keep_its_own_attribute_with_the_name_of_a_new_option(cap
 
         def run(self) -> None: ...
 
-    assert (Export().spec.queue, Export().spec.on_failure) == ("default", None)
+    assert (definition_of(Export()).spec.queue, definition_of(Export()).spec.on_failure) == ("default", None)
     assert caplog.text.count("zhero ignores this attribute") == 2
 
 
