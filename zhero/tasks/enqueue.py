@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from ..channel import Channel, error_for
 from ..codec.sizes import any_larger_than
@@ -86,7 +86,7 @@ def prepare(
     task, options = template.task, template.options
     max_bytes = PAYLOAD_MAX_BYTES if hub is None else hub._payload_max_bytes
     if type(batch) is list:
-        params = encode_params(template, batch, max_bytes, is_partial)
+        params = encode_params(template, cast("Sequence[Any]", batch), max_bytes, is_partial)
     else:  # A generator may change one dict and yield it again, and it may never end.
         items = islice(_iterate(task, batch), BATCH_MAX_COUNT + 1)
         params = [data for item in items for data in encode_params(template, [item], max_bytes, is_partial)]
@@ -123,8 +123,9 @@ def encode_params(
     task, definition = template.task, template.definition
     plain: list[dict[str, Any]] = []
     try:
-        for params in batch:
-            if type(params) is not dict and not isinstance(params, Mapping):
+        for item in batch:
+            params: Mapping[str, Any] = item
+            if type(item) is not dict and not isinstance(item, Mapping):
                 raise ParamsInvalid(f"task {task}: each job's `params` must be a dict, not {type(params).__name__}")
             plain.append(dict(params) if definition is None else definition.dump(params, is_partial=is_partial))
         return _pack(task, plain, max_bytes)

@@ -231,7 +231,7 @@ def failure_handler_of(task: Any) -> FailureHandler:
         ValueError: `task` is not a task, or it cannot be enqueued with the arguments that describe a failure.
     """
     # `Task` cannot be imported here, because its module parses its options with this one.
-    if not hasattr(type(task), "__zhero_call__"):
+    if not hasattr(task.__class__, "__zhero_call__"):
         raise ValueError("expected a task: a function with @zhero.task, or an instance of a Task class")
     template = task.__zhero__
     spec, code = template.definition.options.spec, parse_definition(template.code)
