@@ -145,7 +145,6 @@ class Engine:
 
     @property
     def heartbeat_ms(self) -> int:
-        """The interval between heartbeats."""
         return self._context.membership.heartbeat_ms
 
     def make_heartbeat(self, now_ms: int) -> Frame:
@@ -315,7 +314,6 @@ class Engine:
         return self._cluster_input(now_ms, self._context.membership.handle_connection_lost, incarnation, now_ms)
 
     def handle_probe_result(self, incarnation: Incarnation, result: ProbeResult, now_ms: int) -> list[Effect]:
-        """Handle the result of a `Probe`."""
         return self._cluster_input(now_ms, self._context.membership.handle_probe_result, incarnation, result, now_ms)
 
     def become_recovery_node(self) -> None:
@@ -457,7 +455,7 @@ class Engine:
         """Return whether the executor's reports may wait a few milliseconds (see `schema/pacing.py`).
 
         Args:
-            frees_slots: Whether the reports are for `handle_finished`, and not only for `handle_started`.
+            frees_slots: Whether any of the reported jobs has finished, so that its slot is free.
         """
         pending_work = self._pending_work
         if pending_work.cluster or (frees_slots and pending_work.assignments):  # A primary may be waiting for a slot.

@@ -58,7 +58,6 @@ class MessageRouter:
         self.handlers = self._build_handlers(components.context, components.calls)
 
     def _build_handlers(self, context: Context, calls: Calls) -> dict[type[Any], _Handler]:
-        """Build the table of handlers for messages from members, by message type."""
         replicas, assignments = context.replicas, context.assignments
         cluster_handlers: dict[type[Any], _Handler] = {
             StartReplica: replicas.handle_start_replica,

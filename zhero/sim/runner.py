@@ -174,7 +174,6 @@ class SeedSummary:
         return not self.failed and (self.seeds_count < COVERAGE_MIN_SEEDS or not self.missing_coverage)
 
     def format_line(self) -> str:
-        """Return the totals as one line."""
         mean_s = self.cpu_s / max(1, self.seeds_count)
         return (
             f"{self.seeds_count} seeds, {len(self.failed)} failed: {self.virtual_s:.0f} s virtual, "

@@ -277,7 +277,6 @@ class Simulation:
 
     @property
     def jobs_count(self) -> int:
-        """The number of jobs created so far."""
         if self.cluster_checker is not None:
             return self.cluster_checker.jobs_count()
         return sum(len(node.job_model.state.jobs) for node in self.nodes)

@@ -27,7 +27,6 @@ class SimTask:
     """A task definition and the behavior of its simulated runs.
 
     Attributes:
-        spec: The task definition.
         run_ms: The minimum and maximum duration of a run.
         ends: The ways in which a run can end, each with its relative weight.
         retries: The maximum number of times that a failed job is retried.

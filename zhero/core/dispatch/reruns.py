@@ -240,7 +240,6 @@ class Reruns:
         return running
 
     def _assess(self, now_ms: int) -> dict[Incarnation, Risk]:
-        """Return the risk of each member."""
         members = self._member_list
         if now_ms == self._risks_at_ms and self._risks.keys() == members.members.keys():
             return self._risks

@@ -56,7 +56,7 @@ class FifoOrder:
     """Decides which jobs with `in_order` limits are next.
 
     Attributes:
-        changed: The lines that may have a new first job.
+        changed: The keys of the permit pools in which a different job may now be first in line.
         blocked_counts: The number of jobs that wait for an earlier job, by work key and limit name.
         reserved: The jobs that keep their positions while they are being replaced. The set is updated in place.
     """

@@ -586,7 +586,7 @@ class Limiter:
         if not all(map(self._jobs.is_assigned, self._assigned)):
             raise Bug("a job holds a permit of a limit although it is not assigned to a worker")
         if any(not (lane.active_count or lane.jobs or lane.blocked_on) for lane in self._lanes.values()):
-            raise Bug("the limiter did not remove a job queue that no job uses")
+            raise Bug("the limiter did not remove a lane that no job uses")
         if any(not (pool.lane_count or pool.timer_at_ms) for pool in self._pools.values()):
             raise Bug("the limiter did not remove a permit pool that no job uses")
         for lane in self._lanes.values():

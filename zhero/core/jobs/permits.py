@@ -78,8 +78,9 @@ class Lane:
         fifo_keys: The keys of the pools that require strict FIFO order.
         jobs: The waiting jobs, as an ordered set. It may include jobs that are no longer ready.
         blocked_on: The permit pool for which these jobs are waiting, or None.
-        active_count: The number of jobs from this queue that are now in the ready queue or hold permits.
-        denial: The sequence number of the moment at which the first job lost a permit to another job; 0 if it has not.
+        active_count: The number of jobs from this lane that are now in the ready queue or hold permits.
+        denial: The lane's rank among the lanes whose first job has lost a permit to another job, or 0 if it has lost
+            none. The lane that lost earliest has the lowest rank, and is served first.
     """
 
     __slots__ = ("active_count", "blocked_on", "denial", "fifo_keys", "jobs", "key", "pools", "work_class")

@@ -342,7 +342,6 @@ class JobQueue:
         return self.due.take(now_ms, max_count)
 
     def queue_of(self, job: JobId) -> str:
-        """Return the name of the queue of a live job."""
         return work_of(self._jobs.header_of(job), self.policies)[2]
 
     def is_ready(self, job: JobId) -> bool:

@@ -333,7 +333,6 @@ class ResultStore:
         self.drop(job)
 
     def drop(self, job: JobId) -> None:
-        """Forget the outcome of `job`."""
         group = self._groups.pop(job, None)
         if group is None:
             return

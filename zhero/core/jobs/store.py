@@ -289,7 +289,6 @@ class JobStore:
         return job in self.in_flight_batches if record is None else record.worker is not None
 
     def assigned_to(self, worker: Incarnation, jobs: Iterable[JobId]) -> list[JobId]:
-        """Return the ids in `jobs` that are assigned to `worker`."""
         batches, records = self.in_flight_batches, self.stored_records
         return [job for job in jobs if (state := batches.get(job) or records.get(job)) and state.worker == worker]
 
@@ -431,7 +430,6 @@ class JobStore:
         return worker
 
     def _decrease_assigned(self, worker: Incarnation | None, count: int) -> None:
-        """Subtract `count` from the number of jobs that are assigned to `worker`."""
         if worker is not None:
             remaining = self.assigned_counts[worker] - count
             if remaining:

@@ -77,7 +77,6 @@ class Compaction:
     """Tracks which jobs of one shard have changed, and builds the journal chunks that store their current state.
 
     Args:
-        next_chunk: The number of the next chunk.
         size: The approximate total size of the existing chunks, in bytes.
 
     Attributes:

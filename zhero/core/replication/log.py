@@ -445,7 +445,6 @@ class LocalShards:
         return None
 
     def has_role(self, role: Role) -> bool:
-        """Return whether this node has the given role for any of its shards."""
         return self.own.role is role or (self.delayed is not None and self.delayed.role is role)
 
     def of_kind(self, name: ShardName) -> ShardLog | None:

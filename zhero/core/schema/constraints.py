@@ -118,7 +118,6 @@ class RateLimiterState(NamedTuple):
     share its limit.
 
     Attributes:
-        name: The name of the limit.
         value: The encoded argument value that is blocked, if there is a separate limit for each value of a parameter.
         until_ms: The time at which jobs can start again, on the primary's clock.
     """
@@ -151,7 +150,6 @@ class LimitHistory:
     """The last start and the last pause of a limit. Unlike `RateLimiterState`, they stay valid if the rate changes.
 
     Attributes:
-        name: The name of the limit.
         value: The encoded argument value, if there is a separate limit for each value of a parameter.
         started_at_ms: When the last job started, on the primary's clock; 0 if that was not recorded.
     """

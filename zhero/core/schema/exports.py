@@ -56,7 +56,6 @@ class MemberSnapshot:
     Attributes:
         is_usable: False if the member has no snapshot, or if a job may have moved to the member since the snapshot.
         members: The members that this member knows, including itself.
-        shards: The shards in the snapshot.
         job_count: The number of jobs and dead letters in the snapshot.
     """
 

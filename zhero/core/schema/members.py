@@ -26,7 +26,6 @@ class Incarnation(NamedTuple):
     A node gets a new incarnation when it restarts, and when it rejoins after its peers declared it dead.
 
     Attributes:
-        node: The id of the node.
         boot: When the process started, in ms since the epoch. Increases with every restart.
         rejoin_count: How many times this process has rejoined.
     """

@@ -51,7 +51,6 @@ class Header:
     """The task name and options of a job. Jobs that are enqueued with the same options share one instance.
 
     Attributes:
-        task: The name of the task.
         scope: "any" if one member runs the job; "all" if every member runs it (a broadcast).
         priority: From -100 to 100. Jobs with a higher priority are assigned first.
         announce: Whether to log when the job starts and finishes. Errors are always logged.

@@ -226,7 +226,6 @@ class ClusterChecker:
         return is_clean
 
     def on_exit(self, node: SimNode) -> None:
-        """Record the exit of a process."""
         self.fault_history.on_exit(node, self._now_us())
         self.loss_report_checker.on_exit(node, self._now_us())
         self.copies.on_exit(node, self.fault_history.processes)
@@ -272,5 +271,4 @@ class ClusterChecker:
             self._owner = node
 
     def jobs_count(self) -> int:
-        """Return the number of jobs created so far."""
         return len(self.histories.jobs)

@@ -38,7 +38,6 @@ class DiskHistory:
     A *blackout* kills all processes at once.
 
     Attributes:
-        all_have_journals: Whether every node has a journal.
         losses: Every loss of data from a disk.
         clean_blackout_victims: The processes that were killed in a blackout while no other fault was active.
         blackouts_us: The times of all blackouts.

@@ -126,7 +126,6 @@ class JobHistory:
         recorded_us: The last time that the primary's journal stored the job's completion.
         flow: The workflow of which this job is a step.
         needs: The workflow steps that must succeed before this job may start.
-        is_cleanup: Whether the job is a cleanup step.
         needs_failure: Whether the job is a cleanup step that runs only if another step has failed.
         steps: The steps of this job, if it is a workflow.
         group: The jobs with the same deduplication key, if the job is unique.
@@ -167,7 +166,6 @@ class JobHistory:
 
     @property
     def has_succeeded(self) -> bool:
-        """Whether any run of the job has succeeded."""
         return any(
             run_record.report is not None and run_record.report.disposition is Disposition.DONE
             for run_record in self.runs

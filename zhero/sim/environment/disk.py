@@ -79,7 +79,6 @@ class SimDisk:
         node: The id of the node that owns the disk.
         boot: The boot number of the last process that used the disk.
         is_damaged: Whether the next start will find the journal damaged.
-        is_full: Whether the disk is currently full.
         is_slow: Whether writes are currently slow.
         fails: Whether the next write fails permanently.
         reserve: The number of transactions that still fit when the disk is full.
@@ -289,7 +288,6 @@ class SimJournalThread:
         self.is_broken = False  # true after a permanent failure
 
     def append(self, persist: Persist) -> None:
-        """Queue a write."""
         self._queue.append(persist)
         self._start_next_batch()
 

@@ -55,9 +55,7 @@ class SimProcess(Protocol):
         """Whether the whole process is suspended, so that it cannot even complete a handshake."""
         ...
 
-    def receive(self, frame: Frame) -> None:
-        """Handle an incoming frame."""
-        ...
+    def receive(self, frame: Frame) -> None: ...
 
 
 def endpoint_of(address: str, machine: int | None = None, *, is_heartbeat: bool = False) -> str:
@@ -97,7 +95,6 @@ class SimNetwork:
     # --- processes ------------------------------------------------------------------------------------------------
 
     def listen(self, endpoint: str, process: SimProcess) -> None:
-        """Register a process as the listener at an endpoint."""
         self._listeners[endpoint] = process
 
     def listener(self, endpoint: str) -> SimProcess | None:

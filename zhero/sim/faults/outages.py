@@ -77,7 +77,6 @@ class OutageInjector:
                 self._schedule_next(kind, mean_ms)
 
     def stop(self) -> None:
-        """Stop injecting new outages."""
         self._active = False
 
     def heal(self) -> None:

@@ -162,13 +162,11 @@ class ModelState:
     # --- state transitions --------------------------------------------------------------------------------------------
 
     def add(self, job: ModelJob) -> None:
-        """Add an unfinished job to the model."""
         self.jobs[job.job] = self.live[job.job] = job
         self.bytes += job.size
         self.touched[job.job] = None
 
     def assign(self, job: ModelJob) -> None:
-        """Mark a job as assigned to the executor."""
         job.state, job.started = JobState.ASSIGNED, False
         job.attempt += 1
         self.assigned_count += 1

@@ -100,7 +100,6 @@ class SimLocalCaller:
         return ref
 
     def ids(self) -> IdSource:
-        """Return the generator of this caller's job ids."""
         return self._ids
 
     def on_reply(self, ref: int, answer: Answer) -> None:
@@ -186,7 +185,6 @@ class SimClient:
         self._is_active = False
 
     def receive(self, frame: Frame) -> None:
-        """Handle a frame from the node."""
         for message in frame.messages:
             if isinstance(message, ClientResponse) and not message.more:
                 call = self._pending.pop(message.ref, None)

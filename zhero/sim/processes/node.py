@@ -328,7 +328,6 @@ class SimNode:
     # --- inputs -------------------------------------------------------------------------------------------------------
 
     def start(self, specs: list[TaskSpec]) -> None:
-        """Start the node with the given task definitions."""
         self._heartbeat.start()
         if self.disk is not None:
             found = self.disk.recover()
