@@ -152,7 +152,7 @@ class Simulation:
         self.faults = FaultInjector(self)
         self.outages = OutageInjector(self)
         self.deployer = Deployer(self)
-        self.killer = KillerJob(self) if "killers" in self.features and not scenario.calm else None
+        self.killer = KillerJob(self, self.faults) if "killers" in self.features and not scenario.calm else None
         self.generates_load = generates_load
         self._has_callers = generates_load and not scenario.idle
         self._call_interval_ms = options.call_interval_ms * (1 if is_single_node else 2 * scenario.nodes)
@@ -328,6 +328,18 @@ class Simulation:
         self._events_count += 1
         heappush(self._events, (self.now_us + delay_us, self._events_count, action))
 
+    def repeat_while(
+        self, condition: Callable[[], bool], action: Callable[[], None], mean_ms: int, rng: Random
+    ) -> None:
+        """Run `action` at random intervals with a mean of `mean_ms`, until `condition` is false when a run is due."""
+
+        def run_and_repeat() -> None:
+            if condition():
+                action()
+                self.repeat_while(condition, action, mean_ms, rng)
+
+        self.call_later(int(rng.expovariate(1) * mean_ms * 1000), run_and_repeat)
+
     def run_until(self, at_us: int, stop_when: Callable[[], bool] | None = None) -> None:
         """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
         next_poll_us = 0
@@ -424,7 +436,7 @@ class Simulation:
             self.run_until(self._load_ends_us)
         if self._absence_ms and self.cluster_checker is not None:
             self._stop_callers()
-            AbsencePhase(self, self.cluster_checker, self._absence_ms).run()
+            AbsencePhase(self, self.cluster_checker, self.outages, self.deployer, self._absence_ms).run()
         elif self._has_callers and self.disk_history.all_have_journals and self.disk_rng.random() < 0.5:
             self._run_final_blackout()
         self._stop_load()
@@ -438,13 +450,16 @@ class Simulation:
     def _run_final_blackout(self) -> None:
         """End all faults and let the cluster run for a while. Then kill all processes while callers send requests."""
         self.faults.stop()
-        self.outages.stop()
-        self.outages.heal()
-        self.faults.heal()
+        self.heal()
         self._start_local_callers(HEALTHY_PERIOD_US + RESTART_PERIOD_US)
         self.run_until(self.now_us + HEALTHY_PERIOD_US)
         self.outages.inject_final_blackout()
         self.run_until(self.now_us + RESTART_PERIOD_US)
+
+    def heal(self) -> None:
+        """End all faults: first those of the disks, then those of the network and the processes."""
+        self.outages.heal()
+        self.faults.heal()
 
     def run_load(self, duration_us: int) -> None:
         """Let the code in the nodes' processes make calls for `duration_us`."""
@@ -494,28 +509,21 @@ class Simulation:
         `mean_ms` is the mean interval; 0 means never.
         """
         if mean_ms:
-            self.call_later(
-                int(self.rng.expovariate(1) * mean_ms * 1000), lambda: self._run_and_repeat(mean_ms, action)
-            )
+            self.repeat_while(lambda: self.now_us < self._load_ends_us, action, mean_ms, self.rng)
 
-    def _run_and_repeat(self, mean_ms: int, action: Callable[[], None]) -> None:
-        if self.now_us < self._load_ends_us:
-            action()
-            self._repeat_during_load(mean_ms, action)
-
-    def _pick_live_address(self) -> SimAddress | None:
+    def pick_live_address(self) -> SimAddress | None:
         addresses = [address for address in self.addresses if address.live_node is not None]
         return self.rng.choice(addresses) if addresses else None
 
     def _kill_zone(self) -> None:
-        address = self._pick_live_address()
+        address = self.pick_live_address()
         if address is not None and self.cluster_checker is not None and self.faults.is_active:
             self.cluster_checker.placement_checker.on_zone_outage(address.zone, self.now_us)
             self.faults.kill_zone(address.zone)
 
     def _reload_tasks(self) -> None:
         """Change the task definitions on one node or on all nodes."""
-        address = self._pick_live_address()
+        address = self.pick_live_address()
         specs = self.workload.draw_reloaded_specs()
         self.coverage["task removed"] += len(specs) < len(self.workload.sim_tasks)
         if self.rng.random() < 0.3:
@@ -529,7 +537,7 @@ class Simulation:
 
         The executor gets its normal number, one extra slot (as when a job awaits another job), or no slots for a while.
         """
-        address = self._pick_live_address()
+        address = self.pick_live_address()
         if address is None or address.live_node is None or not address.workers:
             return
         workers, executor = address.workers, address.live_node.executor

@@ -12,23 +12,15 @@ The cluster gets time to recover after each step, so that the steps provide no e
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
-from random import Random
-from typing import Protocol
-
 from ...core.schema.ids import NodeId
 from ...core.schema.requests import Leave
 from ..checkers.cluster import ClusterChecker
-from ..checkers.disk_history import DiskHistory
 from ..checkers.membership import find_disagreement
 from ..environment.disk import SimDisk
-from ..features import Feature
 from ..processes.address import SimAddress
-from ..processes.node import SimNode
 from .deploys import Deployer
-from .injector import FaultInjector
 from .outages import OutageInjector
+from .target import FaultTarget
 
 _HOUR_MS = 3_600_000
 ABSENCES_MS = (2 * _HOUR_MS, 9 * _HOUR_MS, 30 * _HOUR_MS, 9 * 24 * _HOUR_MS)
@@ -43,45 +35,21 @@ def long_delay_ms(absence_ms: int) -> int:
     return 2 * absence_ms
 
 
-class AbsenceTarget(Protocol):
-    """The parts of a simulation that are needed to keep a node away."""
-
-    disk_rng: Random
-    coverage: Counter[str]
-    features: tuple[Feature, ...]
-    addresses: list[SimAddress]
-    disk_history: DiskHistory
-    faults: FaultInjector
-    outages: OutageInjector
-    deployer: Deployer
-    now_us: int
-
-    @property
-    def live_nodes(self) -> list[SimNode]: ...
-
-    def start_at(self, address: SimAddress) -> SimNode:
-        """Start a new process at an address and return it."""
-        ...
-
-    def run_until(self, at_us: int, stop_when: Callable[[], bool] | None = None) -> None:
-        """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
-        ...
-
-    def run_load(self, duration_us: int) -> None:
-        """Let the code in the nodes' processes make calls for `duration_us`."""
-        ...
-
-    def skip_time(self, duration_us: int) -> None:
-        """Advance all clocks, and postpone all events by the same time."""
-        ...
-
-
 class AbsencePhase:
     """The phase in which a node stays away for `absence_ms`."""
 
-    def __init__(self, simulation: AbsenceTarget, cluster_checker: ClusterChecker, absence_ms: int) -> None:
+    def __init__(
+        self,
+        simulation: FaultTarget,
+        cluster_checker: ClusterChecker,
+        outages: OutageInjector,
+        deployer: Deployer,
+        absence_ms: int,
+    ) -> None:
         self._simulation = simulation
         self._cluster_checker = cluster_checker
+        self._outages = outages
+        self._deployer = deployer
         self._absence_ms = absence_ms
         self._rng = simulation.disk_rng
 
@@ -128,8 +96,7 @@ class AbsencePhase:
 
     def _end_faults(self) -> None:
         simulation = self._simulation
-        simulation.outages.heal()
-        simulation.faults.heal()
+        simulation.heal()
         # The only seed of a node may be away or replaced, so list every address, as service discovery would.
         endpoints = [address.endpoint for address in simulation.addresses]
         for address in simulation.addresses:
@@ -143,12 +110,12 @@ class AbsencePhase:
         """Replace each live node with a new node that has an empty disk. The new node starts first."""
         simulation = self._simulation
         if "deploys" in simulation.features:
-            simulation.deployer.create_version()
+            self._deployer.create_version()
         for old in [address for address in simulation.addresses if address.live_node is not None]:
             new = next(item for item in reversed(simulation.addresses) if item.live_node is None and item is not absent)
             self._erase_disk(new)
             new.specs, new.workers = old.specs, old.workers
-            simulation.deployer.update(new)
+            self._deployer.update(new)
             simulation.start_at(new)
             self._await_recovery()
             self._retire(old)
@@ -179,7 +146,7 @@ class AbsencePhase:
         is_switched_off = simulation.disk_history.all_have_journals and self._rng.random() < 0.7
         if is_switched_off:
             simulation.coverage["cluster switched off for hours"] += 1
-            simulation.outages.inject_final_blackout()
+            self._outages.inject_final_blackout()
         for node in simulation.live_nodes:
             node.suspend()
         simulation.skip_time(1000 * duration_ms)
@@ -189,7 +156,7 @@ class AbsencePhase:
         simulation = self._simulation
         absent.stays_away = False
         if self._rng.random() < 0.5:  # Otherwise the node returns with its old code.
-            simulation.deployer.update(absent)
+            self._deployer.update(absent)
         simulation.coverage["node returned after hours"] += 1
         simulation.start_at(absent)
 

@@ -6,19 +6,16 @@ reloads its tasks, and every later process at the address starts with the new ve
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Protocol
 
 from ...core.schema.constraints import LimitSpec
 from ...core.schema.queues import DEFAULT_QUEUE
 from ...core.schema.values import TaskSpec
 from ..processes.address import SimAddress
 from ..tasks import QUEUES
-from ..workload import Workload
+from .target import FaultTarget
 
 DEPLOY_EVERY_MS = 7_000
 """The mean time between two deploys."""
@@ -29,21 +26,10 @@ _PERIOD_FACTORS = (0.5, 1, 1, 3, 1_000)
 """The factors by which a deploy changes the original period of a task. The last one makes it longer than the load."""
 
 
-class DeployTarget(Protocol):
-    """The parts of a simulation that a deploy needs."""
-
-    rng: Random
-    coverage: Counter[str]
-    workload: Workload
-    addresses: list[SimAddress]
-
-    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
-
-
 class Deployer:
     """The component that creates new versions of the tasks and rolls them out."""
 
-    def __init__(self, simulation: DeployTarget) -> None:
+    def __init__(self, simulation: FaultTarget) -> None:
         self._simulation = simulation
         self._originals = [sim_task.spec for sim_task in simulation.workload.sim_tasks]
         self._version = 0

@@ -6,47 +6,20 @@ simulation stops sending requests, `FaultInjector.heal` ends all faults at once.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from random import Random
-from typing import Protocol
 
 from ...core.limits import STUCK_AFTER_MS
 from ...core.schema.requests import Leave
-from ..environment.network import SimNetwork
 from ..processes.address import SimAddress
 from ..processes.node import SimNode
-from ..scenario import Scenario
-from ..workload import SimOptions
+from .target import FaultTarget
 
 _NEW_IDENTITY_DELAY_MS = 500
 _FIREWALL_MS = (50, 900)
 """The shortest and the longest time for which a simulated firewall refuses connections."""
 # Two firewall faults closer together than this could legitimately be mistaken for a death.
 _FIREWALL_GAP_US = 5_000_000
-
-
-class FaultTarget(Protocol):
-    """The parts of a simulation that the fault injector needs."""
-
-    rng: Random
-    scenario: Scenario
-    options: SimOptions
-    now_us: int
-    coverage: Counter[str]
-    network: SimNetwork
-    addresses: list[SimAddress]
-
-    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
-
-    def start_at(self, address: SimAddress) -> SimNode:
-        """Start a new process at an address and return it."""
-        ...
-
-    def end_load_within(self, within_ms: int) -> None:
-        """End the phase in which requests are sent and faults are injected, after at most `within_ms`."""
-        ...
 
 
 class FaultInjector:
@@ -82,7 +55,7 @@ class FaultInjector:
     def start(self) -> None:
         self._active = True
         for kind, mean_ms in self._simulation.scenario.faults.items():
-            self._schedule_next(kind, mean_ms)
+            self._simulation.repeat_while(lambda: self._active, self._injectors[kind], mean_ms, self._rng)
 
     def stop(self) -> None:
         """Stop injecting new faults. Faults that are already active continue until their scheduled end."""
@@ -104,10 +77,14 @@ class FaultInjector:
         self._cuts.clear()
         self._routes.heal_all()
         self._routes.refused.clear()
-        for node in self._live_nodes():
+        for node in self._simulation.live_nodes:
             node.wake_up()
         first = self._simulation.addresses[0]
-        if first.live_node is None and not first.stays_away and (self._first_is_seed() or not self._live_nodes()):
+        if (
+            first.live_node is None
+            and not first.stays_away
+            and (self._first_is_seed() or not self._simulation.live_nodes)
+        ):
             self._simulation.start_at(first)
         if self._simulation.options.limits.majority:
             for address in self._simulation.addresses[: self._simulation.scenario.nodes]:
@@ -132,14 +109,6 @@ class FaultInjector:
 
     # --- scheduling ---------------------------------------------------------------------------------------------------
 
-    def _schedule_next(self, kind: str, mean_ms: int) -> None:
-        self._call_later_ms(self._rng.expovariate(1) * mean_ms, lambda: self._inject(kind, mean_ms))
-
-    def _inject(self, kind: str, mean_ms: int) -> None:
-        if self._active:
-            self._injectors[kind]()
-            self._schedule_next(kind, mean_ms)
-
     def _call_later_ms(self, duration_ms: float, action: Callable[[], None]) -> None:
         self._simulation.call_later(int(duration_ms * 1000), action)
 
@@ -150,13 +119,6 @@ class FaultInjector:
 
     # --- choosing victims ---------------------------------------------------------------------------------------------
 
-    def _live_nodes(self) -> list[SimNode]:
-        return [node for address in self._simulation.addresses if (node := address.live_node) is not None]
-
-    def _pick_live_address(self) -> SimAddress | None:
-        addresses = [address for address in self._simulation.addresses if address.live_node is not None]
-        return self._rng.choice(addresses) if addresses else None
-
     def _pick_two_addresses(self) -> tuple[str, str]:
         first, second = self._rng.sample([address.name for address in self._simulation.addresses], 2)
         return first, second
@@ -164,7 +126,7 @@ class FaultInjector:
     # --- processes ------------------------------------------------------------------------------------------------
 
     def _crash(self) -> None:
-        address = self._pick_live_address()
+        address = self._simulation.pick_live_address()
         if address is None or address.live_node is None:
             return
         effects_count = self._rng.randint(0, 6) if self._rng.random() < 0.5 else None
@@ -181,7 +143,7 @@ class FaultInjector:
                 self._schedule_restart(address)
 
     def _leave(self) -> None:
-        address = self._pick_live_address()
+        address = self._simulation.pick_live_address()
         if address is None or address.local_caller is None:
             return
         address.local_caller.is_active = False
@@ -216,7 +178,7 @@ class FaultInjector:
     def _duplicate_identity(self) -> None:
         """Start a second process with an existing node id, as if a data directory had been copied."""
         address, empty = (
-            self._pick_live_address(),
+            self._simulation.pick_live_address(),
             [address for address in self._simulation.addresses if address.node is None],
         )
         if address is None or address.live_node is None or not empty:
@@ -227,7 +189,7 @@ class FaultInjector:
         self._simulation.start_at(twin)
 
     def _stall_random_node(self, stall: Callable[[SimNode], None]) -> None:
-        nodes = self._live_nodes()
+        nodes = self._simulation.live_nodes
         if nodes:
             stall(self._rng.choice(nodes))
 
@@ -249,7 +211,7 @@ class FaultInjector:
             node.loop.block(rng.randint(1_000, 20_000))
 
     def _freeze(self) -> None:
-        address = self._pick_live_address()
+        address = self._simulation.pick_live_address()
         if address is None:
             return
         duration_ms = self._draw_duration_ms()
@@ -370,7 +332,7 @@ class FaultInjector:
 
     def _report_false_disconnect(self) -> None:
         """Simulate a false alarm: notify a node that one of its connections has broken, although it has not."""
-        nodes = self._live_nodes()
+        nodes = self._simulation.live_nodes
         if len(nodes) > 1:
             node, peer = self._rng.sample(nodes, 2)
             self._coverage["false hint"] += 1

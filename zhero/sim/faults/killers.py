@@ -6,44 +6,26 @@ It kills its process before or after its start is reported. A supervisor restart
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Protocol
 
 from ...core.jobs.crashes import can_kill
 from ...core.schema.ids import JobId
 from ...core.schema.values import Run
-from ..checkers.cluster import ClusterChecker
-from ..processes.address import SimAddress
 from ..processes.node import SimNode
-from ..workload import SimOptions
 from .injector import FaultInjector
+from .target import FaultTarget
 
 _CHOSEN_AFTER_US = (3_000_000, 7_000_000)
 """The range of the time from which the next job that starts becomes the killer."""
 
 
-class KillerTarget(Protocol):
-    """The parts of a simulation that a killer job needs."""
-
-    seed: int
-    now_us: int
-    options: SimOptions
-    coverage: Counter[str]
-    addresses: list[SimAddress]
-    faults: FaultInjector
-    cluster_checker: ClusterChecker | None
-
-    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
-
-
 class KillerJob:
     """The component that chooses one job, and kills each process that runs it while faults are injected."""
 
-    def __init__(self, simulation: KillerTarget) -> None:
+    def __init__(self, simulation: FaultTarget, faults: FaultInjector) -> None:
         self._simulation = simulation
+        self._faults = faults
         self._rng = Random(f"killer of {simulation.seed}")
         self._from_us = self._rng.randint(*_CHOSEN_AFTER_US)
         self._job: JobId | None = None
@@ -54,7 +36,7 @@ class KillerJob:
         may_run_again = header.scope == "any" and not header.once and can_kill(header)
         if self._job is None and may_run_again and run.attempt == 1 and simulation.now_us >= self._from_us:
             self._job = run.job
-        if run.job == self._job and simulation.faults.is_active:
+        if run.job == self._job and self._faults.is_active:
             node.executor.freeze(run.job)
             simulation.call_later(self._rng.choice((0, 300_000)), partial(self._kill, node, run))
 
@@ -62,7 +44,7 @@ class KillerJob:
         simulation = self._simulation
         if node.has_exited:
             return
-        if not (simulation.faults.is_active and node.executor.is_running(run)):
+        if not (self._faults.is_active and node.executor.is_running(run)):
             node.executor.unfreeze(run.job)
             return
         simulation.coverage["job killed its node"] += 1
@@ -70,4 +52,4 @@ class KillerJob:
         simulation.cluster_checker.crash_checker.on_killed_by(run, node, simulation.now_us)
         node.crash()
         (address,) = [address for address in simulation.addresses if address.node is node]
-        simulation.faults.restart_after(address, self._rng.randint(1, simulation.options.limits.crash_delay_ms // 2))
+        self._faults.restart_after(address, self._rng.randint(1, simulation.options.limits.crash_delay_ms // 2))

@@ -14,27 +14,20 @@ The phase first ends all faults, and then checks these conditions in order:
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Callable
-from random import Random
-from typing import Protocol
 
-from ...core.limits import SOLO_AFTER_MS, Profile
+from ...core.limits import SOLO_AFTER_MS
 from ...core.schema.ids import JobId
 from ...core.schema.requests import Answer, ClusterStatus, GetStatus, Leave, PauseJobs
 from ..checkers.cluster import ClusterChecker
-from ..checkers.disk_history import DiskHistory
 from ..checkers.leftovers import find_leftovers
-from ..checkers.membership import MembershipChecker, find_disagreement
+from ..checkers.membership import find_disagreement
 from ..checkers.pauses import PauseChecker
 from ..processes.address import SimAddress
-from ..processes.callers import RESENDING_MAX_US, SimClient
+from ..processes.callers import RESENDING_MAX_US
 from ..processes.node import SimNode
-from ..scenario import Scenario
 from ..trace import InvariantViolation, format_value
-from ..workload import SimOptions, Workload
-from .injector import FaultInjector
-from .outages import OutageInjector
+from .target import FaultTarget
 
 FINISH_MAX_US = 120_000_000
 JOB_MAX_US = 20_000_000
@@ -69,41 +62,10 @@ IDLE_MAX_PER_S = 1.0
 """The maximum frames per second that an idle node may send. Heartbeats and reconnection attempts do not count."""
 
 
-class LivenessTarget(Protocol):
-    """The parts of a simulation that are needed for its final phase, which checks that the cluster recovers."""
-
-    rng: Random
-    coverage: Counter[str]
-    scenario: Scenario
-    options: SimOptions
-    profile: Profile
-    workload: Workload
-    addresses: list[SimAddress]
-    clients: list[SimClient]
-    disk_history: DiskHistory
-    membership_checker: MembershipChecker
-    faults: FaultInjector
-    outages: OutageInjector
-    cluster_checker: ClusterChecker | None
-    now_us: int
-    generates_load: bool
-
-    @property
-    def live_nodes(self) -> list[SimNode]: ...
-
-    def start_at(self, address: SimAddress) -> SimNode:
-        """Start a new process at an address and return it."""
-        ...
-
-    def run_until(self, at_us: int, stop_when: Callable[[], bool] | None = None) -> None:
-        """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
-        ...
-
-
 class LivenessPhase:
     """The final phase of a simulation, which heals all faults and checks that the cluster recovers."""
 
-    def __init__(self, simulation: LivenessTarget) -> None:
+    def __init__(self, simulation: FaultTarget) -> None:
         self._simulation = simulation
 
     def run(self) -> None:
@@ -113,8 +75,7 @@ class LivenessPhase:
             InvariantViolation: The nodes disagree, or a job, call or shutdown never finishes.
         """
         simulation = self._simulation
-        simulation.outages.heal()
-        simulation.faults.heal()
+        simulation.heal()
         for address in simulation.addresses:
             node = address.live_node
             if node is not None:

@@ -11,49 +11,22 @@ This module has its own random generator, so that disk faults do not change the 
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
-from random import Random
-from typing import Protocol
 
 from ...core.schema.ids import NodeId
-from ..checkers.cluster import ClusterChecker
-from ..checkers.disk_history import DiskHistory
 from ..environment.disk import SimDisk
 from ..processes.address import SimAddress
 from ..processes.node import SimNode
-from ..scenario import DiskScenario
+from .target import FaultTarget
 
 SHUTDOWN_MAX_US = 60_000_000
 """The maximum time that a node with a failed disk takes to exit, even if its loop is blocked."""
 
 
-class OutageTarget(Protocol):
-    """The parts of a simulation that the outage injector needs."""
-
-    disk_rng: Random
-    disks: DiskScenario | None
-    disk_history: DiskHistory
-    cluster_checker: ClusterChecker | None
-    now_us: int
-    coverage: Counter[str]
-    addresses: list[SimAddress]
-
-    def call_later(self, delay_us: int, action: Callable[[], None]) -> None: ...
-
-    def start_at(self, address: SimAddress) -> SimNode:
-        """Start a new process at an address and return it."""
-        ...
-
-    def run_until(self, at_us: int, stop_when: Callable[[], bool] | None = None) -> None:
-        """Run all events up to `at_us`, or stop earlier once `stop_when` returns true."""
-        ...
-
-
 class OutageInjector:
     """The component that injects disk faults, power cuts and kills of all processes, at random times."""
 
-    def __init__(self, simulation: OutageTarget) -> None:
+    def __init__(self, simulation: FaultTarget) -> None:
         self._simulation = simulation
         self._rng = simulation.disk_rng
         self._coverage = simulation.coverage
@@ -74,7 +47,7 @@ class OutageInjector:
         if self._simulation.disks is not None:
             self._coverage["world with disks"] += 1
             for kind, mean_ms in self._simulation.disks.outages.items():
-                self._schedule_next(kind, mean_ms)
+                self._simulation.repeat_while(lambda: self._active, self._injectors[kind], mean_ms, self._rng)
 
     def stop(self) -> None:
         self._active = False
@@ -111,14 +84,6 @@ class OutageInjector:
             self._call_later_ms(self._rng.randint(1, max_ms), lambda address=address: self._start_if_down(address))  # type: ignore[misc]
 
     # --- scheduling ---------------------------------------------------------------------------------------------------
-
-    def _schedule_next(self, kind: str, mean_ms: int) -> None:
-        self._call_later_ms(self._rng.expovariate(1) * mean_ms, lambda: self._inject(kind, mean_ms))
-
-    def _inject(self, kind: str, mean_ms: int) -> None:
-        if self._active:
-            self._injectors[kind]()
-            self._schedule_next(kind, mean_ms)
 
     def _call_later_ms(self, duration_ms: float, action: Callable[[], None]) -> None:
         self._simulation.call_later(int(duration_ms * 1000), action)
