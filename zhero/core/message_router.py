@@ -63,7 +63,7 @@ class MessageRouter:
             StartReplica: replicas.handle_start_replica,
             SnapshotChunk: replicas.handle_snapshot_chunk,
             BackupList: lambda sender, message, now_ms: replicas.handle_backup_list(sender, message),
-            DropReplica: lambda sender, message, now_ms: replicas.handle_drop_replica(sender, message),
+            DropReplica: lambda sender, message, now_ms: replicas.drop(message.shard_id),
             **context.placement.handlers,
             RecallJobs: lambda sender, message, now_ms: assignments.handle_recall(sender, message),
             RunsObsolete: lambda sender, message, now_ms: assignments.handle_runs_obsolete(sender, message),

@@ -191,7 +191,7 @@ class Workload:
         ]
         self._periodic = [sim_task.spec.name for sim_task in self.sim_tasks if sim_task.spec.is_periodic]
         generators: list[tuple[Callable[[IdSource], Call], float]] = [
-            (self._enqueue_single, 30),
+            (self.draw_enqueue, 30),
             (self._enqueue_delayed, 12),
             (self._enqueue_batch, 4),
             (self._enqueue_flood, 0.4),
@@ -258,7 +258,7 @@ class Workload:
 
     def draw_enqueue(self, ids: IdSource) -> Call:
         """Return a random call that enqueues one job without a delay."""
-        return self._enqueue_single(ids)
+        return self._build_enqueue([ids.take()])
 
     def draw_reloaded_specs(self) -> list[TaskSpec]:
         """Return the task definitions after a random code change, which modifies or removes a few of the tasks."""
@@ -302,9 +302,6 @@ class Workload:
             carried=(("trace", f"{self._count:x}"),) if self._count % TRACE_CONTEXT_EVERY == 0 else (),
         )
 
-    def _enqueue_single(self, ids: IdSource) -> Call:
-        return self._build_enqueue([ids.take()])
-
     def _draw_delay_ms(self) -> int:
         return self._rng.choice(
             (1, self._rng.randint(1, 50), self._rng.randint(1, 3_000), self._rng.randint(1, 20_000))
@@ -332,7 +329,7 @@ class Workload:
 
     def _repeat_enqueue(self, ids: IdSource) -> Call:
         sent = self._sent.get(ids)
-        return self._rng.choice(sent) if sent else self._enqueue_single(ids)
+        return self._rng.choice(sent) if sent else self.draw_enqueue(ids)
 
     def _enqueue_duplicate_id(self, ids: IdSource) -> Call:
         duplicate = ids.take()

@@ -91,7 +91,6 @@ class RecoveryQueries:
     """
 
     def __init__(self, context: FailoverContext) -> None:
-        self._context = context
         self._member_list = context.members
         self._assignments = context.assignments
         self._outbox = context.outbox

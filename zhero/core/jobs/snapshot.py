@@ -32,9 +32,9 @@ def export_all(shard: Shard, size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
     yield builder.take()
 
 
-def export_jobs(shard: Shard, jobs: Iterable[JobId], size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
-    """Yield the given live jobs and dead letters in chunks of about `size_bytes`."""
-    builder = ChunkBuilder(shard, size_bytes)
+def export_jobs(shard: Shard, jobs: Iterable[JobId]) -> Iterator[Chunk]:
+    """Yield the given live jobs and dead letters in chunks of about `CHUNK_BYTES`."""
+    builder = ChunkBuilder(shard, CHUNK_BYTES)
     yield from _add_jobs(shard, builder, jobs)
     yield builder.take()
 

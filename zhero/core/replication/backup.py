@@ -30,7 +30,6 @@ from ..schema.messages import (
     NO_REPLICA,
     AppendEntries,
     BackupList,
-    DropReplica,
     ReplicaAck,
     ReplicaPosition,
     SnapshotChunk,
@@ -340,9 +339,6 @@ class Replicas:
         replica = self._replicas.get(message.shard_id)
         if replica is not None:
             replica.backups, replica.is_spare = message.backups, message.is_spare
-
-    def handle_drop_replica(self, sender: Incarnation, message: DropReplica) -> None:
-        self.drop(message.shard_id)
 
     def process_pending(self) -> None:
         """Send the pending acknowledgements of log entries to the primaries."""

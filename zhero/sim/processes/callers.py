@@ -8,7 +8,6 @@ bytes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from random import Random
 from typing import Protocol
 
@@ -34,10 +33,8 @@ from ...core.schema.requests import (
     Welcome,
 )
 from ..environment.network import SimChannel, SimNetwork
+from ..environment.routes import CallLater
 from ..workload import Workload
-
-CallLater = Callable[[int, Callable[[], None]], None]
-"""A function that schedules an action to run after a number of microseconds."""
 
 _REPLY_TIMEOUT_US = (300_000, 3_000_000)
 _RESENDS_MAX_COUNT = 3

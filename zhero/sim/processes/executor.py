@@ -15,12 +15,11 @@ from random import Random
 from ...codec.values import encode
 from ...core.schema.ids import JobId
 from ...core.schema.values import Disposition, Outcome, Run, RunReport, Status, expired_report, interrupted_report
+from ..environment.routes import CallLater
 from ..tasks import SimTask
 from ..trace import InvariantViolation
 from .pools import SimPools
 
-CallLater = Callable[[int, Callable[[], None]], None]
-"""A function that schedules an action to run after a number of microseconds."""
 RunCallback = Callable[[Run, RunReport | None], None]
 """A callback that is called when a job starts running, and again when the job finishes.
 

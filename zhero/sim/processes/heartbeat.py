@@ -7,7 +7,6 @@ sends no heartbeats. Heartbeats also stop once the loop has been blocked for `ST
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 from typing import Protocol
@@ -15,10 +14,8 @@ from typing import Protocol
 from ...core.limits import STUCK_AFTER_MS
 from ...core.schema.gossip import Heartbeat
 from ...core.schema.messages import Frame
+from ..environment.routes import CallLater
 from ..trace import InvariantViolation
-
-CallLater = Callable[[int, Callable[[], None]], None]
-"""A function that schedules an action to run after a number of microseconds."""
 
 _JITTER_US = 20_000
 

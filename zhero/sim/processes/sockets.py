@@ -55,7 +55,7 @@ class SimSockets:
             self.disconnect(incarnation)
         self._members[incarnation] = member
         self._channels[incarnation] = self._network.open(
-            self._owner, member.endpoint, self._make_disconnect_callback(incarnation)
+            self._owner, member.endpoint, lambda: self._owner.peer_lost(incarnation)
         )
         if member.heartbeat_endpoint and member.heartbeat_endpoint not in self._subscriptions:
             heartbeat_endpoint = member.heartbeat_endpoint
@@ -115,9 +115,6 @@ class SimSockets:
         channel = self._join_channels.pop(endpoint, None)
         if channel is not None and not self._closed:
             channel.linger()
-
-    def _make_disconnect_callback(self, incarnation: Incarnation) -> Callable[[], None]:
-        return lambda: self._owner.peer_lost(incarnation)
 
     def _on_subscription_lost(self, endpoint: str) -> None:
         for incarnation, member in list(self._members.items()):
