@@ -25,6 +25,7 @@ A failover prefers the replica with the highest index, so an undamaged replica o
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from ..errors import Bug
 from .api.context import Context
@@ -32,16 +33,35 @@ from .api.routing import Routing
 from .jobs.lineage import INDEX_MASK, log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
-from .journal.damaged_entries import applicable_part
+from .jobs.transitions import TRANSITIONS
 from .limits import Limits
 from .replication.backup import Replica
 from .replication.log import ShardLog
 from .replication.roles import BackupRole, Role
-from .schema.entries import Imported, PrimaryRejoined, Put, Revived, ScheduleAdvanced
+from .schema.entries import (
+    Adopted,
+    Assigned,
+    Done,
+    DoubtCleared,
+    Due,
+    Entry,
+    Imported,
+    Moved,
+    Orphaned,
+    PrimaryRejoined,
+    Put,
+    Revived,
+    ScheduleAdvanced,
+    TransferStarted,
+    Unassigned,
+)
 from .schema.events import Recovered
 from .schema.ids import NodeId
 from .schema.journal import JournalContents, StoredSegment
 from .schema.members import ShardId
+from .schema.values import JobState
+
+_BATCH_ENTRIES = (Adopted, Assigned, Done, DoubtCleared, Due, Moved, Orphaned, TransferStarted, Unassigned)
 
 
 class Recovery:
@@ -221,7 +241,7 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
             # Earlier entries may be missing. With too low an index, a copy that never had the job would claim it.
             shard.last_index = entry.index - 1
         try:
-            shard.apply(applicable_part(entry, shard) if segment.is_damaged else entry)
+            shard.apply(_applicable_part(entry, shard) if segment.is_damaged else entry)
         except (Bug, LookupError):
             if not segment.is_damaged:
                 raise
@@ -232,3 +252,24 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     shard.endings.finished.clear()
     shard.moved_jobs.clear()
     return shard
+
+
+def _applicable_part(entry: Entry, shard: Shard) -> Entry:
+    """Return the entry without the jobs for whose state in `shard` it is not valid.
+
+    One entry can change many jobs. If damage to the journal has removed one of them, the entry must still apply to the
+    others. Otherwise, a job that has finished or has moved to another shard would run again.
+    """
+    if not isinstance(entry, _BATCH_ENTRIES):
+        return entry
+    kept = [index for index, job in enumerate(entry.jobs) if _is_valid(entry, shard.jobs.state(job))]
+    jobs = [entry.jobs[index] for index in kept]
+    if isinstance(entry, Done):
+        return replace(entry, jobs=jobs, outcomes=[entry.outcomes[index] for index in kept])
+    if isinstance(entry, Adopted):
+        return replace(entry, jobs=jobs, attempts=[entry.attempts[index] for index in kept])
+    return replace(entry, jobs=jobs)
+
+
+def _is_valid(entry: Entry, state: JobState) -> bool:
+    return TRANSITIONS.get((state, type(entry))) is not None

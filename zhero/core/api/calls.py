@@ -41,7 +41,6 @@ from ..schema.timestamps import earliest
 from .admission import Admission
 from .cluster_calls import ClusterCalls
 from .context import Context
-from .dynamic_schedule_calls import DynamicScheduleCalls
 from .enqueue_calls import EnqueueCalls
 from .exports import Exports
 from .gather import CLUSTER_QUERIES
@@ -51,7 +50,7 @@ from .job_calls import JobCalls
 from .replies import Replies
 from .restores import Restores
 from .routing import Routing
-from .schedule_calls import ScheduleCalls
+from .schedule_calls import DynamicScheduleCalls, ScheduleCalls
 from .tasks import TaskTables
 from .transfers import Transfers
 
