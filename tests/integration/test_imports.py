@@ -17,8 +17,8 @@ random resource unicodedata urllib.parse uuid
 """The external modules that a node may import, together with their own imports."""
 NEEDED_BY_JOURNAL = "sqlite3 zlib"
 OWN = """
-_version client cluster codec core diagnostics errors history hosting hub node producer queries runtime settings tasks
-views
+_version channel client cluster codec concurrency core cron diagnostics errors history hosting hub node producer queries
+runtime settings tasks views
 """
 
 PROGRAM = """

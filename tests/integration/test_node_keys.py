@@ -147,6 +147,7 @@ def test_frame_with_forged_sender_is_dropped(keys: Path) -> None:
 
 FORGER = """
 import asyncio, dataclasses, sys, zhero
+from zhero.channel import channel_of
 from zhero.codec import frames as wire
 from zhero.core.schema.gossip import Heartbeat
 from zhero.core.schema.requests import GetStatus

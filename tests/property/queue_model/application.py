@@ -13,7 +13,7 @@ from typing import Annotated, Any
 import zhero
 from zhero.runtime.clock import Clock
 from zhero.testing import TestNode
-from zhero.views.events import Events
+from zhero.views.events import EventStream
 
 from .reference import BACKOFF_MS, SNOOZE_MS, VIDEO_SLOTS, Definition, Limit
 
@@ -146,7 +146,7 @@ class SteppedNode(TestNode):
         if journal is not None:
             self.settings = replace(self.settings, data_dir=journal, durability="process")
         self.set_tasks(tasks)
-        self.recorded = Events(10_000)
+        self.recorded = EventStream(10_000)
         self._events.add(self.recorded)  # Jobs from the journal start before `events()` can be called.
         self._stopped_clock = Clock(lambda: (START_MS + now) * 1_000_000, lambda: 0)
 
