@@ -88,6 +88,10 @@ _SUPPORTED = (
 )
 
 
+_idle_packers: list[Packer] = []
+"""Creating a packer costs more than encoding a small value. A packer serves one call at a time, in any thread."""
+
+
 def encode(value: object, name: str) -> bytes:
     """Encode the arguments or the result of a job. `name`, such as "params", is used in error messages.
 
@@ -95,12 +99,18 @@ def encode(value: object, name: str) -> bytes:
         ParamsInvalid: The value contains something that cannot be sent. The message gives the path to it.
     """
     try:
-        data: bytes = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES).pack(value)
+        packer = _idle_packers.pop()
+    except IndexError:
+        packer = Packer(default=_PACK[0], strict_types=True, buf_size=_BUFFER_BYTES)
+    try:
+        data: bytes = packer.pack(value)
     except Exception as error:  # A third-party tzinfo may raise anything.
         reason = _explain(value, name)
         if reason:  # Drop the cause: it adds nothing, and may have a thousand stack frames.
             raise ParamsInvalid(reason) from None
         raise ParamsInvalid(f"{name} cannot be sent: {error}") from error
+    if len(data) <= _BUFFER_BYTES:  # A packer never shrinks its buffer.
+        _idle_packers.append(packer)
     is_long = len(data) > _LONG_BYTES
     has_markers = (
         _has_any(data, _BIN_AND_EXT_MARKERS) if is_long else data.translate(None, _BIN_AND_EXT_MARKERS) != data

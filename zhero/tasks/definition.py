@@ -74,8 +74,14 @@ class TaskDefinition:
     # --- arguments ----------------------------------------------------------------------------------------------------
 
     def bind(self, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Return the arguments of a call by parameter name, or raise `ParamsInvalid`."""
+        """Return the arguments of a call by parameter name, or raise `ParamsInvalid`. `dump` checks the names."""
         return self.signature.bind(self.name, args, kwargs)
+
+    def bind_and_check(self, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Like `bind`, but also check the names, for a call that has placeholders and so cannot be dumped whole."""
+        params = self.bind(args, kwargs)
+        self.signature.check(self.name, params)
+        return params
 
     def dump(self, params: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
         """Check arguments against the function, and convert their values to types that can be serialized.
@@ -89,7 +95,7 @@ class TaskDefinition:
         if not is_partial:
             self.signature.check(self.name, params)
         adapter = self.signature.adapter
-        return dict(params) if adapter.is_plain else adapter.dump_params(self.name, dict(params))
+        return {**params} if adapter.is_plain else adapter.dump_params(self.name, {**params})
 
     def dump_selection(self, where: Mapping[str, Any], *, is_resume: bool) -> dict[str, Any]:
         """Validate the argument values by which `pause(where=...)` selects jobs, and return them in serializable form.

@@ -14,18 +14,18 @@ Time can pass between the two steps, for example until a transaction commits or 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from dataclasses import replace
 from itertools import islice
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from ..channel import Channel, error_for
 from ..codec.sizes import any_larger_than
 from ..codec.values import encode_all
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, PAYLOAD_MAX_BYTES, Limits
-from ..core.schema.ids import JobId, format_job_id, keyed_id, step_id
-from ..core.schema.requests import Accepted, Enqueue, NewStep
+from ..core.schema.ids import JobId, keyed_id, step_id
+from ..core.schema.requests import Accepted, Answer, Enqueue, NewStep
 from ..core.schema.workflows import StepSpec
 from ..diagnostics.logger import LOG
 from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound
@@ -86,7 +86,7 @@ def prepare(
     task, options = template.task, template.options
     max_bytes = PAYLOAD_MAX_BYTES if hub is None else hub._payload_max_bytes
     if type(batch) is list:
-        params = encode_params(template, cast("Sequence[Any]", batch), max_bytes, is_partial)
+        params = encode_params(template, batch, max_bytes, is_partial)  # pyright: ignore[reportUnknownArgumentType]
     else:  # A generator may change one dict and yield it again, and it may never end.
         items = islice(_iterate(task, batch), BATCH_MAX_COUNT + 1)
         params = [data for item in items for data in encode_params(template, [item], max_bytes, is_partial)]
@@ -171,17 +171,20 @@ async def submit(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
         return []
     channel = hub._channel
     call = _build_call(hub, channel, prepared)
-    with _middleware_around(call, hub, prepared):
-        answer = await channel.ask(call)
-        if not isinstance(answer, Accepted):
-            raise error_for(answer, [job for job, _ in call.jobs])
+    if middleware := hub._enqueue_middleware + prepared.template.middleware:
+        with run_enqueue_hooks(call, middleware):
+            answer = _require_accepted(await channel.ask(call), call)
+    else:
+        answer = _require_accepted(await channel.ask(call), call)
     load = _result_loader(prepared)
-    # The cluster chooses another id for a duplicate of a unique job, and for a run of a periodic task.
-    key = call.key if answer.jobs[0] == call.jobs[0][0] else ""
-    handles: list[Job[Any]] = [Job(channel, call.task, job, key, load) for job in answer.jobs]
-    if answer.existed:
-        for handle, (requested, _) in zip(handles, call.jobs, strict=True):
-            handle.existed = len(handles) == 1 or handle.id != format_job_id(requested)
+    handles: list[Job[Any]] = []
+    for index, job in enumerate(answer.jobs):
+        # The cluster chooses another id for a duplicate of a unique job, and for a run of a periodic task.
+        has_own_id = job == call.jobs[index][0]
+        handle: Job[Any] = Job(channel, call.task, job, call.key if has_own_id else "", load)
+        if answer.existed:
+            handle.existed = len(call.jobs) == 1 or not has_own_id
+        handles.append(handle)
     return handles
 
 
@@ -197,7 +200,8 @@ def submit_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
     channel = hub._channel
     call = _build_call(hub, channel, prepared)
     call.is_id_exposed = True
-    with _middleware_around(call, hub, prepared):
+    middleware = hub._enqueue_middleware + prepared.template.middleware
+    with run_enqueue_hooks(call, middleware) if middleware else _NO_MIDDLEWARE:
         channel.check_enqueue(call)
         return Job(channel, call.task, call.jobs[0][0], call.key, _result_loader(prepared), channel.ask_soon(call))
 
@@ -213,13 +217,10 @@ def submit_or_log(hub: HubBase, prepared: Prepared) -> None:
 def _build_call(hub: HubBase, channel: Channel, prepared: Prepared) -> Enqueue:
     template = prepared.template
     options, key = template.options, template.options.key
-    if prepared.job is not None:
-        jobs = [(prepared.job, prepared.params[0])]
-    elif key is not None:
-        jobs = [(keyed_id(template.task, key), prepared.params[0])]
-    else:
-        jobs = [(next(channel.ids), data) for data in prepared.params]
-    call = Enqueue(template.task, jobs, function=template.function, typed=prepared.texts, definition=template.code)
+    call = Enqueue(template.task, [])
+    for data in prepared.params:
+        call.jobs.append((prepared.job or (next(channel.ids) if key is None else keyed_id(call.task, key)), data))
+    call.function, call.definition, call.typed = template.function, template.code, prepared.texts
     if options is not NO_OPTIONS:
         call.priority, call.announce, call.unique = options.priority, options.announce, options.unique
         call.queue, call.carried, call.is_extra = options.queue, options.headers, options.is_extra
@@ -227,7 +228,7 @@ def _build_call(hub: HubBase, channel: Channel, prepared: Prepared) -> Enqueue:
     if key is not None:
         call.keyed, call.key = True, key if len(key) <= KEY_MAX_LENGTH else ""
     if (flow := prepared.flow) is not None:
-        call.steps = [_build_step(hub, channel, jobs[0][0], spec, step) for spec, step in flow.steps]
+        call.steps = [_build_step(hub, channel, call.jobs[0][0], spec, step) for spec, step in flow.steps]
         call.result_step, call.result_ttl_ms = flow.result_step, flow.result_ttl_ms
     return call
 
@@ -245,9 +246,10 @@ def _build_step(hub: HubBase, channel: Channel, flow: JobId, spec: StepSpec, ste
         )
 
 
-def _middleware_around(call: Enqueue, hub: HubBase, prepared: Prepared) -> AbstractContextManager[None]:
-    middleware = hub._enqueue_middleware + prepared.template.middleware
-    return run_enqueue_hooks(call, middleware) if middleware else _NO_MIDDLEWARE
+def _require_accepted(answer: Answer, call: Enqueue) -> Accepted:
+    if type(answer) is not Accepted:
+        raise error_for(answer, [job for job, _ in call.jobs])
+    return answer
 
 
 def _result_loader(prepared: Prepared) -> ResultLoader | None:

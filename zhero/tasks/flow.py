@@ -327,7 +327,7 @@ class Flow:
             retries = options.parse_option("retries", retries, f"step {name} of {self!r}")
         if isinstance(task, str) and args:
             raise ParamsInvalid(f"task {name}: a task given by name takes keyword arguments only")
-        bound = kwargs if isinstance(task, str) else definition_of(task).bind(args, kwargs)
+        bound = kwargs if isinstance(task, str) else definition_of(task).bind_and_check(args, kwargs)
         inputs = {key: found for key, value in bound.items() if (found := self._input_of(name, value, run_on))}
         params: Mapping[str, Any] = {key: value for key, value in bound.items() if key not in inputs}
         for key, value in params.items():

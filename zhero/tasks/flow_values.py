@@ -132,7 +132,7 @@ def _unbound(task: Task, args: Sequence[Any], kwargs: dict[str, Any], declared: 
     """Return the parameters in `declared` that have no value in `args`."""
     for names in ([*declared], *[[name] for name in declared], []):
         try:
-            definition_of(task).bind(args, {**kwargs, **{name: declared[name] for name in names}})
+            definition_of(task).bind_and_check(args, {**kwargs, **{name: declared[name] for name in names}})
         except ParamsInvalid:
             continue
         return names

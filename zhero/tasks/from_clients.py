@@ -38,7 +38,9 @@ def validate_client_call(call: CallWithParams, tasks: Mapping[str, Task]) -> Cal
         if step_task is not None:
             params = _decode_params(step.params)
             definition_of(step_task).dump(params, is_partial=True)
-            definition_of(step_task).bind((), {**params, **{dependency.name: None for dependency in step.step.inputs}})
+            definition_of(step_task).bind_and_check(
+                (), {**params, **{dependency.name: None for dependency in step.step.inputs}}
+            )
     if isinstance(call, Enqueue) and call.task == SCHEDULE_TASK:  # from a client of zhero 0.3.0
         _check_schedules([request for _, request in call.jobs], tasks)
     return _validate_pause(call, task) if isinstance(call, PauseJobs) else _validate_jobs(call, task)

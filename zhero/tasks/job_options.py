@@ -63,7 +63,7 @@ class JobOptions(NamedTuple):
             except ValueError as error:
                 shown = name if name == "headers" else f"{name}={value!r}"  # Headers can contain credentials.
                 raise ParamsInvalid(f"{shown}: {error}") from None
-        result = self._replace(**changes)
+        result = JobOptions(**changes) if self is NO_OPTIONS else self._replace(**changes)
         if result.run_in_ms is not None and result.run_at_ms is not None:
             raise ParamsInvalid("`run_in` and `run_at` cannot be combined: pass only one of them")
         if result.unique is not None and result.key is not None:

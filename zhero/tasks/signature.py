@@ -140,12 +140,9 @@ class Signature:
         return None
 
     def bind(self, task: str, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Bind the arguments of a call to parameter names, without checking or converting their values."""
+        """Bind the arguments of a call to parameter names, without checking these names or converting the values."""
         if not args:
-            if self.takes_dict and "params" in kwargs:
-                kwargs = self._as_dict(task, kwargs)
-            self.check(task, kwargs)
-            return kwargs
+            return self._as_dict(task, kwargs) if self.takes_dict and "params" in kwargs else kwargs
         if self.takes_dict:
             if len(args) > 1 or kwargs or not isinstance(args[0], Mapping):
                 raise ParamsInvalid(f"task {task}: pass either keyword arguments or one dict")
@@ -163,7 +160,6 @@ class Signature:
                 if key in params:
                     raise ParamsInvalid(f"task {task}: {key!r} is given twice")
             params |= kwargs
-        self.check(task, params)
         return params
 
     @property

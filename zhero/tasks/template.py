@@ -78,7 +78,7 @@ class JobTemplate(NamedTuple):
             )
         if definition is not None and options.unique is not None and options.unique is not self.options.unique:
             options = options._replace(unique=definition.complete_rule(options.unique))
-        return self._replace(options=options)
+        return JobTemplate(self.task, definition, self.function, self.code, self.middleware, options, self.hub)
 
 
 def template_for(task: object, hub: HubBase | None) -> JobTemplate:

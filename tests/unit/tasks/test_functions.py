@@ -190,7 +190,7 @@ def test_arguments_that_a_direct_call_rejects_are_rejected(
     with pytest.raises(TypeError):
         function(**kwargs)
     with pytest.raises(ParamsInvalid, match=f"task it: .*{message}"):
-        Signature(function).bind("it", (), kwargs)
+        Signature(function).check("it", kwargs)
 
 
 def test_decorator_whose_source_code_is_unavailable_is_assumed_to_pass_arguments_unchanged() -> None:
@@ -204,7 +204,7 @@ def test_decorator_whose_source_code_is_unavailable_is_assumed_to_pass_arguments
         namespace,
     )
     with pytest.raises(ParamsInvalid, match="'session' is missing"):
-        Signature(namespace["gives"](session_first)).bind("it", (), {"number": 7})
+        Signature(namespace["gives"](session_first)).check("it", {"number": 7})
 
 
 async def coroutine_function(self: object) -> None: ...

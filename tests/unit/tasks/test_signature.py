@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+import zhero
+from tests.support.fake_hub import FakeHub
 from zhero.errors import ParamsInvalid
 from zhero.tasks.signature import Signature
 
@@ -180,7 +182,7 @@ def test_arguments_that_do_not_match_the_function_signature_are_rejected(
     function: Callable[..., Received], args: Received, kwargs: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ParamsInvalid, match=f"task it: .*{message}"):
-        Signature(function).adapter.dump_params("it", Signature(function).bind("it", args, kwargs))
+        zhero.task(name="it")(function).on(FakeHub()).enqueue_soon(*args, **kwargs)
 
 
 class Kind(Enum):
