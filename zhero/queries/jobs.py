@@ -27,12 +27,20 @@ VIEWS_PER_ITERATION = 100
 """The number of `JobView` objects that a job listing builds before it lets other coroutines run."""
 
 
-async def queued_view(channel: Channel, job: JobId) -> JobView:
-    """Return a snapshot of an unfinished or failed job, or raise `JobNotFound`."""
-    views: dict[str, JobView] = {}
-    await _build_views(channel, (await channel.request(FindJob(job), JobList)).jobs, views)
-    (view,) = views.values()
-    return view
+async def queued_view(channel: Channel, job: JobId, names: dict[Incarnation, str] | None = None) -> JobView:
+    """Return a snapshot of an unfinished or failed job, or raise `JobNotFound`.
+
+    A caller that polls passes the same `names` each time, so that the members are asked for their names only once.
+    """
+    info, names = (await channel.request(FindJob(job), JobList)).jobs[0], {} if names is None else names
+    if info.node is not None and info.node not in names:
+        names.update(await _member_names(channel))
+    return to_job_view(info, names)
+
+
+async def _member_names(channel: Channel) -> dict[Incarnation, str]:
+    status = await channel.request(GetStatus(), ClusterStatus)
+    return {member.member.incarnation: member.member.name for member in status.members}
 
 
 async def request_action(channel: Channel, call: Call) -> bool:
@@ -121,7 +129,7 @@ async def _build_views(
     channel: Channel,
     infos: list[JobInfo],
     views: dict[str, JobView],
-    includes: Callable[[JobInfo], bool] = lambda info: True,
+    includes: Callable[[JobInfo], bool],
 ) -> None:
     """Move each job from the list `infos` to the dict `views`, and convert it to a `JobView` on the way.
 
@@ -137,8 +145,7 @@ async def _build_views(
         if not includes(info):
             continue
         if info.node is not None and names is None:
-            status = await channel.request(GetStatus(), ClusterStatus)
-            names = {member.member.incarnation: member.member.name for member in status.members}
+            names = await _member_names(channel)
         view = to_job_view(info, names)
         if view.id in views:  # jobs of different tasks can have the same caller-chosen id
             view = to_job_view(replace(info, key=""), names)

@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeVar, cast, overload
 from ..channel import Channel, blocking, error_for, require_no_event_loop
 from ..codec.values import decode
 from ..core.schema.ids import JobId, display_id
+from ..core.schema.members import Incarnation
 from ..core.schema.requests import Accepted, ActionResult, Answer, AwaitResult, CancelJob, JobResult, Refused
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
@@ -164,9 +165,9 @@ class Job(Generic[R_co]):
             raise
         return await history_queries.with_attempts(self._channel.ask, view)
 
-    async def _queued_view(self) -> JobView:
+    async def _queued_view(self, names: dict[Incarnation, str] | None = None) -> JobView:
         await self._wait_submitted()
-        return await queued_view(self._channel, self._id)
+        return await queued_view(self._channel, self._id, names)
 
     async def follow(self) -> AsyncGenerator[JobView]:
         """Yield a snapshot of the job now and after each change. The last snapshot shows how the job finished.
@@ -187,11 +188,12 @@ class Job(Generic[R_co]):
         """
         ended = asyncio.ensure_future(self._wait_finished(None))
         previous: JobView | None = None
+        names: dict[Incarnation, str] = {}
         try:
             while not ended.done():
                 current: JobView | None = previous
                 try:
-                    current = await self._queued_view()
+                    current = await self._queued_view(names)
                 except (JobNotFound, NotReached):
                     pass  # the job is just finishing, or is moving to another node
                 if current != previous and current is not None and current.state != "dead" and not ended.done():
