@@ -51,8 +51,6 @@ _PREFERRED_SUGGESTIONS = {
     "task_id": "id",
 }
 """The option that an error message suggests for a common misspelling, or for the name that Celery uses."""
-NEWER_THAN_TASK_CLASSES = ("history", "queue", "expires", "on_failure")
-"""The options whose names a task class of zhero 0.2.0 could use for its own attributes and methods."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +93,7 @@ class Option(NamedTuple):
     field: str = ""
 
 
-OPTIONS = {
+_RESERVED_OPTIONS = {
     "name": Option(parsers.name, TaskSpec, "name"),
     "description": Option(parsers.text, ParsedOptions, "description"),
     "scope": Option(parsers.one_of(*get_args(Scope)), TaskSpec, "scope"),
@@ -120,25 +118,32 @@ OPTIONS = {
     "limits": Option(limits.parse_shared_limits),
     "delivery": Option(parsers.one_of(*get_args(Delivery))),
     "executor": Option(parsers.one_of(*get_args(Executor)), ParsedOptions, "executor"),
+    "result_ttl": Option(times.duration_ms, TaskSpec, "result_ttl_ms"),
+    "reenqueue_on_error": Option(parsers.flag, TaskSpec, "reenqueue_on_error"),
+    "sensitive": Option(parsers.parameter_names, TaskSpec, "sensitive"),
+    "middleware": Option(middleware.parse_middleware, ParsedOptions, "middleware"),
+    "version": Option(parsers.version, TaskSpec, "version"),
+    "unique": Option(unique.parse_unique, TaskSpec, "unique"),
+}
+"""The options of zhero 0.2.0. A task class may use any other name for itself, so add new options below."""
+
+OPTIONS = {
+    **_RESERVED_OPTIONS,
     "grace": Option(times.duration_ms, ChildOptions, "grace_ms"),
     "jobs_per_child": Option(parsers.job_count, ChildOptions, "jobs"),
     "child_memory": Option(parsers.memory_bytes, ChildOptions, "memory_bytes"),
     "factory": Option(parsers.factory, ParsedOptions, "factory"),
-    "result_ttl": Option(times.duration_ms, TaskSpec, "result_ttl_ms"),
-    "reenqueue_on_error": Option(parsers.flag, TaskSpec, "reenqueue_on_error"),
     "history": Option(parsers.flag, TaskSpec, "history"),
-    "sensitive": Option(parsers.parameter_names, TaskSpec, "sensitive"),
-    "middleware": Option(middleware.parse_middleware, ParsedOptions, "middleware"),
-    "version": Option(parsers.version, TaskSpec, "version"),
     "queue": Option(parsers.queue, TaskSpec, "queue"),
     "expires": Option(parsers.expires_ms, TaskSpec, "expires_ms"),
     "on_failure": Option(parsers.failure_task, ParsedOptions, "on_failure"),
-    "unique": Option(unique.parse_unique, TaskSpec, "unique"),
 }
 """All task options. `task.py` has their documentation and their types."""
 
 NAMES = tuple(OPTIONS)
 _CHILD_NAMES = (*(name for name, option in OPTIONS.items() if option.record is ChildOptions), "factory")
+NEWER_THAN_TASK_CLASSES = OPTIONS.keys() - {*_RESERVED_OPTIONS, *_CHILD_NAMES}
+"""The options that count as a class's own attribute if their value is invalid."""
 # Ordinary attribute names often resemble these options. For example, `retry` need not be a typo of `retry_on`.
 _NEVER_SUGGESTED = frozenset(
     ("retry_on", "discard_on", "rate", "limits", "in_order", *_CHILD_NAMES, *NEWER_THAN_TASK_CLASSES)
