@@ -48,7 +48,7 @@ from .context import Context
 from .history_port import ClusterCounters
 from .listing import Pages, list_pages
 from .selection import Selection
-from .waits import WaitExplainer, limit_usage
+from .wait_reasons import WaitExplainer, limit_usage
 
 
 class Inspection:
