@@ -17,10 +17,10 @@ from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, scoped_session
 
 from .diagnostics.logger import LOG
-from .errors import NotBound, TaskInvalid
+from .errors import TaskInvalid
 from .settings.process_kind import is_test
 from .tasks.enqueue import Prepared, prepare, submit_or_log
-from .tasks.running_nodes import node_for, running_nodes
+from .tasks.running_nodes import find_default_node, node_for, running_nodes
 from .tasks.task import Task
 from .tasks.template import definition_of
 from .testing import TestNode
@@ -88,10 +88,8 @@ def enqueue_after_commit(
     """
     if not isinstance(task, Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # Callers may be untyped.
         raise TaskInvalid(f"enqueue_after_commit needs a task, not {task!r}: decorate the function with @zhero.task")
-    try:
-        hub = node_for(task.__zhero__)
-    except NotBound:  # A node may still start before the commit. It then checks the size of the arguments.
-        hub = None
+    # Without a node, one may still start before the commit. It then checks the size of the arguments.
+    hub = task.__zhero__.hub or find_default_node()
     job = prepare(hub, task.__zhero__, [definition_of(task).bind(args, kwargs)])
     current = session() if callable(session) else session  # Calling a scoped session returns the current one.
     sync = cast("Session", getattr(current, "sync_session", current))

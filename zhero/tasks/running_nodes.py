@@ -46,23 +46,18 @@ def set_fallback(producer_for: Callable[[str, Any], HubBase]) -> None:
     _fallback = producer_for
 
 
-def default_node(subject: str, hint: str) -> HubBase:
-    """Return the node through which a job is enqueued if the caller has not chosen a node.
-
-    Inside a job, this is the node that runs the job. Otherwise it is the only node that is running in this process.
-
-    Args:
-        subject: The task or workflow being enqueued, for the error message.
-        hint: Code that chooses a node explicitly, for the error message.
-
-    Raises:
-        NotBound: No node is running in this process, or several are.
-    """
+def find_default_node() -> HubBase | None:
+    """Return the node that runs the current job, or else the only node that is running in this process, or None."""
     running = RUNNING.get(None)
     if running is not None and running.node is not None:
         return cast("HubBase", running.node)
-    if len(running_nodes) == 1:
-        return running_nodes[0]
+    return running_nodes[0] if len(running_nodes) == 1 else None
+
+
+def default_node(subject: str, hint: str) -> HubBase:
+    """Return the default node, or raise `NotBound` about `subject`. `hint` is code that chooses a node explicitly."""
+    if (node := find_default_node()) is not None:
+        return node
     if running_nodes:
         raise _several_nodes_error(subject, len(running_nodes), hint)
     raise NotBound(

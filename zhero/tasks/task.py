@@ -37,7 +37,7 @@ from .job_options import JobKeywords
 from .limits import Limit
 from .middleware import MiddlewareLike
 from .options import Delivery, Executor
-from .running_nodes import THREAD_HINT, any_hub, node_for
+from .running_nodes import THREAD_HINT, any_hub, find_default_node, node_for
 from .template import HubBase, JobTemplate, TaskBase, definition_of
 from .unique import Unique
 
@@ -334,9 +334,10 @@ class Task(TaskBase):
             NotRunning: The node is stopping or has stopped.
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
         """
-        template, params = self.__zhero__, definition_of(self).bind(args, kwargs)
-        hub = node_for(template)
-        (job,) = await submit(hub, prepare(hub, template, [params]))
+        template = self.__zhero__
+        hub = template.hub or find_default_node()  # Invalid arguments are reported before a missing node.
+        prepared = prepare(hub, template, [definition_of(self).bind(args, kwargs)])
+        (job,) = await submit(hub or node_for(template), prepared)
         return job
 
     async def enqueue_many(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[Any]]:
@@ -352,8 +353,9 @@ class Task(TaskBase):
             ParamsInvalid: Some arguments are invalid, or the batch is too large for one request.
             ZheroError: Any other error that `enqueue` raises.
         """
-        hub = node_for(self.__zhero__)
-        return await submit(hub, prepare(hub, self.__zhero__, batch))
+        template = self.__zhero__
+        prepared = prepare(template.hub or find_default_node(), template, batch)
+        return await submit(node_for(template), prepared)
 
     def enqueue_many_sync(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[Any]]:
         """Enqueue several jobs like `enqueue_many`, from synchronous code in any process like `enqueue_sync`."""
@@ -430,8 +432,8 @@ class Task(TaskBase):
             TaskNotFound, QueueFull, NoMajority: The node of this process would refuse the job.
         """
         template, definition = self.__zhero__, definition_of(self)
-        params, hub = definition.bind(args, kwargs), node_for(template)
-        prepared = prepare(hub, template, [params])
+        prepared = prepare(template.hub or find_default_node(), template, [definition.bind(args, kwargs)])
+        hub = node_for(template)
         if not definition.options.spec.is_periodic or template.options.is_extra:
             return submit_soon(hub, prepared)
         # This call restarts a stopped schedule. Only the owner knows whether the schedule is stopped, so wait for its
