@@ -96,10 +96,11 @@ async def test_value_that_is_marked_later_is_hidden_in_groups(node: TestNode) ->
 
 
 @pytest.mark.parametrize("argument", ["name", "text", "error"])
-async def test_empty_filter_does_not_select_every_dead_letter(node: TestNode, argument: str) -> None:
+@pytest.mark.parametrize("empty", ["", " "])
+async def test_empty_filter_does_not_select_every_dead_letter(node: TestNode, argument: str, empty: str) -> None:
     for action in (node.retry_failed, node.discard_failed):
         with pytest.raises(ParamsInvalid, match=f"`{argument}` is empty"):
-            await action(**{argument: ""})
+            await action(**{argument: empty})
     assert len(await node.failed_jobs()) == 5
 
 

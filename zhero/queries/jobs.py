@@ -156,7 +156,8 @@ async def change_failed(
     channel: Channel, name: str | None, text: str | None, error: str | None, change: Callable[[JobId], Call]
 ) -> int:
     for argument, value in {"name": name, "text": text, "error": error}.items():
-        if value == "":  # An unset variable must not select every failed job.
+        # An unset variable must not select every failed job, and every error contains a space.
+        if isinstance(value, str) and not value.strip():
             raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all failed jobs")
     call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
     check_text(call.text)
