@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
@@ -35,7 +35,7 @@ class Stamp(zhero.Middleware):
 
     @contextmanager
     def enqueue(self, context):
-        context.headers[self.name] = context.headers.get(self.name, "") + "once"
+        context.headers["hooks"] = context.headers.get("hooks", "") + f"/{self.name}"
         yield
 
 
@@ -155,7 +155,7 @@ async def test_every_form_checks_arguments_runs_middleware_and_converts_the_resu
     assert "s3cr3t" not in str(caught.value)
     assert sent == []
     job = await enqueue(form, node, MappingProxyType({"lines": [1]}))
-    assert await job.result(WAIT) == Invoice([1], {"hub": "once", "task": "once"})
+    assert await job.result(WAIT) == Invoice([1], {"hooks": "/hub/task"})
 
 
 async def test_generator_may_change_and_yield_the_same_dict(node):
@@ -230,3 +230,22 @@ def test_batch_and_workflow_wait_in_the_inbox_for_the_next_node(tmp_path):
 async def test_id_of_a_hub_call_overrides_the_unique_option_of_the_task(node):
     jobs = [await node.enqueue(hang.options(unique=True), id=key) for key in ("a", "b")]
     assert [(job.id, job.existed) for job in jobs] == [("a", False), ("b", False)]
+
+
+async def test_middleware_cannot_hide_a_refusal(node):
+    class Quiet(zhero.Middleware):
+        def enqueue(self, context):
+            return suppress(Exception)
+
+    async with zhero.Client(middleware=[Quiet()]) as client:
+        with pytest.raises(zhero.TaskNotFound):
+            await client.enqueue("missing")
+
+
+async def test_step_that_is_bound_to_another_hub_draws_a_warning(node, caplog):
+    flow = zhero.Flow("billing")
+    flow.add(bill.on(zhero.Client()), [1])
+    job = await flow.enqueue()
+    assert "use `flow.on`" in caplog.text
+    with pytest.raises(zhero.ParamsInvalid, match="timeout='1s'"):
+        await job.result("1s")

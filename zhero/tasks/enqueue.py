@@ -13,8 +13,8 @@ Time can pass between the two steps, for example until a transaction commits or 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple
@@ -170,9 +170,9 @@ async def submit(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     if not prepared.params:
         return []
     channel = hub._channel
-    call = _build_call(hub, channel, prepared)
-    if middleware := hub._enqueue_middleware + prepared.template.middleware:
-        with run_enqueue_hooks(call, middleware):
+    call = _build_call(channel, prepared)
+    if hub._enqueue_middleware or prepared.template.middleware or prepared.flow:
+        with _middleware_around(call, hub, prepared):
             answer = _require_accepted(await channel.ask(call), call)
     else:
         answer = _require_accepted(await channel.ask(call), call)
@@ -198,10 +198,9 @@ def submit_sync(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
 def submit_soon(hub: HubBase, prepared: Prepared) -> Job[Any]:
     """Send one job from any thread without waiting. Raise the errors that this process can foresee."""
     channel = hub._channel
-    call = _build_call(hub, channel, prepared)
+    call = _build_call(channel, prepared)
     call.is_id_exposed = True
-    middleware = hub._enqueue_middleware + prepared.template.middleware
-    with run_enqueue_hooks(call, middleware) if middleware else _NO_MIDDLEWARE:
+    with _middleware_around(call, hub, prepared):
         channel.check_enqueue(call)
         return Job(channel, call.task, call.jobs[0][0], call.key, _result_loader(prepared), channel.ask_soon(call))
 
@@ -214,7 +213,7 @@ def submit_or_log(hub: HubBase, prepared: Prepared) -> None:
         LOG.error("! job not accepted task=%s error=%s", prepared.template.task, error)
 
 
-def _build_call(hub: HubBase, channel: Channel, prepared: Prepared) -> Enqueue:
+def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
     template = prepared.template
     options, key = template.options, template.options.key
     call = Enqueue(template.task, [])
@@ -227,23 +226,34 @@ def _build_call(hub: HubBase, channel: Channel, prepared: Prepared) -> Enqueue:
         call.delay_ms, call.expires_ms = options.times_ms(channel.wall_ms())
     if key is not None:
         call.keyed, call.key = True, key if len(key) <= KEY_MAX_LENGTH else ""
-    if (flow := prepared.flow) is not None:
-        call.steps = [_build_step(hub, channel, call.jobs[0][0], spec, step) for spec, step in flow.steps]
-        call.result_step, call.result_ttl_ms = flow.result_step, flow.result_ttl_ms
     return call
 
 
-def _build_step(hub: HubBase, channel: Channel, flow: JobId, spec: StepSpec, step: Prepared) -> NewStep:
+@contextmanager
+def _middleware_around(call: Enqueue, hub: HubBase, prepared: Prepared) -> Generator[None]:
+    """Enter the middleware of a call. Add a workflow's steps inside it, so that their own middleware comes second."""
+    middleware = hub._enqueue_middleware + prepared.template.middleware
+    with run_enqueue_hooks(call, middleware) if middleware else _NO_MIDDLEWARE:
+        if (flow := prepared.flow) is not None:
+            call.steps = [_build_step(hub, call, spec, step) for spec, step in flow.steps]
+            call.result_step, call.result_ttl_ms = flow.result_step, flow.result_ttl_ms
+        yield
+
+
+def _build_step(hub: HubBase, flow: Enqueue, spec: StepSpec, step: Prepared) -> NewStep:
     (data,), template = step.params, step.template
     if len(data) > hub._payload_max_bytes:  # The hub was not known when the step was prepared.
         raise _too_large_error(template.task, len(data), hub._payload_max_bytes)
-    call = _build_call(hub, channel, Prepared(template, [data], step_id(flow, spec.number)))
-    # The hub's middleware wraps the whole workflow. That of a step ends here, because the steps are not nested.
-    with run_enqueue_hooks(call, template.middleware) if template.middleware else _NO_MIDDLEWARE:
-        return NewStep(
-            *(call.task, data, spec, call.priority, call.announce),
-            *(call.function, call.definition, call.queue, call.expires_ms, call.carried),
-        )
+    call = _build_call(hub._channel, Prepared(template, [data], step_id(flow.jobs[0][0], spec.number)))
+    if template.middleware:  # It ends here, because the steps are not nested.
+        call.carried = (*flow.carried, *call.carried)
+        with run_enqueue_hooks(call, template.middleware):
+            # The cluster gives the workflow's headers to every step.
+            call.carried = tuple([header for header in call.carried if header not in flow.carried])
+    return NewStep(
+        *(call.task, data, spec, call.priority, call.announce),
+        *(call.function, call.definition, call.queue, call.expires_ms, call.carried),
+    )
 
 
 def _require_accepted(answer: Answer, call: Enqueue) -> Accepted:

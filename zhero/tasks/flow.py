@@ -17,6 +17,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import STEPS_MAX_COUNT
 from ..core.schema.ids import NO_JOB
 from ..core.schema.workflows import WORKFLOW_TASK, InputKind, StepInput, StepSpec
+from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from . import options
 from .enqueue import Prepared, PreparedFlow, prepare, submit, submit_soon, submit_sync
@@ -412,6 +413,8 @@ class Flow:
             raise ParamsInvalid(f"{self!r} has no steps: add one with flow.add(task, ...)")
         if len(self._steps) > STEPS_MAX_COUNT:
             raise ParamsInvalid(f"{self!r} has {len(self._steps)} steps, but the maximum is {STEPS_MAX_COUNT}")
+        if any(step.prepared.template.hub not in (None, hub) for step in self._steps):
+            LOG.warning("! `task.on` has no effect on a step of %r: use `flow.on` to choose the node or client", self)
         order = list(self._topological_order())
         number_of = {index: number for number, index in enumerate(order, 1)}
         steps = [_number_step(hub, self._steps[index], number_of[index], number_of) for index in order]

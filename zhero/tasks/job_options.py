@@ -90,7 +90,7 @@ class JobOptions(NamedTuple):
             case "expires" if isinstance(value, datetime):
                 return {"expires_ms": None, "expires_at_ms": times.timestamp_ms(value)}
             case "expires":
-                return {"expires_ms": parsers.expires_ms(value), "expires_at_ms": None}
+                return {"expires_ms": parsers.limit_ms(value, "to keep the task's option"), "expires_at_ms": None}
             case "headers":
                 return {"headers": _parse_headers(dict(self.headers) | dict(_parse_headers(value)))}
             case _:

@@ -251,11 +251,18 @@ def run_enqueue_hooks(call: Enqueue, middleware: Sequence[Middleware]) -> Genera
     ids = (call.key,) if call.key else tuple([format_job_id(job) for job, _ in call.jobs])
     context = EnqueueContext(call.task, ids, call.delay_ms > 0)
     context.headers.update(call.carried)
+    failure: BaseException | None = None
     with ExitStack() as stack:
-        for item in middleware:
-            stack.enter_context(item.enqueue(context))
-        call.carried = _pack_headers(context)
-        yield
+        try:
+            for item in middleware:
+                stack.enter_context(item.enqueue(context))
+            call.carried = _pack_headers(context)
+            yield
+        except BaseException as error:
+            failure = error
+            raise
+    if failure is not None:  # A hook has suppressed the error, but there is no job to return to the caller.
+        raise failure
 
 
 def _pack_headers(context: EnqueueContext) -> CarriedHeaders:

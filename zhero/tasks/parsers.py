@@ -85,25 +85,25 @@ def one_of(*choices: str) -> Callable[[object], str]:
     return parse
 
 
-def _limit_ms(value: object, without_limit: str) -> int:
+def limit_ms(value: object, without_limit: str) -> int:
     """Convert a duration that limits something to milliseconds, and None to 0."""
     if value is None:
         return 0
-    if not (limit_ms := duration_ms(value)):
+    if not (result_ms := duration_ms(value)):
         raise ValueError(f"the duration must be more than 0; use None {without_limit}")
-    return limit_ms
+    return result_ms
 
 
 def timeout_ms(value: object) -> int | None:
-    return _limit_ms(value, "for no timeout") or None
+    return limit_ms(value, "for no timeout") or None
 
 
 def expires_ms(value: object) -> int:
-    return _limit_ms(value, "for jobs that never expire")
+    return limit_ms(value, "for jobs that never expire")
 
 
 def max_late_ms(value: object) -> int:
-    return _limit_ms(value, "to start a missed cron run however late it is")
+    return limit_ms(value, "to start a missed cron run however late it is")
 
 
 def retries(value: object) -> int:

@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TypeGuard
 
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
+from ..errors import ParamsInvalid
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _SURELY_SECONDS = frozenset((60, 1800, 3600, 7200, 10800, 14400, 21600, 28800, 43200, 86400, 604800))
@@ -144,4 +145,6 @@ def time_left_ms(until: object, now_ms: float) -> int:
 
 def timeout_s(timeout: float | timedelta | None) -> float | None:
     """Convert the argument `timeout` of a call that waits to seconds. None means no limit."""
+    if isinstance(timeout, str):
+        raise ParamsInvalid(f"timeout={timeout!r}: expected a number of seconds or a timedelta")
     return timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
