@@ -49,9 +49,6 @@ class Preloader:
     Args:
         write: Writes a payload to the journal's directory, and blocks. None if the node has no journal.
         submit: Passes a call and its reference number to the engine.
-
-    Attributes:
-        calls: The calls that are held back, by reference number, in the order of submission.
     """
 
     def __init__(
@@ -67,7 +64,7 @@ class Preloader:
         self._write = write
         self._submit = submit
         self._feed = feed
-        self.calls: dict[int, _HeldCall] = {}
+        self._calls: dict[int, _HeldCall] = {}  # by reference number, in the order of submission
         self._reports: dict[int, RunReport] = {}  # by `id()`
         self._tasks = BackgroundTasks("zhero-preload")
         self._is_leaving = False
@@ -79,7 +76,7 @@ class Preloader:
 
     async def close(self) -> None:
         """Drop everything that is held back, and wait until no thread writes to the journal's directory."""
-        self.calls.clear()
+        self._calls.clear()
         self._reports.clear()
         self._write = None
         await self._tasks.cancel_and_wait()
@@ -91,8 +88,8 @@ class Preloader:
         values = large_params(call) if type(call) is Enqueue and not self._is_leaving else ()
         if type(call) is Leave:
             self._release_all()
-        if values or (self.calls and self._must_follow(call, [*self.calls.values()])):
-            self.calls[ref] = _HeldCall(call, bool(values))
+        if values or (self._calls and self._must_follow(call, [*self._calls.values()])):
+            self._calls[ref] = _HeldCall(call, bool(values))
             if values and type(call) is Enqueue:
                 self._tasks.start(self._preload_call(ref, call, [*values]))
             return True
@@ -100,9 +97,9 @@ class Preloader:
 
     def abandon(self, ref: int) -> None:
         """Drop a call that is held back, because its caller no longer waits. An enqueue call is still submitted."""
-        held = self.calls.get(ref)
+        held = self._calls.get(ref)
         if held is not None and type(held.call) is not Enqueue:
-            del self.calls[ref]
+            del self._calls[ref]
 
     def _must_follow(self, call: Call, earlier: list[_HeldCall]) -> bool:
         """Return whether the caller could notice if `call` overtook one of the `earlier` calls."""
@@ -127,22 +124,22 @@ class Preloader:
             for value in values:
                 await self.store(value, shard_name_of(call), call.task)
         finally:
-            if ref in self.calls:
-                self.calls[ref].is_loading = False
+            if ref in self._calls:
+                self._calls[ref].is_loading = False
                 self._release_calls()
 
     def _release_calls(self) -> None:
         waiting: list[_HeldCall] = []
-        for ref, held in [*self.calls.items()]:
+        for ref, held in [*self._calls.items()]:
             if held.is_loading or self._must_follow(held.call, waiting):
                 waiting.append(held)
-            elif self.calls.pop(ref, None) is not None:
+            elif self._calls.pop(ref, None) is not None:
                 self._submit(ref, held.call)
 
     def _release_all(self) -> None:
         """Stop holding anything back, so that the engine knows all the work that a graceful shutdown must finish."""
         self._is_leaving = True
-        for held in self.calls.values():
+        for held in self._calls.values():
             held.is_loading = False
         self._release_calls()
         reports, self._reports = self._reports, {}

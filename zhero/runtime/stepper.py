@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 from ..concurrency.background import Ts
 from ..core.engine import Engine
-from ..core.limits import LARGE_BYTES
 from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
 from ..core.schema.events import EngineEvent
 from ..core.schema.messages import Frame
@@ -136,11 +135,7 @@ class Stepper:
 
     def _submit(self, ref: int, call: Call) -> None:
         """Pass a call from this process to the engine. `ref` is the number that identifies the engine's reply."""
-        # These cheap tests spare the most common calls the preloader's own check.
-        may_be_large = type(call) is Enqueue and (
-            call.steps or len(call.jobs) > 1 or (call.jobs and len(call.jobs[0][1]) > LARGE_BYTES)
-        )
-        if not ((may_be_large or self.preloader.calls or type(call) is Leave) and self.preloader.hold(ref, call)):
+        if not self.preloader.hold(ref, call):
             self._call_engine(ref, call)
 
     def _call_engine(self, ref: int, call: Call) -> None:
