@@ -99,7 +99,7 @@ class Calls:
             CancelJob: jobs.route,
             RetryDeadLetter: jobs.route,
             DiscardDeadLetter: jobs.route,
-            AwaitResult: jobs.route_await_result,
+            AwaitResult: jobs.route,
             SaveCheckpoint: jobs.route,
             StopTask: self._route_to_owner,
             StartTask: self._route_to_owner,

@@ -8,7 +8,6 @@ from ..dispatch.flows import has_nothing_to_retry, remove_dead_letter, revive_fl
 from ..dispatch.unique import newer_duplicate
 from ..limits import CHECKPOINT_MAX_BYTES
 from ..replication.log import ShardLog
-from ..replication.roles import Role
 from ..schema.effects import Caller
 from ..schema.entries import CancelRequested, CheckpointSaved, DeadLetterRemoved, Done, DoubtCleared, Revived
 from ..schema.ids import JobId
@@ -46,16 +45,6 @@ class JobCalls:
     def route(self, caller: Caller, call: Call, now_ms: int) -> None:
         """Pass a call about one job to the job's primary, which may be this node."""
         self._routing.route(caller, call, now_ms, to_owner=False)
-
-    def route_await_result(self, caller: Caller, call: AwaitResult, now_ms: int) -> None:
-        """Handle a call that waits for a job's result, and forward the call if another node is the job's primary."""
-        job, own = call.job, self._shards.own
-        shard = own.shard
-        is_fresh = (job in shard.jobs.ready or job in shard.jobs.in_flight_batches) and job not in shard.results
-        if is_fresh and type(caller) is int and own.role is Role.SERVING:
-            self._waiters.wait(caller, job, cancel=False)
-        else:
-            self.route(caller, call, now_ms)
 
     def cancel(self, caller: Caller, call: CancelJob, now_ms: int) -> None:
         """Cancel a job whose primary is this node. If the job is the next run of a schedule, skip that run.
