@@ -106,12 +106,9 @@ class ReadyQueue:
     def take(self, count: int, is_ready: IsReady, runnable: Container[WorkKey]) -> list[JobId]:
         """Remove and return up to `count` jobs whose task and definition are in `runnable`, in dispatch order.
 
-        The ids of jobs that are no longer ready are dropped. The cost per job is O(1) if there is only one FIFO, and
-        O(priorities + tasks) otherwise.
+        The ids of jobs that are no longer ready are dropped. The cost per job is O(priorities + tasks).
         """
         taken: dict[JobId, None] = {}  # an id that was cancelled and enqueued again can be queued twice
-        if len(self._order) == 1 and not self._discarded:
-            self._take_from_single_fifo(count, is_ready, runnable, taken)
         while len(taken) < count:
             for negated in self._priority_order():
                 job = self._take_from(-negated, is_ready, runnable)
@@ -122,27 +119,6 @@ class ReadyQueue:
             else:
                 break
         return list(taken)
-
-    def _take_from_single_fifo(
-        self, count: int, is_ready: IsReady, runnable: Container[WorkKey], taken: dict[JobId, None]
-    ) -> None:
-        """Move jobs into `taken` if the queue has only one FIFO. This is a fast path for the common case."""
-        (level,) = self._levels.values()
-        if len(level) != 1:
-            return
-        ((work, fifo),) = level.items()
-        if work not in runnable:
-            return
-        size_before = len(fifo)
-        popleft = fifo.popleft
-        while fifo and len(taken) < count:
-            job = popleft()
-            if is_ready(job):
-                taken[job] = None
-        self._taken_count += len(taken)
-        self.size -= size_before - len(fifo)
-        if not fifo:
-            self._remove_fifo(-self._order[0], work)
 
     def _priority_order(self) -> list[int]:
         order, number = self._order, self._taken_count + 1
