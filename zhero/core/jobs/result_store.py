@@ -21,7 +21,7 @@ from __future__ import annotations
 from bisect import insort
 from collections import OrderedDict, deque
 from collections.abc import Collection, Iterable, Iterator
-from itertools import groupby, islice, repeat
+from itertools import islice, repeat
 from operator import is_
 
 from ..limits import TOMBSTONE_MS, Limits
@@ -240,14 +240,7 @@ class ResultStore:
     def export_all(self, jobs: Collection[JobId], chunk: Chunk) -> None:
         """Add everything that is stored about `jobs` to `chunk`. This is faster than calling `export` for each job."""
         groups = self._groups
-        for group, group_jobs in groupby(jobs, groups.get):
-            if group is None:
-                continue
-            if group.results is not None or self._child_outcomes or self._unique_windows:
-                chunk.results += [self._export_result(job, group) for job in group_jobs]
-            else:
-                outcome, at_ms, ttl_ms = group.outcome, group.expires_at_ms - group.ttl_ms, group.ttl_ms
-                chunk.results += [StoredResult(job, outcome, at_ms, ttl_ms) for job in group_jobs]
+        chunk.results += [self._export_result(job, groups[job]) for job in jobs if job in groups]
         for table, exported in ((self._keyed_ids, chunk.keyed_ids), (self._tombstones, chunk.tombstones)):
             if table:
                 exported += [(job, table[job]) for job in filter(table.__contains__, jobs)]
