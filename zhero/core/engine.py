@@ -58,7 +58,6 @@ from .schema.ids import JobId, NodeId
 from .schema.journal import DiskFault, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId, ShardName
 from .schema.messages import Frame
-from .schema.pacing import GAP_MS
 from .schema.queues import ANY_QUEUE
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
 from .schema.timestamps import earliest
@@ -451,17 +450,6 @@ class Engine:
         """Whether steady load has postponed work by a few milliseconds. `deadline_ms` includes that work."""
         return self.pacing.has_postponed
 
-    def may_delay_reports(self, now_ms: int, *, frees_slots: bool) -> bool:
-        """Return whether the executor's reports may wait a few milliseconds (see `schema/pacing.py`).
-
-        Args:
-            frees_slots: Whether any of the reported jobs has finished, so that its slot is free.
-        """
-        pending_work = self._pending_work
-        if pending_work.cluster or (frees_slots and pending_work.assignments):  # A primary may be waiting for a slot.
-            return False
-        return self.pacing.may_delay_reports(now_ms, frees_slots=frees_slots)
-
     def _is_due(self, now_ms: int) -> bool:
         """Return whether `tick` has any work to do. The timers of the membership protocol are not considered."""
         # Ready jobs count as work, because `tick` must report jobs whose task no member defines.
@@ -686,7 +674,7 @@ class JobPipeline:
         pacing = self._pacing
         if pacing.has_waiters and not self._context.waiters.by_job:
             pacing.has_waiters = False
-        pacing.has_postponed = pacing.is_warm and not self._pending_work.cluster and pacing.is_steady(now_ms, GAP_MS)
+        pacing.has_postponed = not self._pending_work.cluster and pacing.is_steady(now_ms)
         return not pacing.has_postponed or pacing.is_dispatch_due(now_ms)
 
     def _release_new_jobs(self, now_ms: int) -> bool:

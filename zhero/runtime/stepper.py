@@ -86,9 +86,8 @@ class Stepper:
         self.executor = Executor(
             setup.pools,
             handlers,
-            self._on_reports,
-            step_driver=self._step_for_worker,
-            delay_start_report=partial(self._delay_reports, frees_slots=False),
+            self.wake,
+            step_driver=self.step,
             node=setup.node,
             rng=random.Random(),
             logger=logger,
@@ -142,8 +141,6 @@ class Stepper:
         if not self.is_running:  # a preload can end after the node has stopped
             return
         engine, now_ms = self._engine, self._clock.now_ms()
-        if self.executor.reports.are_delayed and type(call) is not Enqueue:  # The caller may be asking for one of them.
-            self.wake()
         if (self.lookups.is_recovering is not None or self.lookups.expects_jobs) and type(call) in LOOKUPS:
             self.lookups.on_call(ref, call, partial(self._submit, ref, call))
         was_idle, self._is_idle = self._is_idle, False
@@ -227,7 +224,6 @@ class Stepper:
     def _collect_reports(self, now_ms: int) -> list[Effect]:
         """Pass the executor's reports and capacities to the engine. `Engine.process_pending` must follow."""
         engine, reports, pools = self._engine, self.executor.reports, self.executor.pools
-        reports.are_delayed = False
         effects: list[Effect] = []
         if reports.started:
             self.events.update_listening()
@@ -246,26 +242,6 @@ class Stepper:
         if pools.congested:
             effects += engine.handle_returned(pools.take_surplus(engine.can_return), now_ms, more=True)
         return effects
-
-    def _on_reports(self) -> None:
-        if not self._delay_reports():
-            self.wake()
-
-    def _step_for_worker(self) -> None:
-        if self._engine.has_more or self._engine.pacing.has_waiters or not self._delay_reports():
-            self.step()
-
-    def _delay_reports(self, *, frees_slots: bool = True) -> bool:
-        """Under steady load, leave the executor's reports to the next journal write or the alarm, and return True."""
-        engine, now_ms = self._engine, self._clock.now_ms()
-        if not self.is_running or engine.has_more or not engine.may_delay_reports(now_ms, frees_slots=frees_slots):
-            return False
-        # A queued job could block the event loop, and with it the reports.
-        if frees_slots and self.executor.pools.has_queued:
-            return False
-        self.executor.reports.are_delayed = True
-        self.timers.alarm.check_soon(now_ms)
-        return True
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
@@ -288,8 +264,6 @@ class Stepper:
                     if type(effect.answer) is LeaveResult:
                         self.executor.pools.clear()  # now, because the caller of `leave` resumes only later
                 case Start():
-                    if self.executor.reports.are_delayed:  # Send them first, because a job may block the event loop.
-                        self.wake()
                     starts_job |= self.executor.submit(effect.runs)
                 case Persist():
                     self._unwritten.append(effect)
@@ -317,6 +291,5 @@ class Stepper:
                 written = persist.ticket
         if not written:
             return False
-        engine, now_ms, more = self._engine, self._clock.now_ms(), self._engine.has_more
-        effects = self._collect_reports(now_ms) if self.executor.reports.are_delayed else []
-        return self._apply_effects(effects + engine.handle_persisted(written, now_ms, more=more))
+        effects = self._engine.handle_persisted(written, self._clock.now_ms(), more=self._engine.has_more)
+        return self._apply_effects(effects)

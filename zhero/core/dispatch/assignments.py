@@ -271,7 +271,7 @@ class Assignments:
         Jobs that this node cannot run, or has no capacity for, are sent back to the primary.
         """
         shard_id = message.shard_id
-        self._outbox.pacing.record_assignment(now_ms, is_steady=message.is_steady, has_backlog=message.more)
+        self._outbox.pacing.must_flush = True  # The jobs may block the event loop.
         flow_control = self._flows[message.pool] if message.pool in self._flows else self.flow_of(message.pool)
         pool = flow_control.pool
         flow_control.offered.pop(sender, None)

@@ -582,9 +582,8 @@ class Dispatcher:
             member = self._member_list.get(key[0])
             has_more = bool(waiting) and member is not None and self._can_run_any(member.pool_for(key[1]), waiting)
             after_index = self._after_indexes.pop((key, log.name), 0)
-            is_steady = self._outbox.pacing.is_steady(self.now_ms)
             for part, size in split_into_messages(batches):
-                message = AssignJobs(log.id, part, has_more, after_index, key[1], is_steady)
+                message = AssignJobs(log.id, part, has_more, after_index, key[1])
                 self._send(log, key[0], message, size)
         for member in self._member_list.others:
             for pool in member.pool_list:

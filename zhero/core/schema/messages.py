@@ -161,7 +161,7 @@ class AssignJobs:
             shard, and must first store the log entry with this index.
         pool: The worker's slot pool for these jobs. Flow control is separate for each pool, so the other messages that
             state or request a window also name their pool.
-        is_steady: Whether the worker may delay its reports for a few milliseconds (see `pacing.py`).
+        is_steady: Ignored. Release 0.3.0 sends this field, so it keeps its place on the wire.
         omits_params: Whether the worker must read empty arguments from its replica of the shard.
     """
 

@@ -57,7 +57,6 @@ class Executor:
         wake: Notifies the driver of new reports. It is not called again until the driver has fetched the reports.
         step_driver: Makes the driver fetch the reports immediately. The driver may submit new jobs during this call.
             Defaults to `wake`.
-        delay_start_report: Returns True if the driver will soon fetch a new start report without being notified.
         node: The value of `zhero.current().node` in jobs.
         rng: The random generator for the jitter of retry delays.
         result_max_bytes: The size limit of an encoded result.
@@ -74,11 +73,10 @@ class Executor:
         logger: logging.Logger,
         result_max_bytes: int = MIB,
         step_driver: Callable[[], None] | None = None,
-        delay_start_report: Callable[[], bool] = lambda: False,
     ) -> None:
         self.active: dict[JobId, ActiveRun] = {}
         self.pools = SlotPools(pools, self.active, self._start_worker, wake)
-        self.reports = Reports(self.active, wake, delay_start_report)
+        self.reports = Reports(self.active, wake)
         self.runner = Runner(handlers, self.active, self.reports, node, rng, logger, result_max_bytes)
         self.waits = JobWaits(self.active)
         self.inline_step = InlineStep(self.active, self.reports, step_driver or wake, wake)

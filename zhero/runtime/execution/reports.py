@@ -26,25 +26,20 @@ class Reports:
     Args:
         active: A live view of the running jobs.
         wake: Notifies the driver of new reports. It is not called again until the driver has fetched the reports.
-        delay_start_report: Returns True if the driver will soon fetch a new start report without being notified.
 
     Attributes:
         is_wake_pending: Whether the driver will fetch the reports without another notification.
-        are_delayed: Whether the driver has postponed fetching the reports, because the load is steady.
         oldest_at: When the oldest report was made, or 0. The driver resets this time.
     """
 
-    def __init__(
-        self, active: Mapping[JobId, ActiveRun], wake: Callable[[], None], delay_start_report: Callable[[], bool]
-    ) -> None:
+    def __init__(self, active: Mapping[JobId, ActiveRun], wake: Callable[[], None]) -> None:
         self.started: list[JobId] = []
         self.finished: list[RunReport] = []
-        self.has_progress = self.is_wake_pending = self.are_delayed = False
+        self.has_progress = self.is_wake_pending = False
         self.oldest_at = 0.0
         self._loop = asyncio.get_running_loop()
         self._active = active
         self._wake = wake
-        self._delay_start_report = delay_start_report
         self._progress: dict[JobId, tuple[RunningJob, Progress]] = {}  # updates not yet taken; written by any thread
         self._progress_lock = threading.Lock()
         self._report_timer: asyncio.TimerHandle | None = None
@@ -56,7 +51,7 @@ class Reports:
     def add_started(self, active: ActiveRun) -> None:
         active.is_start_reported = True
         self.started.append(active.run.job)
-        if not (self.is_wake_pending or self._collects_reports(active) or self._delay_start_report()):
+        if not (self.is_wake_pending or self._collects_reports(active)):
             self._wake_once()
 
     def add_finished(self, report: RunReport) -> None:

@@ -9,7 +9,7 @@ import pytest
 from tests.support.engine_cluster import form_cluster
 from zhero.core.schema.entries import Put
 from zhero.core.schema.messages import AppendEntries, AssignJobs
-from zhero.core.schema.pacing import BATCH_MS, GAP_MS, PAUSE_MS
+from zhero.core.schema.pacing import BATCH_MS, GAP_MS
 from zhero.core.schema.requests import Accepted, AwaitResult
 
 COUNT = 200
@@ -30,6 +30,16 @@ def stream(cluster, peer, count, gap_ms=1):
         enqueued[job] = cluster.now_ms
         cluster.run(gap_ms)
     return enqueued
+
+
+def postpones_work(cluster, peer, count, gap_ms=1):
+    """Enqueue jobs one by one, and return whether the peer postponed work after any of them."""
+    has_postponed = False
+    for _ in range(count):
+        peer.put("t")
+        has_postponed |= peer.engine.has_postponed
+        cluster.run(gap_ms)
+    return has_postponed
 
 
 def messages(cluster, kind):
@@ -80,42 +90,21 @@ def test_enqueue_is_accepted_as_soon_as_on_an_idle_node():
 
     idle_ms = accepted_after_ms()
     assert [accepted_after_ms() for _ in range(30)] == [idle_ms] * 30
-    assert primary.engine.may_delay_reports(primary.clock_ms, frees_slots=True)
+    assert primary.engine.has_postponed
 
 
 @pytest.mark.parametrize(("count", "gap_ms"), [(5, 1), (100, 0), (50, 10)], ids=["few", "burst", "sparse"])
 def test_other_load_is_not_delayed(count, gap_ms):
-    cluster, primary, worker = two_nodes(slots=100)
-    stream(cluster, primary, count, gap_ms)
-    cluster.run(3)
-    assert not any(message.is_steady for message in messages(cluster, AssignJobs))
-    assert not any(peer.engine.may_delay_reports(peer.clock_ms, frees_slots=False) for peer in (primary, worker))
-
-
-def test_worker_delays_reports_only_while_the_primary_allows_it():
-    cluster, primary, worker = two_nodes()
-    stream(cluster, primary, COUNT)
-    assert worker.engine.may_delay_reports(worker.clock_ms, frees_slots=True)
-    cluster.run(PAUSE_MS + 20)
-    assert not worker.engine.may_delay_reports(worker.clock_ms, frees_slots=True)
+    cluster, primary, _ = two_nodes(slots=100)
+    assert not postpones_work(cluster, primary, count, gap_ms)
 
 
 def test_nothing_is_delayed_while_a_caller_waits_for_a_result():
     cluster, primary, worker = two_nodes()
-    stream(cluster, primary, COUNT)
+    assert postpones_work(cluster, primary, COUNT)
     primary.run_duration_ms = worker.run_duration_ms = 1_000
     (job,) = primary.put("t")
     primary.ask(AwaitResult(job))
     cluster.run(10)
     primary.run_duration_ms = worker.run_duration_ms = 0
-    cluster.frames.clear()
-    stream(cluster, primary, COUNT)
-    assert not any(message.is_steady for message in messages(cluster, AssignJobs))
-    assert not any(peer.engine.may_delay_reports(peer.clock_ms, frees_slots=False) for peer in (primary, worker))
-
-
-def test_results_are_not_delayed_while_jobs_wait_for_a_slot():
-    cluster, primary, worker = two_nodes(slots=1)
-    primary.run_duration_ms = worker.run_duration_ms = 10
-    stream(cluster, primary, COUNT)
-    assert not any(peer.engine.may_delay_reports(peer.clock_ms, frees_slots=True) for peer in (primary, worker))
+    assert not postpones_work(cluster, primary, COUNT)
