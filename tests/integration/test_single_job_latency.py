@@ -33,10 +33,11 @@ def run_on_idle_node(scenario, workers=2):
     return seen
 
 
-def test_single_job_runs_within_one_loop_iteration():
+def test_single_job_runs_within_two_loop_iterations():
     async def scenario(note, seen):
         await note.enqueue("job")
         seen.append("accepted")
+        await asyncio.sleep(0)
         await asyncio.sleep(0)
         seen.append("turned")
 

@@ -4,7 +4,7 @@ Calls from this process go to the engine immediately (see `callers.py`). Reports
 collected, and go to the engine in the next *step*. A step is an event loop callback, which `Stepper.wake` schedules.
 
 Waiting for a step adds latency, so an idle node avoids the wait in two ways. It processes a call at once if the caller
-is waiting. It also lets an idle worker run the step directly (see `InlineStep`).
+is waiting. It also lets a worker run the step directly after its job (see `InlineStep`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ..core.engine import Engine
 from ..core.schema.effects import Effect, Emit, Persist, Preload, Reply, Send, Start, Stop
 from ..core.schema.events import EngineEvent
 from ..core.schema.messages import Frame
-from ..core.schema.requests import Call, Enqueue, Leave, LeaveResult
+from ..core.schema.requests import Call, Leave, LeaveResult
 from .alarm import Alarm
 from .callers import Callers
 from .clock import Clock
@@ -153,9 +153,7 @@ class Stepper:
             return
         if effects:
             self._apply_effects(effects)
-        inline_step = self.executor.inline_step
-        if not (inline_step.is_owed or (was_idle and type(call) is Enqueue and inline_step.offer(self.executor.pools))):
-            self.wake()
+        self.wake()
 
     def _abandon(self, ref: int) -> None:
         self.preloader.abandon(ref)

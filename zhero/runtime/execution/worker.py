@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from ...core.schema.ids import JobId
 from .reports import Reports
 from .runner import Runner
-from .slots import ActiveRun, SlotPools, Slots
+from .slots import ActiveRun, Slots
 from .worker_task import WorkerTask
 
 BURST_S = 0.001
@@ -45,7 +45,7 @@ class Worker:
         active, yielded_at = None, time.monotonic()
         try:
             while True:
-                while inline_step.is_owed:
+                if inline_step.is_owed:
                     await inline_step.run(slots)
                     yielded_at = time.monotonic()
                 if slots.resuming or not slots.queue:
@@ -84,9 +84,9 @@ class Worker:
 
 
 class InlineStep:
-    """A shortcut: when no job is running, a worker runs the driver's step itself, before a job and after it.
+    """A shortcut: when no other job is running, a worker runs the driver's step itself after its job.
 
-    That halves the loop iterations for a single job.
+    That saves a loop iteration for a single job.
 
     Attributes:
         is_owed: Whether a worker is about to call `run`. If the worker exits first, it calls `give_up`.
@@ -100,18 +100,6 @@ class InlineStep:
         self._reports = reports
         self._step = step
         self._wake = wake
-
-    def offer(self, pools: SlotPools) -> bool:
-        """Wake an idle worker, which fetches newly enqueued jobs from the driver and starts them without further delay.
-
-        Return False, and do nothing, if the executor is busy or has no idle worker.
-        """
-        for slots in () if self._active else pools.by_name.values():
-            if slots.parked and slots.free and not slots.queue:
-                self.is_owed = True
-                slots.activate_worker()
-                return True
-        return False
 
     def claim(self) -> None:
         """Make the calling worker deliver its next report itself, unless other jobs will cause a step anyway."""
