@@ -3,17 +3,20 @@
 import asyncio
 import itertools
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 
 import pytest
+from sqlalchemy.orm import Session
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
 from zhero.channel import channel_of
 from zhero.core.api.admission import Admission
 from zhero.producer.session import close_sessions
+from zhero.sqlalchemy import enqueue_after_commit
 from zhero.tasks.job_options import JOB_OPTION_NAMES
 
 pytestmark = pytest.mark.anyio
@@ -249,3 +252,19 @@ async def test_step_that_is_bound_to_another_hub_draws_a_warning(node, caplog):
     assert "use `flow.on`" in caplog.text
     with pytest.raises(zhero.ParamsInvalid, match="timeout='1s'"):
         await job.result("1s")
+
+
+async def test_job_after_a_commit_carries_the_context_of_its_call():
+    tenant, seen = ContextVar("tenant"), {}
+
+    @zhero.task
+    async def note(name):
+        seen[name] = tenant.get()
+
+    async with zhero.Node([note], durability="memory", middleware=[zhero.Carry(tenant)]):
+        with Session() as session, session.begin():
+            for name in ("acme", "globex"):
+                tenant.set(name)
+                enqueue_after_commit(session, note, name)
+        await until(lambda: len(seen) == 2)
+    assert seen == {"acme": "acme", "globex": "globex"}

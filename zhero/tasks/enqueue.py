@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
+from contextvars import Context, copy_context
 from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple
@@ -57,6 +58,7 @@ class Prepared:
         job: The id of the only job, if the caller has reserved one with `Channel.take_ids`.
         texts: Arguments from a command line, which the node that has the task parses.
         flow: The steps, if the only job represents a workflow.
+        variables: The context variables that the middleware sees, or None for those of the caller of `submit`.
     """
 
     template: JobTemplate
@@ -64,6 +66,11 @@ class Prepared:
     job: JobId | None = None
     texts: dict[str, str] | None = None
     flow: PreparedFlow | None = None
+    variables: Context | None = None
+
+    def deferred(self) -> Prepared:
+        """Return a copy for other code to submit later, for example after a commit, in the current context."""
+        return replace(self, variables=copy_context())
 
 
 # --- preparing --------------------------------------------------------------------------------------------------------
@@ -233,7 +240,7 @@ def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
 def _middleware_around(call: Enqueue, hub: HubBase, prepared: Prepared) -> Generator[None]:
     """Enter the middleware of a call. Add a workflow's steps inside it, so that their own middleware comes second."""
     middleware = hub._enqueue_middleware + prepared.template.middleware
-    with run_enqueue_hooks(call, middleware) if middleware else _NO_MIDDLEWARE:
+    with run_enqueue_hooks(call, middleware, prepared.variables) if middleware else _NO_MIDDLEWARE:
         if (flow := prepared.flow) is not None:
             call.steps = [_build_step(hub, call, spec, step) for spec, step in flow.steps]
             call.result_step, call.result_ttl_ms = flow.result_step, flow.result_ttl_ms

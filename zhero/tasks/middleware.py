@@ -11,8 +11,9 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import field
+from functools import partial
 from typing import Any, TypeVar, cast
 
 from ..core.lazy_dataclass import dataclass
@@ -240,10 +241,12 @@ def enqueue_middleware(middleware: Sequence[MiddlewareLike]) -> tuple[Middleware
 
 
 @contextmanager
-def run_enqueue_hooks(call: Enqueue, middleware: Sequence[Middleware]) -> Generator[None]:
+def run_enqueue_hooks(
+    call: Enqueue, middleware: Sequence[Middleware], variables: Context | None = None
+) -> Generator[None]:
     """Enter the `enqueue` context manager of each middleware, and copy the headers that they set into `call`.
 
-    The first middleware is the outermost.
+    The first middleware is the outermost. With `variables`, the hooks run in that context instead of the current one.
 
     Raises:
         ParamsInvalid: A header is not a string, or the headers are too large.
@@ -255,7 +258,12 @@ def run_enqueue_hooks(call: Enqueue, middleware: Sequence[Middleware]) -> Genera
     with ExitStack() as stack:
         try:
             for item in middleware:
-                stack.enter_context(item.enqueue(context))
+                if variables is None:
+                    stack.enter_context(item.enqueue(context))
+                else:
+                    hook = variables.run(item.enqueue, context)
+                    variables.run(hook.__enter__)
+                    stack.push(partial(variables.run, hook.__exit__))
             call.carried = _pack_headers(context)
             yield
         except BaseException as error:
