@@ -145,7 +145,7 @@ class Hub(HubBase):
 
     async def all_jobs(
         self,
-        name: str | None = None,
+        name: str | Task | None = None,
         *,
         queue: Queue | str | None = None,
         stage: Stage | None = None,
@@ -174,7 +174,7 @@ class Hub(HubBase):
             ParamsInvalid: `stage`, `text`, `limit` or `after` is invalid.
             ValueError: `queue` is not the name of a queue.
         """
-        call = ListJobs(name, text=text, stage=parse_stage(stage))
+        call = ListJobs(_name_of(name), text=text, stage=parse_stage(stage))
         if queue in [*Queue, *[built_in.value for built_in in Queue]]:
             call.queue = Queue(queue).value
         elif queue is not None:
@@ -184,7 +184,7 @@ class Hub(HubBase):
 
     async def failed_jobs(
         self,
-        name: str | None = None,
+        name: str | Task | None = None,
         *,
         text: str = "",
         error: str | None = None,
@@ -207,28 +207,30 @@ class Hub(HubBase):
         Raises:
             ParamsInvalid: `limit` or `after` is invalid.
         """
-        return await jobs.list_jobs(self._channel, ListJobs(name, dead=True, text=text), limit, after, error)
+        return await jobs.list_jobs(self._channel, ListJobs(_name_of(name), dead=True, text=text), limit, after, error)
 
-    async def failure_groups(self, name: str | None = None, *, text: str = "") -> FailureGroups:
+    async def failure_groups(self, name: str | Task | None = None, *, text: str = "") -> FailureGroups:
         """Group the failed jobs by task and error. `name` and `text` select them as for `failed_jobs`.
 
         Returns:
             A list of `FailureGroup`, largest first. Its attribute `silent` names the members that did not reply.
         """
-        call = ListJobs(name, dead=True, text=text, is_brief=True)
+        call = ListJobs(_name_of(name), dead=True, text=text, is_brief=True)
         return await group_failures(await jobs.list_jobs(self._channel, call, None, None))
 
-    async def retry_failed(self, name: str | None = None, *, text: str | None = None, error: str | None = None) -> int:
+    async def retry_failed(
+        self, name: str | Task | None = None, *, text: str | None = None, error: str | None = None
+    ) -> int:
         """Retry all failed jobs that `failed_jobs` lists for these arguments, and return how many were requeued.
 
         Raises:
             ParamsInvalid: A filter is an empty string, which would select every failed job.
             NotReached: A member did not reply. The failed jobs of the other members have been retried.
         """
-        return await jobs.change_failed(self._channel, name, text, error, RetryDeadLetter)
+        return await jobs.change_failed(self._channel, _name_of(name), text, error, RetryDeadLetter)
 
     async def discard_failed(
-        self, name: str | None = None, *, text: str | None = None, error: str | None = None
+        self, name: str | Task | None = None, *, text: str | None = None, error: str | None = None
     ) -> int:
         """Delete all failed jobs that `failed_jobs` lists for these arguments, and return how many were deleted.
 
@@ -236,7 +238,7 @@ class Hub(HubBase):
             ParamsInvalid: A filter is an empty string, which would select every failed job.
             NotReached: A member did not reply. The failed jobs of the other members have been deleted.
         """
-        return await jobs.change_failed(self._channel, name, text, error, DiscardDeadLetter)
+        return await jobs.change_failed(self._channel, _name_of(name), text, error, DiscardDeadLetter)
 
     async def job(self, job_id: str) -> JobView:
         """Return a snapshot of a job, with its attempts. A finished job comes from the history.
@@ -451,7 +453,7 @@ class Hub(HubBase):
         Raises:
             ParamsInvalid: An argument is invalid.
         """
-        task, now_s = name.name if isinstance(name, Task) else name, self._channel.time_of_day_ms() / 1000
+        task, now_s = _name_of(name), self._channel.time_of_day_ms() / 1000
         search = parse_search(task, params, status, text, queue, schedule, (since, until), (limit, after), now_s)
         return await history_queries.search(
             self._channel.ask, search, None if parent is None else parse_text("parent", parent)
@@ -486,7 +488,7 @@ class Hub(HubBase):
         Raises:
             ParamsInvalid: An argument is invalid.
         """
-        task = name.name if isinstance(name, Task) else name
+        task = _name_of(name)
         return await history_queries.timeline(
             self._channel.ask, parse_series(task, since, until, step, self._channel.time_of_day_ms() / 1000)
         )
@@ -801,6 +803,10 @@ async def set_pause(
         where = template.definition.dump_selection(where, is_resume=is_resume)
     call = PauseJobs(template.task, encode({**where}, "params"), for_ms, is_resume, texts or None)
     return await channel_of(hub).request(call, ActionResult)
+
+
+def _name_of(task: str | Task | None) -> str | None:
+    return task.name if isinstance(task, Task) else task
 
 
 def _pause_target(name: str | Task | None, where: object, queue: str | None) -> str | Task:

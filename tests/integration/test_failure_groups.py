@@ -109,3 +109,10 @@ async def test_group_of_an_error_without_a_message_is_selected_by_its_visible_te
     await node.advance()
     assert "OSError:" in [group.error for group in await node.failure_groups()]
     assert await node.discard_failed(error="OSError:") == 1
+
+
+async def test_task_object_selects_like_its_name(node: TestNode) -> None:
+    name = next(iter((await node.failed_jobs()).values())).name
+    expected = (await node.failed_jobs(name)).keys()
+    assert (await node.failed_jobs(node.tasks[name])).keys() == expected
+    assert await node.discard_failed(node.tasks[name]) == len(expected)
