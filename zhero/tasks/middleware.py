@@ -263,7 +263,8 @@ def run_enqueue_hooks(
                 else:
                     hook = variables.run(item.enqueue, context)
                     variables.run(hook.__enter__)
-                    stack.push(partial(variables.run, hook.__exit__))
+                    exit_hook: Any = partial(cast("Any", variables).run, hook.__exit__)
+                    stack.push(exit_hook)
             call.carried = _pack_headers(context)
             yield
         except BaseException as error:
