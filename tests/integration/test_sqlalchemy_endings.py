@@ -350,7 +350,7 @@ def test_commit_enqueues_the_job_on_an_ordinary_node(order):
     node.start()
     try:
         order()
-        assert len(channel_of(node).run_sync(node.all_jobs())) == 1
+        assert len(node.all_jobs_sync()) == 1
     finally:
         node.stop(0)
 """
