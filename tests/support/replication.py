@@ -28,14 +28,3 @@ def cluster_with_slotless_primary(*names: str, **options: Any) -> tuple[Cluster,
     a.do(partial(a.engine.set_capacity, 0))
     cluster.run(1_000)
     return cluster, a, b
-
-
-def cluster_after_first_job(*names: str, **options: Any) -> tuple[Cluster, Peer, Peer]:
-    """Form a cluster with a slotless primary, and run one job. A task's first job is never assigned early."""
-    cluster, a, b = cluster_with_slotless_primary(*names, **options)
-    assert a.outcomes(a.put("t")) == {"succeeded": 1}
-    cluster.run(100)
-    cluster.frames.clear()
-    for peer in cluster.peers.values():
-        peer.runs.clear()
-    return cluster, a, b

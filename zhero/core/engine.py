@@ -655,12 +655,12 @@ class JobPipeline:
     def process_pending(self, now_ms: int) -> None:
         """Run the steps in order. A step returns True if it may have created work for an earlier step."""
         may_dispatch = self._decide_pace(now_ms)
-        self._release_new_jobs(now_ms)
+        is_single = self._release_new_jobs(now_ms)
         must_repeat = True
         while must_repeat:
             must_repeat = self._follow_moves(now_ms)
             must_repeat |= self._maintain_shards(now_ms)
-            self._dispatch(now_ms, may_dispatch)
+            self._dispatch(now_ms, may_dispatch, is_single)
             must_repeat |= self._announce_finished(now_ms)
             must_repeat |= self._replicate(now_ms)
         self._pacing.must_flush = False
@@ -677,17 +677,21 @@ class JobPipeline:
         pacing.has_postponed = not self._pending_work.cluster and pacing.is_steady(now_ms)
         return not pacing.has_postponed or pacing.is_dispatch_due(now_ms)
 
-    def _release_new_jobs(self, now_ms: int) -> None:
-        """Queue the newly committed jobs, so that they are assigned with the rest. Assign a single job directly."""
+    def _release_new_jobs(self, now_ms: int) -> bool:
+        """Queue the newly committed jobs, so that they are assigned with the rest.
+
+        Return whether only one job is ready, and `Dispatcher.dispatch_single` has handled it.
+        """
         pending_work, shards = self._pending_work, self._context.shards
         if pending_work.cluster and self._context.members.others:
-            return  # While the cluster changes, it is not known yet which backups count.
-        is_busy = pending_work.dispatch or pending_work.cluster or self._pacing.has_postponed
+            return False  # While the cluster changes, it is not known yet which backups count.
+        is_single, is_busy = False, pending_work.dispatch or pending_work.cluster or self._pacing.has_postponed
         if shards.own.shard.queue.uncommitted.queues and not is_busy:
-            self._context.dispatcher.dispatch_single(now_ms)
+            is_single = self._context.dispatcher.dispatch_single(now_ms)
         for log in shards.logs:
             if log.commit_waiters or log.shard.queue.uncommitted.queues:
                 log.release_committed()
+        return is_single
 
     def _follow_moves(self, now_ms: int) -> bool:
         """Report local runs to the new primaries of their shards, and transfer misplaced jobs to the owner."""
@@ -712,12 +716,13 @@ class JobPipeline:
                 self.flows.process_pending(log, now_ms)
         return must_repeat
 
-    def _dispatch(self, now_ms: int, may_dispatch: bool) -> None:
+    def _dispatch(self, now_ms: int, may_dispatch: bool, is_single: bool) -> None:
         """Assign the ready jobs to workers."""
         for log in self._context.shards.logs:
             shard = log.shard
+            has_work = shard.queue.has_queued or (shard.queue.uncommitted.queues and not is_single)
             # A finished job has freed a slot, which the backlog gets at once, even under steady load.
-            if shard.queue.has_queued and (may_dispatch or (shard.endings.finished and self._pacing.has_backlog)):
+            if has_work and (may_dispatch or (shard.endings.finished and self._pacing.has_backlog)):
                 self._pending_work.dispatch = True
         if self._pending_work.dispatch and not self._context.dispatcher.is_unconfirmed:
             self._context.fanout.process_pending(now_ms)

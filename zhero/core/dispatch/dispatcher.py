@@ -18,8 +18,11 @@ assigns them to a worker is committed:
 - jobs whose rate limit allows about one job per second or fewer;
 - all jobs, if `partition="majority"` is set.
 
-If only one job is ready, that job bypasses the ready queues (`Dispatcher.dispatch_single`). If its worker is also its
-only backup, the primary sends the log entry and the assignment together. This saves a round trip (`start_gate.py`).
+Two shortcuts reduce latency:
+
+- If the chosen worker is the job's only backup, the primary sends the log entry and the assignment together. This saves
+  a round trip (`start_gate.py`).
+- If only one job is ready, that job bypasses the ready queues (`Dispatcher.dispatch_single`).
 """
 
 from __future__ import annotations
@@ -102,6 +105,8 @@ class Dispatcher:
         self.reruns = Reruns(member_list, shards, outbox.pending_work, self._free_pool)
         self._has_placed_reruns = False  # if so, some jobs did not go to the worker for which they were taken
         self._outgoing: dict[tuple[WorkerKey, str], tuple[ShardLog, list[AssignmentBatch]]] = {}
+        # `AssignJobs.after_index` for assignments sent with their entries
+        self._after_indexes: dict[tuple[WorkerKey, str], int] = {}
         self._fairness_wait_until_ms: int | None = None
         self._lifecycle = member_list.lifecycle
         self.is_unconfirmed = False  # peers may have declared this node dead, so no run may start
@@ -155,29 +160,32 @@ class Dispatcher:
 
     # --- assigning ----------------------------------------------------------------------------------------------------
 
-    def dispatch_single(self, now_ms: int) -> None:
+    def dispatch_single(self, now_ms: int) -> bool:
         """Assign a job through a fast path if it is the only ready job.
 
         Call this only while the cluster is not changing.
 
         The job goes to the same worker that `process_pending` would choose.
+
+        Returns:
+            Whether the normal dispatch can be skipped: either the job was assigned, or it cannot be assigned yet.
         """
         member_list, log, delayed = self._member_list, self._shards.own, self._shards.delayed
         single = log.shard.queue.single_ready_job()
         if single is None or (delayed is not None and delayed.shard.jobs.has_ready):
-            return
+            return False
         replica_count, group = single
         work = work_of(group.header, log.shard.queue.policies)
         if work not in member_list.matched_work:
-            return
+            return False
         is_committed = log.commit_index(replica_count) >= group.index
         backup = None if is_committed or not log.backups else log.only_backup(replica_count)
         pool = self._next_worker(work, now_ms) if is_committed or backup is not None else None
         if pool is None or not (is_committed or pool.incarnation == backup):
-            self._pending_work.dispatch |= self._fairness_wait_until_ms is not None  # `process_pending` ends the wait.
-            return
+            return self._fairness_wait_until_ms is None
         del log.shard.queue.uncommitted.queues[replica_count]
         self._assign_single(log, pool, group.jobs[0], now_ms, 0 if is_committed else group.index)
+        return True
 
     def _next_worker(self, work: WorkKey, now_ms: int) -> SlotPool | None:
         """Return the worker that is next in turn for a job, or None if no worker can take the job now."""
@@ -231,6 +239,8 @@ class Dispatcher:
                 self._grant_permits(now_ms)
             waiting = self._waiting_work()
         if self._member_list.others or self._outgoing:
+            if self._lifecycle.stage in SERVING_STAGES:
+                self._assign_to_backups(now_ms)
             self._send_assignments(waiting)
         if self._member_list.unmatched_programs:
             self._report_renamed_functions()
@@ -329,6 +339,42 @@ class Dispatcher:
                 self._has_placed_reruns, capacities = False, self._free_capacities(waiting)
             if not any(log.shard.jobs.has_ready for log in logs):
                 break
+
+    def _assign_to_backups(self, now_ms: int) -> None:
+        """Assign new jobs to the shard's backup without waiting for the backup to acknowledge their log entries.
+
+        This saves a round trip. It is done only if the jobs need a single backup, and load balancing has chosen that
+        backup as the next worker.
+        """
+        # The assignment follows the log entry on the same ordered connection, so the backup stores each job before
+        # running it.
+        for log in self._shards.logs:
+            for replica_count in log.shard.queue.uncommitted.replica_counts() if log.role is Role.SERVING else ():
+                backup = log.only_backup(replica_count)
+                if backup is not None and self._assign_to_backup(log, replica_count, backup, now_ms):
+                    self._flush_entries(log, now_ms)
+
+    def _assign_to_backup(self, log: ShardLog, replica_count: int, backup: Incarnation, now_ms: int) -> bool:
+        wanted = log.shard.queue.uncommitted.work(replica_count, log.shard.queue.policies)
+        self._member_list.match_workers(wanted)
+        members, capacities = self._member_list.members, self._free_capacities(wanted)
+        has_assigned = False
+        while (
+            capacities
+            and (key := self._workers.next_worker(capacities))[0] == backup
+            and not self._must_wait(key, capacities, now_ms)
+        ):
+            pool, count = members[backup].pools[key[1]], self._batch_size(key, capacities)
+            jobs = log.shard.queue.take_uncommitted(count, replica_count, pool.eligible_work)
+            if not jobs:
+                break
+            has_assigned = True
+            self._after_indexes[key, log.name] = log.last_index
+            self._assign_jobs(log, pool, jobs, now_ms)
+            self._charge(pool, len(jobs), capacities)
+            if len(jobs) < count:
+                break  # no more jobs are available
+        return has_assigned
 
     def _free_capacities(self, wanted: set[WorkKey]) -> dict[WorkerKey, int]:
         """Return how many more jobs each worker can accept.
@@ -535,8 +581,9 @@ class Dispatcher:
         for (key, _), (log, batches) in outgoing.items():
             member = self._member_list.get(key[0])
             has_more = bool(waiting) and member is not None and self._can_run_any(member.pool_for(key[1]), waiting)
+            after_index = self._after_indexes.pop((key, log.name), 0)
             for part, size in split_into_messages(batches):
-                message = AssignJobs(log.id, part, has_more, pool=key[1])
+                message = AssignJobs(log.id, part, has_more, after_index, key[1])
                 self._send(log, key[0], message, size)
         for member in self._member_list.others:
             for pool in member.pool_list:
@@ -652,5 +699,5 @@ class Dispatcher:
         Raises:
             Bug: An assignment is still waiting to be sent.
         """
-        if self._outgoing:
+        if self._outgoing or self._after_indexes:
             raise Bug("jobs were assigned to workers but were not sent to them")

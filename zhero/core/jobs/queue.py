@@ -21,7 +21,7 @@ ids.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from itertools import groupby
 from typing import Protocol
 
@@ -532,6 +532,42 @@ class JobQueue:
                 return (replica_count, group) if job in self._jobs.ready and not is_special else None
             case _:
                 return None
+
+    def take_uncommitted(self, count: int, replica_count: int, runnable: Collection[WorkKey]) -> list[JobId]:
+        """Remove and return up to `count` ready jobs whose log entries are not committed yet, oldest first.
+
+        The caller must assign the jobs to a worker immediately.
+
+        Only jobs that need exactly `replica_count` replicas and have never been assigned are returned. These jobs are
+        never returned: at-most-once jobs, runs of periodic tasks, broadcast jobs, jobs with limits, and jobs for a
+        specific member.
+        """
+        # Uncommitted jobs must not overtake runnable jobs that are already queued, or jobs of a higher priority.
+        if (
+            count <= 0
+            or self._is_paused is not None
+            or (self.ready_queues and not self.ready_queues.waiting().keys().isdisjoint(runnable))
+        ):
+            return []
+        if not self.uncommitted.have_one_priority():
+            return []
+
+        def is_shared(group: UncommittedGroup) -> bool:
+            header = group.header
+            runs = group.target is None and header.scope == "any" and not (header.once or header.expires_ms)
+            is_coordinated = header.limits or header.task in self.coordinated_tasks
+            return (
+                runs
+                and work_of(header, self.policies) in runnable
+                and not is_coordinated
+                and self._occurrences.keys().isdisjoint(group.jobs)
+            )
+
+        def was_assigned(group: UncommittedGroup) -> bool:
+            return group.front or not self._records.keys().isdisjoint(group.jobs)
+
+        jobs = self.uncommitted.take(count, replica_count, was_assigned, is_shared)
+        return [job for job in jobs if job in self._jobs.ready]
 
     def prune_if_needed(self) -> None:
         """Remove outdated job ids from each queue that has too many of them. Call this after adding jobs to a queue.

@@ -15,7 +15,8 @@ from itertools import takewhile
 from ..lazy_dataclass import dataclass
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
-from ..schema.values import Header
+from ..schema.policies import Policies, work_of
+from ..schema.values import Header, WorkKey
 
 
 @dataclass(slots=True)
@@ -68,6 +69,28 @@ class UncommittedJobs:
         for queue in self.queues.values():
             yield from takewhile(lambda group: group.index <= index, queue)
 
+    def have_one_priority(self) -> bool:
+        """Return whether all waiting jobs have the same priority."""
+        priority: int | None = None
+        for queue in self.queues.values():
+            for group in queue:
+                if priority is None:
+                    priority = group.header.priority
+                elif group.header.priority != priority:
+                    return False
+        return True
+
+    def replica_counts(self) -> list[int]:
+        """Return the distinct numbers of replicas that the waiting jobs require.
+
+        For example, the result is `[1, 2]` if some jobs require one replica and the others require two.
+        """
+        return list(self.queues)
+
+    def work(self, replica_count: int, policies: Policies) -> set[WorkKey]:
+        """Return the (task name, task definition) pairs of the jobs that are waiting for `replica_count` replicas."""
+        return {work_of(group.header, policies) for group in self.queues.get(replica_count, ())}
+
     def take_committed(self, commit_index: Callable[[int], int]) -> list[UncommittedGroup]:
         """Remove and return the groups of jobs whose log entries are committed.
 
@@ -82,6 +105,35 @@ class UncommittedJobs:
             if not queue:
                 del self.queues[replica_count]
         return committed
+
+    def take(
+        self,
+        count: int,
+        replica_count: int,
+        is_barrier: Callable[[UncommittedGroup], bool],
+        can_take: Callable[[UncommittedGroup], bool],
+    ) -> list[JobId]:
+        """Remove and return up to `count` jobs that wait for `replica_count` replicas, in order.
+
+        Args:
+            is_barrier: Returns whether to stop at a group of jobs. No job is taken from that group or from later
+                groups.
+            can_take: Returns whether the jobs of a group may be taken. Other groups are skipped.
+        """
+        queue = self.queues.get(replica_count)
+        taken: list[JobId] = []
+        for group in queue or ():
+            remaining = count - len(taken)
+            if not remaining or is_barrier(group):
+                break
+            if can_take(group):
+                taken += group.jobs[:remaining]
+                group.jobs = group.jobs[remaining:]
+        while queue and not queue[0].jobs:
+            queue.popleft()
+        if queue is not None and not queue:
+            del self.queues[replica_count]
+        return taken
 
     def rename_member(self, old: Incarnation, new: Incarnation) -> None:
         """Update the jobs that are reserved for a member after the member has rejoined the cluster.

@@ -12,7 +12,7 @@ from zhero.core.dispatch.dispatcher import CHECK_MS
 from zhero.core.limits import PROFILES, STUCK_AFTER_MS, Limits
 from zhero.core.membership.membership import Membership
 from zhero.core.schema.effects import Persist
-from zhero.core.schema.entries import Put
+from zhero.core.schema.entries import Assigned, Put
 from zhero.core.schema.messages import (
     ActiveAssignments,
     AppendEntries,
@@ -234,7 +234,9 @@ def test_jobs_enqueued_together_are_sent_in_one_network_frame() -> None:
     frame_counts.append(len(cluster.frames))
     assert frame_counts[1] - frame_counts[0] == 1
     (entries,) = [item for item in cluster.frames[-1].reliable if isinstance(item, AppendEntries)]
-    assert [type(entry) for entry in entries.entries] == [Put]  # one merged put
+    assert [type(entry) for entry in entries.entries] == [Put, Assigned]  # one merged put, and one assignment
+    (assignment,) = cluster.sent(AssignJobs)[-1:]
+    assert assignment is cluster.frames[-1].reliable[-1]  # the assignment follows the log entries
     cluster.until(lambda: all(10_000 + n in a.replies for n in range(100)), 10)
     assert b.outcomes(jobs) == {"succeeded": 100}
 

@@ -7,7 +7,6 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import form_cluster
-from tests.support.replication import cluster_after_first_job
 from zhero.codec.values import encode
 from zhero.core.limits import Limits
 from zhero.core.schema.messages import AssignJobs
@@ -45,7 +44,7 @@ def test_worker_without_a_replica_gets_the_arguments():
 
 
 def test_backup_that_has_dropped_its_replica_returns_the_job():
-    cluster, primary, worker = cluster_after_first_job("a", "b")
+    cluster, primary, worker = primary_and_worker()
     jobs = primary.put("t", params=LARGE)
     worker.engine.replicas.drop(primary.engine.shards.own.id)
     assert primary.outcomes(jobs) == {"succeeded": 1}

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import WRITE_DURATION_MS, Peer
-from tests.support.replication import backup_of, cluster_after_first_job
+from tests.support.replication import backup_of, cluster_with_slotless_primary
 from tests.support.restarts import crash, restart
 from zhero.core.schema.effects import Send, Start
 from zhero.core.schema.ids import JobId
@@ -25,20 +25,20 @@ def executor_jobs(peer: Peer) -> list[JobId]:
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_worker_starts_a_job_as_soon_as_the_job_is_in_its_journal(count: int) -> None:
-    cluster, a, b = cluster_after_first_job("a", "b", disks=True)
-    jobs = [a.put("t")[0] for _ in range(count)]
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
+    jobs = a.put("t", count)
     cluster.run(WRITE_DURATION_MS)
     assert executor_jobs(b) == []
     cluster.run(1)
     assert executor_jobs(b) == jobs
     assert a.answer is None
     cluster.run(1)
-    assert a.answer == Accepted(jobs[-1:])
+    assert a.answer == Accepted(jobs)
 
 
 def test_worker_acknowledges_replication_before_starting_the_job() -> None:
     """Otherwise a job that blocks the event loop would delay its own enqueue call."""
-    cluster, a, b = cluster_after_first_job("a", "b", disks=True)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.can_write = False
     a.put("t")
     cluster.run(10)
@@ -50,7 +50,7 @@ def test_worker_acknowledges_replication_before_starting_the_job() -> None:
 
 @pytest.mark.parametrize("slow", ["a", "b"])
 def test_caller_gets_no_reply_until_primary_and_backup_have_written_their_journals(slow: str) -> None:
-    cluster, a, _ = cluster_after_first_job("a", "b", disks=True)
+    cluster, a, _ = cluster_with_slotless_primary("a", "b", disks=True)
     cluster.peers[slow].write_duration_ms = SLOW_MS
     (job,) = a.put("t")
     ref = a.ask(AwaitResult(job))
@@ -63,8 +63,7 @@ def test_caller_gets_no_reply_until_primary_and_backup_have_written_their_journa
 
 
 def test_started_job_is_recovered_from_the_workers_journal() -> None:
-    cluster, a, b = cluster_after_first_job("a", "b", disks=True)
-    b.run_duration_ms = 60_000
+    cluster, a, _ = cluster_with_slotless_primary("a", "b", disks=True, run_duration_ms=60_000)
     a.can_write = False
     jobs = a.put("t")
     cluster.until(lambda: bool(cluster.runs_of(jobs)))
@@ -76,7 +75,7 @@ def test_started_job_is_recovered_from_the_workers_journal() -> None:
 
 
 def test_jobs_start_in_assignment_order_while_the_workers_journal_is_slow() -> None:
-    cluster, a, b = cluster_after_first_job("a", "b", disks=True, slots=2, run_duration_ms=50)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True, slots=2, run_duration_ms=50)
     jobs = a.put("t", 3)
     cluster.until(lambda: len(executor_jobs(b)) == 2)
     b.write_duration_ms = SLOW_MS
@@ -86,9 +85,9 @@ def test_jobs_start_in_assignment_order_while_the_workers_journal_is_slow() -> N
 
 
 def test_cancelling_one_job_does_not_start_other_jobs_before_they_are_journaled() -> None:
-    cluster, a, b = cluster_after_first_job("a", "b", disks=True)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
-    jobs = [a.put("t")[0] for _ in range(3)]
+    jobs = a.put("t", 3)
     ref = a.ask(CancelJob(jobs[1]))
     cluster.run(10)
     assert executor_jobs(b) == [jobs[1]]  # passed to the executor together with a `Stop`
@@ -99,7 +98,7 @@ def test_cancelling_one_job_does_not_start_other_jobs_before_they_are_journaled(
 
 
 def test_worker_starts_a_job_even_if_a_full_disk_prevents_the_journal_write() -> None:
-    cluster, a, b = cluster_after_first_job("a", "b", disks=True)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.can_write = False
     jobs = a.put("t")
     cluster.run(10)
@@ -108,22 +107,20 @@ def test_worker_starts_a_job_even_if_a_full_disk_prevents_the_journal_write() ->
 
 
 def test_jobs_still_run_if_the_backup_cannot_finish_its_journal_write() -> None:
-    cluster, a, _ = cluster_after_first_job("a", "b", "c", disks=True)
-    assert a.outcomes(a.put("t")) == {"succeeded": 1}  # so that it is the turn of the backup again
-    cluster.frames.clear()
+    cluster, a, _ = cluster_with_slotless_primary("a", "b", "c", disks=True)
     stuck = backup_of(cluster, a)
     stuck.can_write = False
     jobs = a.put("t") + a.put("t")
     assert any(isinstance(item, AssignJobs) and item.after_index for item in cluster.sent(AssignJobs))
     assert a.outcomes(jobs) == {"succeeded": 2}
-    assert set(executor_jobs(stuck)) & set(jobs)
+    assert executor_jobs(stuck)
     assert not cluster.repeated_jobs(jobs)
 
 
 def test_job_runs_once_if_the_primary_dies_while_the_worker_writes_its_journal() -> None:
-    cluster, a, b = cluster_after_first_job("a", "b", disks=True)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
-    jobs = a.put("t") + a.put("t")
+    jobs = a.put("t", 2)
     cluster.run(1)
     cluster.kill("a")
     assert b.outcomes(jobs) == {"succeeded": 2}
@@ -131,7 +128,7 @@ def test_job_runs_once_if_the_primary_dies_while_the_worker_writes_its_journal()
 
 
 def test_worker_does_not_start_a_job_if_declared_dead_during_the_journal_write() -> None:
-    cluster, a, b = cluster_after_first_job("a", "b", disks=True)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     jobs = a.put("t")
     cluster.run(1)
     b.stopped = True
@@ -146,7 +143,7 @@ def test_worker_does_not_start_a_job_if_declared_dead_during_the_journal_write()
 
 
 def test_worker_that_leaves_during_a_journal_write_does_not_start_the_job() -> None:
-    cluster, a, b = cluster_after_first_job("a", "b", disks=True)
+    cluster, a, b = cluster_with_slotless_primary("a", "b", disks=True)
     b.write_duration_ms = SLOW_MS
     jobs = a.put("t")
     cluster.run(1)

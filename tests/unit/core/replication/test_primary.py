@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, T, form_cluster
-from tests.support.replication import backup_names, backup_of, cluster_after_first_job, cluster_with_slotless_primary
+from tests.support.replication import backup_names, backup_of, cluster_with_slotless_primary
 from zhero.core.limits import Limits
 from zhero.core.schema.entries import Done, Put
 from zhero.core.schema.events import Degraded, PeerDied
@@ -46,11 +46,11 @@ def test_job_is_accepted_and_started_only_after_replication() -> None:
     assert started.run.attempt == 1
 
 
-def test_backup_node_can_start_a_job_before_the_primary_receives_its_ack() -> None:
-    cluster, a, _ = cluster_after_first_job("a", "b")
-    jobs = a.put("t")
+def test_backup_node_can_start_jobs_before_the_primary_receives_its_ack() -> None:
+    cluster, a, _ = cluster_with_slotless_primary("a", "b")
+    jobs = a.put("t", 3)
     cluster.run(1)
-    assert cluster.runs_by_peer(jobs) == {"b": 1}
+    assert cluster.runs_by_peer(jobs) == {"b": 3}
     assert a.answer is None  # the ack has not arrived yet
     cluster.run(1)
     assert a.answer == Accepted(jobs)
@@ -61,7 +61,7 @@ def test_job_reports_from_one_loop_iteration_are_replicated_together() -> None:
     cluster, a, _ = cluster_with_slotless_primary("a", "b", "c", "d", "e", slots=1)
     jobs = a.put("t", 4)
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 4)
-    assert len({item.at_ms for item in cluster.runs_of(jobs)}) == 1
+    assert len({item.at_ms for item in cluster.runs_of(jobs)}) <= 2  # the backup starts its job earlier than the others
     cluster.run(10)
     batches = [item.entries for item in cluster.sent(AppendEntries) if isinstance(item, AppendEntries)]
     ends = [sum(isinstance(item, Done) and item.jobs[0] in jobs for item in entries) for entries in batches]

@@ -9,7 +9,6 @@ import pytest
 from tests.support.engine_cluster import form_cluster
 from zhero.core.engine import Engine
 from zhero.core.failover.placement import Placement
-from zhero.core.replication.log import ShardLog
 from zhero.core.schema.messages import AppendEntries, AssignJobs, ReplicaAck, RunsFinished
 from zhero.core.schema.pending_work import PendingWork
 from zhero.core.schema.requests import AwaitResult, CountJobs, JobResult
@@ -42,21 +41,9 @@ def run_workload(*names: str, disks: bool) -> tuple[list[tuple[str, int]], Count
 @pytest.mark.parametrize("disks", [False, True])
 @pytest.mark.parametrize("names", ["a", "ab", "abc"])
 def test_engine_gives_the_same_results_with_and_without_its_fast_path(names, disks, monkeypatch):
-    # Only the fast path assigns a job to the backup before the commit, which changes the timing.
-    monkeypatch.setattr(ShardLog, "only_backup", lambda self, replica_count: None)
     fast_path_result = run_workload(*names, disks=disks)
     monkeypatch.setattr(Engine, "_is_steady", lambda self: False)
     assert run_workload(*names, disks=disks) == fast_path_result
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("disks", [False, True])
-@pytest.mark.parametrize("names", ["ab", "abc"])
-def test_assignment_before_the_commit_chooses_the_same_worker(names, disks, monkeypatch):
-    fast_path_runs, _ = run_workload(*names, disks=disks)
-    monkeypatch.setattr(Engine, "_is_steady", lambda self: False)
-    runs, _ = run_workload(*names, disks=disks)
-    assert sorted(runs) == sorted(fast_path_runs)
 
 
 @pytest.mark.parametrize("disks", [False, True])
