@@ -19,7 +19,7 @@ from .middleware import Middleware, enqueue_middleware
 
 
 class HubBase(ABC):
-    """What an enqueue needs from a node or a client. `Hub` adds the public operations.
+    """The part of a node or a client that an enqueue uses. `Hub` adds the public operations.
 
     Attributes:
         _payload_max_bytes: The maximum size of one job's encoded arguments.
@@ -38,7 +38,7 @@ class HubBase(ABC):
 
 
 class TaskBase:
-    """What an enqueue needs from a task. `Task` adds the public operations."""
+    """The part of a task that an enqueue uses. `Task` adds the public operations."""
 
     # This is a task's only state. With its name, it cannot conflict with an attribute of an application's subclass.
     __zhero__: JobTemplate
@@ -90,7 +90,8 @@ def template_for(task: object, hub: HubBase | None) -> JobTemplate:
     if isinstance(task, TaskBase):
         return task.__zhero__
     if not isinstance(task, str):
-        raise TaskInvalid(f"{task!r} is not a task: pass a task or its name")
+        wanted = "an instance of the class" if isinstance(task, type) else "a task"
+        raise TaskInvalid(f"{task!r} is not a task: pass {wanted} or its name")
     found = None if hub is None else hub._find_task(task)  # pyright: ignore[reportPrivateUsage]
     if found is None:
         return JobTemplate(task)
