@@ -67,6 +67,12 @@ class TaskDefinition:
     def is_async(self) -> bool:
         return is_coroutine_function(self.function)
 
+    def with_function(self, function: Callable[..., Any]) -> TaskDefinition:
+        """Return a copy for the same method, bound to another object."""
+        clone = object.__new__(TaskDefinition)
+        clone.__dict__.update(self.__dict__, function=function)
+        return clone
+
     def is_same(self, other: TaskDefinition) -> bool:
         """Return whether both define the same task. Each access to a decorated method creates a definition."""
         return self.options is other.options and self.function == other.function

@@ -23,7 +23,6 @@ function's return type (C) and the job's result type (R).
 
 from __future__ import annotations
 
-import copy
 import functools
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -162,16 +161,15 @@ class MethodTask(FunctionTask[Q, P, C_co, R_co]):
             return self
         task = cast("FunctionTask[P, P, C_co, R_co]", object.__new__(FunctionTask))
         task.__dict__.update(self.__dict__)
-        definition = copy.copy(self._bound_definition)
-        definition.function = task.__wrapped__ = MethodType(self._unbound, receiver)
-        task.__zhero__ = self.__zhero__._replace(definition=definition)
+        task.__wrapped__ = MethodType(self._unbound, receiver)
+        task.__zhero__ = self.__zhero__._replace(definition=self._bound_definition.with_function(task.__wrapped__))
         return task
 
     def _define(self, parsed: ParsedOptions, function: Callable[..., Any], label: str) -> TaskDefinition:
         # Bind to an arbitrary object, to obtain the signature of the bound method.
         self._bound_definition = TaskDefinition(parsed, MethodType(function, self), function, label)
-        unbound = copy.copy(self._bound_definition)
-        unbound.function, unbound.signature = function, _UnboundMethodSignature(unbound.name, function.__qualname__)
+        unbound = self._bound_definition.with_function(function)
+        unbound.signature = _UnboundMethodSignature(unbound.name, function.__qualname__)
         return unbound
 
 
