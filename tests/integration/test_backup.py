@@ -246,7 +246,7 @@ async def test_each_job_runs_once_at_its_time_after_a_restore(source: str, count
         for task in TASKS:
             if task is not paused:
                 await node.resume(task)
-        await until(lambda: len(TRIAL.runs) >= expected.total())
+        await until(lambda: len(TRIAL.runs) >= expected.total(), timeout_s=TIMEOUT_S)
         assert "already imported" in await command("import", "jobs.jsonl")
         assert Counter(key for key, _ in TRIAL.runs) == expected
         assert not [key for key, at_s in TRIAL.runs if at_s < due_s.get(key, 0) - 0.01]
