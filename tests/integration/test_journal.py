@@ -337,7 +337,6 @@ def test_last_node_reports_unfinished_jobs_as_lost_if_it_stops_without_a_journal
     asyncio.run(scenario())
 
 
-@pytest.mark.alone
 def test_without_a_journal_every_job_finishes_or_is_reported_lost_at_shutdown(
     workspace: Workspace,
 ) -> None:

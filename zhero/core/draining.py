@@ -12,7 +12,8 @@ node with a journal that the user configured skips this step. What happens to th
 - Otherwise, a node with a journal keeps its jobs, because its disk may last although that was not declared. It waits a
   while for a new node that can take them. If none joins, it reports how many jobs it leaves behind.
 - A node without a journal hands its jobs to the oldest member. The oldest member also waits for a new node. If none
-  joins, it reports how many jobs were lost.
+  joins, it reports how many jobs were lost. Nodes that reach their deadlines together leave from youngest to oldest, so
+  that each lost job is reported once.
 
 Until it has left, the node takes part in failovers. It keeps each replica until the shard has another backup.
 
@@ -57,8 +58,8 @@ The delay lets requests that the client has already sent arrive.
 DEADLINE_EXTENSION_MS = SLOW_MEMBER_TIMEOUT_MS + 500
 """The maximum time by which the deadline of a graceful shutdown is extended.
 
-The deadline is extended after the event loop was blocked, and while the node checks whether it is still the primary of
-its shards.
+The deadline is extended after the event loop was blocked, while the node checks whether it is still the primary of its
+shards, and while it cannot tell which lost jobs it must report.
 """
 LAST_START_PERCENT = 75
 """The percentage of the graceful shutdown timeout after which the node stops starting jobs.
@@ -173,7 +174,8 @@ class Draining:
             return None
         until_ms = self._until_ms + DEADLINE_EXTENSION_MS if self._shards.has_role(Role.VERIFYING) else self._until_ms
         if self._stop_by_ms is not None:
-            until_ms = max(until_ms, self._stop_by_ms)
+            is_stopping_runs = self._assignments.has_stoppable_runs
+            until_ms = max(until_ms, self._stop_by_ms) if is_stopping_runs else self._until_ms + DEADLINE_EXTENSION_MS
         last_start_ms = self._last_start_ms if self._journal.is_current or self._member_list.others else None
         return earliest(until_ms, last_start_ms, self._lingers_until_ms, self._expects_successor_until_ms)
 
@@ -208,12 +210,7 @@ class Draining:
         if self._expects_successor_until_ms is not None and now_ms >= self._expects_successor_until_ms:
             self._expects_successor_until_ms = None
         owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers
-        busy = (
-            owes_answers
-            or self._shards.has_role(Role.HANDING_OFF)
-            or self._context.placement.takeover.is_busy
-            or self._assignments.is_busy
-        )
+        busy = owes_answers or self._is_moving_shards or self._assignments.is_busy
         busy = busy or self._shards.own.role is not Role.SERVING or self._context.replicas.are_needed(self._member_list)
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
         if is_draining and (busy or (successor is None and self._should_wait())):
@@ -228,8 +225,26 @@ class Draining:
             self._stop_by_ms = now_ms + STOP_MS
             self._lifecycle.enter(Stage.INTERRUPTING)
             self._assignments.interrupt_all()
-        if now_ms >= self._stop_by_ms or not self._assignments.has_stoppable_runs:
+        is_extended = not is_draining and now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._is_loss_undecided()
+        if now_ms >= self._stop_by_ms or not (self._assignments.has_stoppable_runs or is_extended):
             self._leave(now_ms)
+
+    def _is_loss_undecided(self) -> bool:
+        """Return whether jobs that will be lost may still move between this node and another stopping member.
+
+        A node leaves it to an older backup to report its jobs (see `Inspection.count_lost_on_leave`). If that backup
+        left at the same moment, neither would report them. If an older primary left first, both would.
+        """
+        local, peers = self._member_list.local, self._member_list.peers
+        if self._journal.is_current or any(member.info.durable_disk or not member.is_leaving for member in peers):
+            return False
+        has_jobs = self._shards.jobs_count > 0 or any(len(replica.shard) for _, replica in self._context.replicas)
+        awaits_backup = any(backup.acked_index < 0 for log in self._shards for backup in log.backups.values())
+        return has_jobs and (self._is_moving_shards or awaits_backup or any(map(local.is_older_than, peers)))
+
+    @property
+    def _is_moving_shards(self) -> bool:
+        return self._shards.has_role(Role.HANDING_OFF) or self._context.placement.takeover.is_busy
 
     def _report_wait(self, now_ms: int) -> None:
         """Say once why this node has not stopped yet, in case it is killed before its final report."""
@@ -327,8 +342,7 @@ class Draining:
         if successor.info.durable_disk and not (local.info.durable_disk or self.is_recovery_node):
             runs_jobs = self._last_start_ms is not None and not self._journal.can_keep_ready_jobs and self._has_work()
             return None if runs_jobs else successor
-        is_last = (local.join_number, local.incarnation) < (successor.join_number, successor.incarnation)
-        return None if is_last or self._journal.is_current or self._has_work() else successor
+        return None if local.is_older_than(successor) or self._journal.is_current or self._has_work() else successor
 
     def _caught_up_backup(self, log: ShardLog) -> Incarnation | None:
         """Return a backup to which the shard can be handed off, or None.

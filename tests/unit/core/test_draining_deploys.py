@@ -13,8 +13,8 @@ import pytest
 from tests.support.engine_cluster import TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.seeds import seeds_by_tier
 from zhero.core.dispatch.dispatcher import CHECK_MS
-from zhero.core.draining import Draining
-from zhero.core.schema.ids import JobId
+from zhero.core.draining import DEADLINE_EXTENSION_MS, Draining
+from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.requests import AwaitResult, JobResult, Leave, LeaveResult
 
 WITHIN_MS = 8_000
@@ -106,6 +106,39 @@ def test_simultaneous_shutdown_reports_the_lost_jobs(seed: int) -> None:
     assert not deploy.cluster.repeated_jobs(jobs)
     interrupted = [job for peer in deploy.old for job in peer.interrupted if job in jobs]
     assert deploy.lost == len(jobs) - len(deploy.cluster.runs_of(jobs)) + len(interrupted)
+
+
+@pytest.mark.parametrize("seed", seeds_by_tier([848, 9, 1041, 75, *range(100, 200)], quick=4, slow=12))
+def test_nodes_that_reach_their_deadlines_together_report_each_lost_job_once(seed: int) -> None:
+    rng, cluster = Random(seed), Cluster()
+    for name in "abcd"[: rng.randint(2, 4)]:
+        # The ids decide who refuses a circular handoff, so their order must be independent of the nodes' ages.
+        peer = cluster.start(name, *cluster.peers, node=NodeId(rng.randbytes(16)))
+        peer.run_duration_ms = 250
+        peer.define(T)
+        cluster.run(300)
+    cluster.run(500)
+    peers = list(cluster.peers.values())
+    jobs = [job for peer in rng.sample(peers, rng.choice((1, 1, len(peers)))) for job in peer.put("t", 100)]
+    cluster.run(rng.randint(30, 280))
+    cluster.latency_ms, gap_ms = rng.choice((1, 5, 30)), rng.choice((0, 3, 30, 200))
+    for peer in rng.sample(peers, len(peers)):
+        peer.ask(Leave(1_000))
+        cluster.run(rng.randint(0, gap_ms))
+    cluster.until(lambda: all(peer.answer for peer in peers), 1_000 + DEADLINE_EXTENSION_MS // 2)
+    finished = len(cluster.runs_of(jobs)) - sum(len(peer.interrupted) for peer in peers)
+    assert sum(peer.answer.lost for peer in peers) == len(jobs) - finished > 0
+
+
+def test_oldest_node_stops_waiting_for_a_stopping_member_that_is_stalled() -> None:
+    cluster = form_cluster("a", "b", run_duration_ms=60_000)
+    oldest, stalled = cluster.peers.values()
+    oldest.put("t", 20)
+    cluster.run(100)
+    stalled.ask(Leave(WITHIN_MS))
+    cluster.run(100)
+    stalled.stopped = True
+    assert oldest.ask_and_wait(Leave(100), 100 + DEADLINE_EXTENSION_MS) == LeaveResult(20)
 
 
 @pytest.mark.parametrize("seed", seeds_by_tier(range(10), quick=1, slow=3))

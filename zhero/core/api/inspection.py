@@ -248,8 +248,7 @@ class Inspection:
         if member is None or backup.acked_index < 0:
             return False
         # If all nodes stop without journals, the oldest one takes over the jobs of the others and reports them.
-        is_older = (member.join_number, member.incarnation) < (local.join_number, local.incarnation)
-        return not member.is_leaving or member.info.durable_disk or (is_older and not has_journal)
+        return not member.is_leaving or member.info.durable_disk or (member.is_older_than(local) and not has_journal)
 
     def missing(self) -> dict[str, int]:
         """Return the number of ready jobs and due dynamic schedules for each task that no member defines."""

@@ -151,6 +151,10 @@ class Member:
         """The slots of each pool, in the form that is sent to other members."""
         return () if [*self.pools] == [ANY_QUEUE] else tuple([(name, pool.slots) for name, pool in self.pools.items()])
 
+    def is_older_than(self, other: Member) -> bool:
+        """Return whether this member joined the cluster before `other`."""
+        return (self.join_number, self.incarnation) < (other.join_number, other.incarnation)
+
     def serves(self, queue: str) -> bool:
         """Return whether the member has a pool for the jobs of `queue`."""
         return queue in self.pools or ANY_QUEUE in self.pools or queue == ANY_QUEUE
