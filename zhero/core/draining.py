@@ -232,7 +232,7 @@ class Draining:
     def _is_loss_undecided(self) -> bool:
         """Return whether jobs that will be lost may still move between this node and another stopping member.
 
-        A node leaves it to an older backup to report its jobs (see `Inspection.count_lost_on_leave`). If that backup
+        A node relies on an older backup to report its jobs (see `Inspection.count_lost_on_leave`). If that backup
         left at the same moment, neither would report them. If an older primary left first, both would.
         """
         local, peers = self._member_list.local, self._member_list.peers

@@ -172,8 +172,7 @@ class LossDetection:
         return is_calm or now_ms >= watch.departed.since_ms + CALM_WAIT_MAX_MS
 
     def _wait_ms(self) -> int:
-        local, peers = self._members.local, self._members.peers
-        older = sum((item.join_number, item.incarnation) < (local.join_number, local.incarnation) for item in peers)
+        older = sum(peer.is_older_than(self._members.local) for peer in self._members.peers)
         return SETTLE_MS + older * TURN_MS
 
     def _decide(self, shard_id: ShardId, query: RecoveryQuery, now_ms: int) -> None:

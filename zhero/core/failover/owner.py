@@ -278,11 +278,7 @@ class Ownership:
         return self._ownerless_since_ms + delay_ms if peers else 0
 
     def _is_oldest(self) -> bool:
-        local = self._member_list.local
-        return all(
-            (local.join_number, local.incarnation) < (member.join_number, member.incarnation)
-            for member in self._member_list.peers
-        )
+        return all(map(self._member_list.local.is_older_than, self._member_list.peers))
 
     def _may_claim(self, now_ms: int) -> bool:
         is_allowed = (
