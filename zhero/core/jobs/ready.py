@@ -111,10 +111,9 @@ class ReadyQueue:
         taken: dict[JobId, None] = {}  # an id that was cancelled and enqueued again can be queued twice
         while len(taken) < count:
             for negated in self._priority_order():
-                job = self._take_from(-negated, is_ready, runnable)
-                if job is not None:
-                    taken[job] = None
-                    self._taken_count += 1  # only a successful take advances the rotation
+                if jobs := self._take_from(-negated, count - len(taken), is_ready, runnable):
+                    taken |= jobs
+                    self._taken_count += len(jobs)  # only a successful take advances the rotation
                     break
             else:
                 break
@@ -127,26 +126,24 @@ class ReadyQueue:
         position = 1 + number // LOWER_PRIORITY_EVERY % (len(order) - 1)
         return order[position:] + order[:position]
 
-    def _take_from(self, priority: int, is_ready: IsReady, runnable: Container[WorkKey]) -> JobId | None:
+    def _take_from(
+        self, priority: int, count: int, is_ready: IsReady, runnable: Container[WorkKey]
+    ) -> dict[JobId, None]:
+        """Give one FIFO of a priority its turn, which is one job unless no other FIFO is waiting."""
         level = self._levels[priority]
-        while True:
-            for work in level:
-                if work in runnable:
-                    break
-            else:
-                return None
-            fifo = level[work]
-            is_queued = self._ready_in(priority, work, is_ready) if self._discarded else is_ready
-            while fifo:
-                job = fifo.popleft()
+        jobs: dict[JobId, None] = {}
+        while not jobs and (work := next(filter(runnable.__contains__, level), None)) is not None:
+            fifo, is_queued = level[work], self._ready_in(priority, work, is_ready)
+            turn_count = count if len(level) == len(self._order) == 1 else 1
+            while fifo and len(jobs) < turn_count:
                 self.size -= 1
-                if is_queued(job):
-                    if not fifo:
-                        self._remove_fifo(priority, work)
-                    elif len(level) > 1:
-                        level[work] = level.pop(work)  # round-robin: move this task behind the others
-                    return job
-            self._remove_fifo(priority, work)
+                if is_queued(job := fifo.popleft()):
+                    jobs[job] = None
+            if fifo:
+                level[work] = level.pop(work)  # round-robin: move this task behind the others
+            else:
+                self._remove_fifo(priority, work)
+        return jobs
 
     def waiting(self, is_ready: IsReady) -> dict[WorkKey, int]:
         """Count the queued jobs for each task and code version.
