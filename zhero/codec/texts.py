@@ -20,6 +20,7 @@ from .zones import load_zone
 
 _READINGS_COUNT = 8
 """The number of ways in which an ambiguous list or dict is read. Each one makes a search of the history slower."""
+_COLLECTIONS = (list, tuple, set, frozenset)
 _CONSTANTS = {"true": True, "false": False, "null": None, "utc": UTC}
 _TYPES: dict[str, Callable[..., object]] = {
     kind.__name__: kind for kind in (date, datetime, time, timedelta, timezone, Decimal, UUID, set, frozenset)
@@ -38,6 +39,8 @@ def text_of(value: object) -> str:
     """Return a value as a user would type it on a command line. History files store hashes of these texts."""
     if type(value) is str:
         return value
+    if type(value) is int:
+        return _digits_of(value)
     if value is None or isinstance(value, bool):
         return {None: "null", True: "true", False: "false"}[value]
     if isinstance(value, Enum):
@@ -53,10 +56,14 @@ def text_of(value: object) -> str:
         return "[" + ", ".join(map(text_of, cast("Iterable[object]", value))) + "]"
     if isinstance(value, set | frozenset):
         return "[" + ", ".join(sorted(map(text_of, cast("Iterable[object]", value)))) + "]"
+    return _digits_of(value) if isinstance(value, int) else str(value)
+
+
+def _digits_of(value: int) -> str:
     try:
         return str(value)
     except ValueError:  # Python refuses to convert very long integers to decimal digits.
-        return hex(cast("int", value))
+        return hex(value)
 
 
 def scalars(values: Iterable[object], skipped_keys: Collection[str] = ()) -> Iterator[object]:
@@ -65,7 +72,7 @@ def scalars(values: Iterable[object], skipped_keys: Collection[str] = ()) -> Ite
         if isinstance(value, dict):
             items = cast("dict[object, object]", value).items()
             yield from scalars([item for key, item in items if key not in skipped_keys], skipped_keys)
-        elif isinstance(value, list | tuple | set | frozenset):
+        elif isinstance(value, _COLLECTIONS):
             yield from scalars(cast("Iterable[object]", value), skipped_keys)
         else:
             yield value

@@ -7,11 +7,12 @@ sensitive value behind.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 from ..codec.sizes import is_larger_than
 from ..codec.texts import text_of
 from ..codec.values import decode, decode_dict, encode
+from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId
 from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS
 from ..core.schema.records import JobRecord
@@ -40,7 +41,8 @@ SCHEDULE_PREFIX = "plan:"
 """Distinguishes the name of a dynamic schedule from the name of a periodic task."""
 
 
-class _Facts(NamedTuple):
+@dataclass(slots=True)
+class _Facts:
     """What a row describes. The fields without a default are those of an `Ending`."""
 
     source: JobRecord | Run
