@@ -42,14 +42,14 @@ class Channel(ABC):
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         """Send a call, and return a future of its reply."""
 
-    async def ask(self, call: Call) -> Answer:
-        """Send a call and wait for its reply, which can be a refusal.
+    def ask(self, call: Call) -> Coroutine[Any, Any, Answer]:
+        """Send a call. Await the result at once to get its reply, which can be a refusal.
 
         Raises:
             NotRunning: The node is not running, or the client is not open.
             NotReached: No node replied. The call may still have taken effect.
         """
-        return await result_of(self.ask_soon(call))
+        return result_of(self.ask_soon(call))
 
     async def request(self, call: Call, reply_type: type[R]) -> R:
         """Send a call and return its reply. If the cluster refuses the call, raise the matching exception."""

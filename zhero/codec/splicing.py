@@ -48,7 +48,7 @@ def _elements(value: bytes) -> list[bytes] | None:
     try:
         decoded: Any = decode(value)
         is_list = isinstance(decoded, list | tuple | set | frozenset)
-        return encode_all(cast("Iterable[object]", decoded), "element") if is_list else None
+        return encode_all([*cast("Iterable[object]", decoded)], "element") if is_list else None
     except ParamsInvalid:
         return None
 

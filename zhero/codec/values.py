@@ -29,7 +29,7 @@ thread-safe and reentrant.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from functools import partial
@@ -120,13 +120,12 @@ def encode(value: object, name: str) -> bytes:
     return data
 
 
-def encode_all(values: Iterable[object], name: str) -> list[bytes]:
+def encode_all(items: Sequence[object], name: str) -> list[bytes]:
     """Encode each of the values with msgpack. This is faster than calling `encode` for each value.
 
     Raises:
         ParamsInvalid: One of the values cannot be serialized.
     """
-    items = [*values]
     if len(items) == 1:
         return [encode(items[0], name)]
     # Creating a packer costs as much as encoding a small value, so all values share one packer.
@@ -399,7 +398,7 @@ search for such values is needed only if the encoded data contains one of these 
 """
 
 
-def _are_flat(values: list[Any]) -> bool:
+def _are_flat(values: Sequence[Any]) -> bool:
     """Return whether all values are dicts with string keys and scalar values, which is the usual case.
 
     For speed, the check runs no Python code for each item.

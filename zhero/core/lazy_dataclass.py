@@ -12,7 +12,7 @@ instances are hashable. Base classes, `__post_init__`, `init=False` and `kw_only
 from __future__ import annotations
 
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_origin
 
 if TYPE_CHECKING:
     from dataclasses import dataclass as dataclass
@@ -87,7 +87,8 @@ else:
                 if default.default_factory is dataclasses.MISSING:
                     default = default.default
                 else:
-                    scope[f"__new_{name}"] = default.default_factory
+                    # `list[int]()` takes seven times as long as `list()`, because it tries to record its type argument.
+                    scope[f"__new_{name}"] = get_origin(default.default_factory) or default.default_factory
                     value, default = f"__new_{name}() if {name} is __unset else {name}", _UNSET
             if default is not dataclasses.MISSING:
                 defaults.append(default)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import concurrent.futures
-from collections.abc import Container
+from collections.abc import Container, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from typing import Any
 
 from ..channel import Channel, error_for
 from ..concurrency.blocking import result_of, running_loop
@@ -34,11 +35,9 @@ class NodeChannel(Channel):
             raise self._lifecycle.state_error()
         return self.driver
 
-    async def ask(self, call: Call) -> Answer:
+    def ask(self, call: Call) -> Coroutine[Any, Any, Answer]:
         driver = self._driver_for(call)
-        if running_loop() is driver.loop:
-            return await driver.ask(call)
-        return await result_of(driver.ask_soon(call))
+        return driver.ask(call) if running_loop() is driver.loop else result_of(driver.ask_soon(call))
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
         return self._driver_for(call).ask_soon(call)
