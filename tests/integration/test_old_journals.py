@@ -1,6 +1,6 @@
 """Tests of the journals that real processes of each release have written.
 
-`test_runtime_schedules_upgrade.py` covers dynamic schedules, and `test_django_upgrade.py` covers Django jobs.
+`test_dynamic_schedules_upgrade.py` covers dynamic schedules, and `test_django_upgrade.py` covers Django jobs.
 """
 
 from __future__ import annotations

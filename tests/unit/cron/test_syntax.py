@@ -103,7 +103,7 @@ def test_scheduled_task_with_a_required_parameter_draws_a_warning(caplog: pytest
     assert "task report: argument 'customer' is missing, so every scheduled run will fail" in message
 
 
-def test_runtime_schedule_takes_the_same_spellings(caplog: pytest.LogCaptureFixture) -> None:
+def test_dynamic_schedule_takes_the_same_spellings(caplog: pytest.LogCaptureFixture) -> None:
     node = TestNode([define()])
     node.start()
     try:
