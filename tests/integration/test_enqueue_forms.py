@@ -268,3 +268,14 @@ async def test_job_after_a_commit_carries_the_context_of_its_call():
                 enqueue_after_commit(session, note, name)
         await until(lambda: len(seen) == 2)
     assert seen == {"acme": "acme", "globex": "globex"}
+
+
+async def test_node_checks_the_arguments_of_a_schedule_that_a_client_gives_by_name(node):
+    @zhero.task(name="bill")
+    async def newer(line): ...
+
+    async with zhero.Client() as client:
+        with pytest.raises(zhero.ParamsInvalid, match="did you mean 'lines'"):
+            await client.plan("billing", "bill", {"line": []}, frequency=HOUR)
+        assert await node.plans() == []
+        await client.plan("billing", newer, {"line": []}, frequency=HOUR)

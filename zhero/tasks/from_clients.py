@@ -30,7 +30,7 @@ def validate_client_call(call: CallWithParams, tasks: Mapping[str, Task]) -> Cal
         ParamsInvalid: The arguments do not match the task.
     """
     if isinstance(call, ChangeSchedule):
-        _check_schedules([call.request], tasks)
+        _check_schedules([call.request], tasks, is_by_name=bool(call.required_task))
         return call
     task = tasks.get(call.task)
     for step in call.steps if isinstance(call, Enqueue) else ():
@@ -46,14 +46,16 @@ def validate_client_call(call: CallWithParams, tasks: Mapping[str, Task]) -> Cal
     return _validate_pause(call, task) if isinstance(call, PauseJobs) else _validate_jobs(call, task)
 
 
-def _check_schedules(requests: list[bytes], tasks: Mapping[str, Task]) -> None:
-    """Raise `ParamsInvalid` if a client tries to store a schedule with an argument that the task marks as sensitive."""
+def _check_schedules(requests: list[bytes], tasks: Mapping[str, Task], *, is_by_name: bool = False) -> None:
+    """Raise `ParamsInvalid` if a client tries to store a schedule with sensitive or invalid arguments."""
     # The node must check this, because a client that has only the task's name does not have its `sensitive` option.
     for encoded in requests:
         params = _decode_params(encoded)
         match params:
             case {"order": {"task": str(name), "params": dict()}} if name in tasks:
                 definition_of(tasks[name]).refuse_sensitive(params["order"]["params"], "a schedule")
+                if is_by_name:  # A client with the task has checked them against its own code, which can be newer.
+                    definition_of(tasks[name]).dump(params["order"]["params"])
             case _:
                 pass
 
