@@ -132,7 +132,8 @@ class Hub(HubBase):
             timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
 
         Returns:
-            The task's return value, or an `Outcomes` if the task has `scope="all"`.
+            The task's return value, or an `Outcomes` if the task has `scope="all"`. Unlike `Job.result`, this method
+            returns plain data, such as a dict for a dataclass.
 
         Raises:
             JobFailed: The job finished without a result.

@@ -279,3 +279,13 @@ async def test_node_checks_the_arguments_of_a_schedule_that_a_client_gives_by_na
             await client.plan("billing", "bill", {"line": []}, frequency=HOUR)
         assert await node.plans() == []
         await client.plan("billing", newer, {"line": []}, frequency=HOUR)
+
+
+async def test_plan_of_a_client_keeps_its_task_until_the_schedule_gets_another(node):
+    async with zhero.Client() as client:
+        plan = await client.plan("billing", bill, {"lines": [1]}, frequency=HOUR)
+        job = await plan.run_now()
+        assert await job.result(WAIT) == Invoice([1], {"hooks": "/task"})
+        assert await node.result(job.id) == {"lines": [1], "headers": {"hooks": "/task"}}
+        await node.plan("billing", hang, frequency=HOUR)
+        assert (await plan.run_now()).task == "hang"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import reprlib
 from collections.abc import Collection, Mapping
-from dataclasses import field, fields
+from dataclasses import field, fields, replace
 from datetime import datetime, timedelta
 from typing import Any, Unpack
 
@@ -73,13 +73,14 @@ class Plan:
     paused: bool
     ended: bool
     _hub: HubBase = field(repr=False, compare=False)
+    _template: JobTemplate | None = field(default=None, repr=False, compare=False)  # The task that `plan` received.
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as a dict that can be serialized to JSON."""
         return {
             attribute.name: to_json_value(getattr(self, attribute.name))
             for attribute in fields(self)
-            if attribute.name != "_hub"
+            if not attribute.name.startswith("_")
         }
 
     async def pause(self) -> None:
@@ -92,7 +93,7 @@ class Plan:
 
     async def run_now(self, **options: Unpack[JobKeywords]) -> Job[Any]:
         """Enqueue an extra job now, and return its handle. Equivalent to `node.run_plan(name)`."""
-        return await run_now(self._hub, self.name, options)
+        return await run_now(self._hub, self.name, options, self._template)
 
     async def remove(self) -> None:
         """Remove the schedule. Equivalent to `node.remove_plan(name)`."""
@@ -155,7 +156,7 @@ async def set_schedule(
         )
     elif not (record.is_active or record.cursor.last):
         LOG.warning("! schedule will never run name=%r: it is not due before until=%s", name, until)
-    return _to_plan(record, hub)
+    return replace(_to_plan(record, hub), _template=template if template.definition else None)
 
 
 async def change(channel: Channel, action: Action, name: str) -> ScheduleRecord:
@@ -171,10 +172,12 @@ async def change(channel: Channel, action: Action, name: str) -> ScheduleRecord:
     return record
 
 
-async def run_now(hub: HubBase, name: str, job_options: JobKeywords) -> Job[Any]:
+async def run_now(hub: HubBase, name: str, job_options: JobKeywords, template: JobTemplate | None = None) -> Job[Any]:
     record = await change(channel_of(hub), "find", name)
+    if template is None or template.task != record.definition.task:  # The schedule may have changed since `plan`.
+        template = template_for(record.definition.task, hub)
     # Other code may have encoded the stored arguments, so they are not tied to this process's function.
-    template = template_for(record.definition.task, hub)._replace(function="", code="", options=job_options_of(record))
+    template = template._replace(function="", code="", options=job_options_of(record))
     (job,) = await submit(hub, Prepared(template.with_options(job_options), [record.definition.params]))
     return job
 
