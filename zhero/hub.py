@@ -206,7 +206,7 @@ class Hub(HubBase):
             A dict from job id to `JobView`, with the attributes `total`, `more` and `silent`, as for `all_jobs`.
 
         Raises:
-            ParamsInvalid: `limit` or `after` is invalid.
+            ParamsInvalid: `text`, `error`, `limit` or `after` is invalid.
         """
         return await jobs.list_jobs(self._channel, ListJobs(_name_of(name), dead=True, text=text), limit, after, error)
 

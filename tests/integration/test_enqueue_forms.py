@@ -289,3 +289,9 @@ async def test_plan_of_a_client_keeps_its_task_until_the_schedule_gets_another(n
         assert await node.result(job.id) == {"lines": [1], "headers": {"hooks": "/task"}}
         await node.plan("billing", hang, frequency=HOUR)
         assert (await plan.run_now()).task == "hang"
+
+
+@pytest.mark.parametrize("holder", [bill, zhero.Flow("billing")], ids=["task", "flow"])
+def test_on_refuses_the_name_of_a_node(holder):
+    with pytest.raises(zhero.ParamsInvalid, match="pass the Node or Client"):
+        holder.on("web-1")

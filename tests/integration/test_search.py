@@ -117,3 +117,10 @@ async def test_waiting_and_finished_jobs_are_found_by_the_same_texts() -> None:
         await flaky.options(run_in=3600).enqueue(4711, "Straße")
         expected = {"4711 ": 2, "order=4711": 2, "to='Straße'": 2, "STRASSE": 2, "47": 0, "order=47": 0, "reset by": 1}
         assert {text: len(await node.search(text)) for text in expected} == expected
+
+
+async def test_exception_class_is_refused_as_an_error_filter(node: zhero.Node, jobs: Jobs) -> None:
+    for method in ("failed_jobs", "retry_failed", "discard_failed"):
+        with pytest.raises(ParamsInvalid, match="pass it as `text`"):
+            await getattr(node, method)(error=OSError)
+    assert list(await node.failed_jobs(text="OSError")) == [jobs["dead"].id]

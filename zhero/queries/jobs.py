@@ -110,6 +110,7 @@ async def list_jobs(
     channel: Channel, call: ListJobs, limit: int | None, after: str | None, error: str | None = None
 ) -> JobViews:
     check_text(call.text)
+    _check_error(error)
     cursor = None if after is None else _parse_cursor(after)
     if limit is None:
         limit = PAGE_COUNT if cursor is not None else 0
@@ -161,6 +162,7 @@ async def change_failed(
             raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all failed jobs")
     call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
     check_text(call.text)
+    _check_error(error)
     listed = await channel.request(call, JobList)
     count = await apply_to_all(listed.jobs, error, lambda job: request_action(channel, change(job)))
     if listed.unreachable:
@@ -187,6 +189,14 @@ def check_text(text: object) -> None:
     """Raise `ParamsInvalid` unless `text` can be searched for."""
     if not isinstance(text, str):
         raise ParamsInvalid(f"text must be a string, not {type(text).__name__}: to find a number, pass str(number)")
+
+
+def _check_error(error: object) -> None:
+    if not isinstance(error, str | None):
+        raise ParamsInvalid(
+            f"error={error!r}: expected the `error` string of a group from `failure_groups()`; to search for the name "
+            "of an exception, pass it as `text`"
+        )
 
 
 def parse_stage(stage: object) -> str:

@@ -24,7 +24,7 @@ from .enqueue import Prepared, PreparedFlow, prepare, submit, submit_soon, submi
 from .flow_values import CleanupInput, Placeholder, StepFailure, find_placeholder, may_take, take_step_options
 from .function_task import FunctionTask
 from .job import Job
-from .running_nodes import any_hub, default_node
+from .running_nodes import any_hub, default_node, require_hub
 from .task import Async, HasRun, Task
 from .template import HubBase, JobTemplate, definition_of, template_for
 
@@ -147,7 +147,7 @@ class Flow:
         """
         clone = object.__new__(type(self))
         clone.__dict__.update(self.__dict__)
-        clone._hub = node
+        clone._hub = require_hub(node)
         return clone
 
     # --- steps ----------------------------------------------------------------------------------------------------

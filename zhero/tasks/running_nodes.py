@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, cast
 
-from ..errors import NotBound
+from ..errors import NotBound, ParamsInvalid
 from ..runtime.execution.context import RUNNING
 from ..settings.resolve import PREFIX
 from .template import HubBase, JobTemplate
@@ -63,6 +63,16 @@ def default_node(subject: str, hint: str) -> HubBase:
     raise NotBound(
         f"{subject}: no node is running in this process; start one (`async with zhero.Node(tasks=...)`), call "
         f"`task.enqueue_sync`, which needs none, or use a client: {hint}"
+    )
+
+
+def require_hub(node: object) -> HubBase | None:
+    """Return the argument of `Task.on` or `Flow.on`, or raise `ParamsInvalid`. None chooses the default node."""
+    if node is None or isinstance(node, HubBase):
+        return node
+    raise ParamsInvalid(
+        f"on({node!r}): pass the Node or Client object that sends the jobs; to choose where they run, use the job "
+        "option `queue`"
     )
 
 

@@ -37,7 +37,7 @@ from .job_options import JobKeywords
 from .limits import Limit
 from .middleware import MiddlewareLike
 from .options import Delivery, Executor
-from .running_nodes import THREAD_HINT, any_hub, find_default_node, node_for
+from .running_nodes import THREAD_HINT, any_hub, find_default_node, node_for, require_hub
 from .template import HubBase, JobTemplate, TaskBase, definition_of
 from .unique import Unique
 
@@ -478,4 +478,4 @@ class Task(TaskBase):
         Args:
             node: A `Node` or a `Client`.
         """
-        return self.__zhero_copy__(self.__zhero__._replace(hub=node))
+        return self.__zhero_copy__(self.__zhero__._replace(hub=require_hub(node)))

@@ -14,7 +14,7 @@ from zhero.core.schema.values import Disposition, Failure, Header, Run
 from zhero.errors import ParamsInvalid, TaskInvalid
 from zhero.runtime.execution.failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES
 from zhero.runtime.execution.results import Raised, call_task
-from zhero.tasks.template import definition_of
+from zhero.tasks.template import HubBase, definition_of
 from zhero.views.redaction import HIDDEN, LEAVES_MAX_COUNT, Redactor, redact_params
 
 
@@ -156,6 +156,7 @@ def test_encoding_error_names_the_argument_but_hides_its_value() -> None:
         assert caught.value.__suppress_context__
 
 
+@HubBase.register
 class StubHub:
     """A stub hub that provides only the payload limit."""
 
