@@ -508,6 +508,8 @@ class Hub(HubBase):
         frequency: float | timedelta = 0,
         until: float | datetime | timedelta | None = None,
         times: int | None = None,
+        priority: int | None = None,
+        announce: bool | None = None,
         **unsupported: Never,
     ) -> Plan:
         """Create or update a named schedule that enqueues a job repeatedly.
@@ -535,6 +537,8 @@ class Hub(HubBase):
             until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
                 the first call that passed it. No run starts after that time.
             times: The number of jobs after which the schedule ends.
+            priority: The priority of each job, in place of the task's.
+            announce: Whether to log the start and the end of each job, in place of the task's option.
             **unsupported: Any other option, such as `max_late` or `jitter`, is rejected.
 
         Returns:
@@ -546,7 +550,8 @@ class Hub(HubBase):
         """
         schedules.refuse_unsupported(name, unsupported)
         timing = schedules.parse_timing(name, cron, tz, frequency, until, times, self._channel.time_of_day_ms())
-        return await schedules.set_schedule(self, name, template_for(task, self), params, timing, until)
+        template = template_for(task, self).with_options({"priority": priority, "announce": announce})
+        return await schedules.set_schedule(self, name, template, params, timing, until)
 
     async def plans(self) -> list[Plan]:
         """Return a snapshot of every dynamic schedule that has not ended, sorted by name."""

@@ -6,6 +6,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from types import MappingProxyType
 
 import pytest
@@ -295,3 +296,21 @@ async def test_plan_of_a_client_keeps_its_task_until_the_schedule_gets_another(n
 def test_on_refuses_the_name_of_a_node(holder):
     with pytest.raises(zhero.ParamsInvalid, match="pass the Node or Client"):
         holder.on("web-1")
+
+
+async def test_schedule_applies_or_reports_every_option(sent, node, caplog):
+    plan = partial(node.plan, "billing", params={"lines": []}, frequency=HOUR)
+    for name, (value, is_applied) in OPTIONS.items():
+        if name in ("priority", "announce"):
+            await (await plan("bill", **{name: value})).run_now()
+            assert is_applied(sent[-1])
+            continue
+        refusal = f"`{name}` is not supported: (remove|set|pass|schedule) "
+        with pytest.raises(zhero.ParamsInvalid, match=refusal):
+            await plan("bill", **{name: value})
+        if name in ("run_in", "run_at", "id", "unique"):
+            await plan(bill.options(**{name: value}))
+            assert f"options={name}: remove" in caplog.text
+        else:
+            with pytest.raises(zhero.ParamsInvalid, match=refusal):
+                await plan(bill.options(**{name: value}))

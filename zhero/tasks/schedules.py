@@ -39,6 +39,15 @@ from .times import frequency_ms, time_left_ms, timestamp_ms, until_ms
 TIMES_MAX = 2**64 - 1
 """The largest value of `times` that can be stored."""
 
+_ADVICE = {
+    **dict.fromkeys(("max_late", "jitter"), "only a task that is declared with `cron` has this option"),
+    **dict.fromkeys(("run_in", "run_at", "id", "unique"), "remove it, because the schedule times and names its jobs"),
+    **dict.fromkeys(("queue", "expires"), "set it in the task's decorator"),
+    "headers": "pass the values in `params`, or set them in the node's middleware",
+    "extra": "schedule a task that has no `frequency` or `cron` of its own",
+}
+"""What to do in place of each option that a dynamic schedule does not support."""
+
 _SHORT = reprlib.Repr()
 _SHORT.maxstring = _SHORT.maxother = NAME_MAX_LENGTH + 2  # a valid name is shown whole, with its quotes
 
@@ -187,13 +196,12 @@ async def list_schedules(hub: HubBase) -> list[Plan]:
 
 
 def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:
-    """Raise `ParamsInvalid` if `Node.plan` has received other keyword arguments than its own."""
+    """Raise `ParamsInvalid` if `Node.plan` has received options that it does not support."""
     if unsupported:
         option = next(iter(unsupported))
-        advice = (
-            "only a task that is declared with `cron` has this option"
-            if option in ("max_late", "jitter")
-            else "the options are `cron`, `tz`, `frequency`, `until` and `times`; pass job arguments in `params`"
+        advice = _ADVICE.get(option) or (
+            "the options are `cron`, `tz`, `frequency`, `until`, `times`, `priority` and `announce`; pass job "
+            "arguments in `params`"
         )
         raise ParamsInvalid(f"dynamic schedule {_SHORT.repr(name)}: `{option}` is not supported: {advice}")
 
@@ -201,11 +209,10 @@ def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:
 def _stored_options(name: str, template: JobTemplate) -> tuple[tuple[str, int], ...]:
     """Return the task's job options that apply to a schedule, and warn about whatever a schedule cannot honour."""
     given = template.options
-    if given.queue or given.expires_ms or given.expires_at_ms or given.headers or given.is_extra:
-        raise ParamsInvalid(
-            f"dynamic schedule {name!r}: `queue`, `expires`, `headers` and `extra` cannot be set with `options` here: "
-            "set `queue` and `expires` in the task's decorator"
-        )
+    # The stored options are small integers, and a member of zhero 0.3.0 applies only `priority` and `announce`.
+    expires = given.expires_ms or given.expires_at_ms
+    unstorable = {"queue": given.queue, "expires": expires, "headers": given.headers, "extra": given.is_extra}
+    refuse_unsupported(name, [option for option, value in unstorable.items() if value])
     # These are warnings and not errors, because zhero 0.2.0 accepted such calls.
     if template.definition is not None and template.definition.options.spec.is_periodic:
         LOG.warning(
@@ -217,7 +224,7 @@ def _stored_options(name: str, template: JobTemplate) -> tuple[tuple[str, int], 
     unusable = {"run_in": given.run_in_ms, "run_at": given.run_at_ms, "id": given.key, "unique": given.unique}
     if ignored := [option for option, value in unusable.items() if value is not None]:
         LOG.warning(
-            "! schedule ignores job options name=%r options=%s: it chooses the time and the id of each job itself",
+            "! schedule ignores job options name=%r options=%s: remove them, because it times and names its jobs",
             name,
             ",".join(ignored),
         )
