@@ -124,3 +124,16 @@ async def test_exception_class_is_refused_as_an_error_filter(node: zhero.Node, j
         with pytest.raises(ParamsInvalid, match="pass it as `text`"):
             await getattr(node, method)(error=OSError)
     assert list(await node.failed_jobs(text="OSError")) == [jobs["dead"].id]
+
+
+async def test_shortened_string_finds_waiting_and_finished_jobs(node: zhero.Node) -> None:
+    letter = "Dear Ann,\nyour order has been shipped.\n" * 10
+    waiting = await receipt.options(run_in=3600).enqueue(1, letter)
+    finished = await finish(await receipt.enqueue(2, letter))
+    await receipt.options(run_in=3600).enqueue(3, "Dear Ann,", card=letter)
+    await wait_for_history(node, 1)
+    for shown in (f"{letter[:120]}… (390 characters)", *(f"{repr(letter)[:end]}..." for end in range(39, 44))):
+        for text in (shown, f"then={shown}"):
+            assert list(await node.search(text)) == [waiting.id, finished.id], text
+    assert not await node.search("then='D...")
+    assert not await node.search("order=9 then='Dear Ann,\\nyour order has been...")

@@ -3,6 +3,7 @@
 - A number or a boolean matches only as a whole, so "47" does not find order 4711.
 - Any other value except None matches if its text contains the search text, ignoring case.
 - `name=value` matches an argument with exactly this value, in any form that a list prints.
+- A string that a list has shortened is searched by the part that the list shows.
 """
 
 from __future__ import annotations
@@ -28,6 +29,9 @@ HIDDEN = "(hidden)"
 
 _PARSED_LENGTH = 1_000  # A longer search text is taken literally.
 _SPACE_BEFORE_TIME = r"(?<=-\d\d) (?=\d)|(?<=\d) (?=\d\d:)"
+# The minimum length keeps a few remaining letters from selecting unrelated jobs, which the caller may be discarding.
+_SHORTENED_REPR = r"""(?:\w+=)?b?(['"])(.{20,}?)\\*\.\.\."""  # on the command line, possibly inside an escape sequence
+_SHORTENED_TEXT = r"(?s)(?:\w+=)?(.{20,})… \([\d,]+ characters\)"  # on the dashboard
 _BINARY_TYPES = {
     r"[\da-f-]+": [b"\xd8\x0a"],  # UUID
     r"[\d:.t-]{0,26}[+-][\d:]*|[\d:]{0,2}:[\d:]*|\d\d?": [b"\x05\x95", b"\x07\x95"],  # the offset of a datetime or time
@@ -66,6 +70,10 @@ class ParamsSearch:
             # Errors often mention None, and a search for them must not select every job with such an argument.
             self.wholes = {*map(fold, read_value(text))} - {"null", ""}
             self.arguments = [(name, texts) for name, texts in read_arguments(text) if HIDDEN not in texts]
+            if shown := re.fullmatch(_SHORTENED_REPR, text):
+                self.parts |= {*map(fold, read_value(shown[1] + shown[2] + shown[1]))}
+            elif shown := re.fullmatch(_SHORTENED_TEXT, text):
+                self.parts.add(fold(shown[1]))
         # Matching arguments contain one of the hints as text, or one of the markers.
         self._hints = self.parts | self.wholes
         for name, texts in self.arguments[:1]:
