@@ -314,3 +314,21 @@ async def test_schedule_applies_or_reports_every_option(sent, node, caplog):
         else:
             with pytest.raises(zhero.ParamsInvalid, match=refusal):
                 await plan(bill.options(**{name: value}))
+
+
+@zhero.task(frequency=HOUR)
+async def report(day=0):
+    return day
+
+
+async def test_extra_job_of_a_periodic_task_can_be_unique():
+    async with zhero.Node([report], durability="memory", drain_timeout=0) as node, zhero.Client() as client:
+        await until(lambda: node.all_jobs(report))
+        scheduled = list(await node.all_jobs(report))
+        extra = report.options(extra=True, unique=True)
+        first = await extra.options(run_in=HOUR).enqueue()
+        assert (await client.enqueue("report", {"day": 0}, extra=True, unique=True)).id == first.id
+        assert await (await extra.enqueue(1)).result(WAIT) == 1
+        assert sorted(await node.all_jobs(report)) == sorted([*scheduled, first.id])
+    with pytest.raises(zhero.ParamsInvalid, match="extra=True"):
+        extra.options(extra=False)

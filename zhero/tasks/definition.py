@@ -133,7 +133,7 @@ class TaskDefinition:
         described = self.signature.adapter.describe_params().items()
         return {name: (hint, HIDDEN if default and name in hidden else default) for name, (hint, default) in described}
 
-    def complete_rule(self, rule: UniqueRule) -> UniqueRule:
+    def complete_rule(self, rule: UniqueRule, is_extra: bool) -> UniqueRule:
         """Check the job option `unique` against the function, and add the default values of its parameters.
 
         Raises:
@@ -141,10 +141,10 @@ class TaskDefinition:
         """
         if unknown := self.signature.describe_unknown(rule.by):
             raise ParamsInvalid(f"task {self.name}: unique: {unknown}")
-        if self.options.spec.is_periodic:
+        if self.options.spec.is_periodic and not is_extra:
             raise ParamsInvalid(
                 f"task {self.name}: a periodic task already has only one pending run, so it needs no deduplication: "
-                "remove `unique`"
+                "remove `unique`, or pass `extra=True` with it for a job outside the schedule"
             )
         return with_defaults(rule, self.signature)
 

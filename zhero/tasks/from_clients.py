@@ -71,7 +71,7 @@ def _validate_pause(call: PauseJobs, task: Task | None) -> PauseJobs:
 
 def _validate_jobs(call: Enqueue, task: Task | None) -> Enqueue:
     if task is not None and call.unique is not None and not call.definition:
-        call = replace(call, unique=definition_of(task).complete_rule(call.unique))
+        call = replace(call, unique=definition_of(task).complete_rule(call.unique, call.is_extra))
     jobs: list[tuple[JobId, bytes]] = []
     for job, encoded in call.jobs:
         params = _decode_params(encoded)

@@ -76,8 +76,8 @@ class JobTemplate(NamedTuple):
             raise ParamsInvalid(
                 f"task {self.task} runs on every node, whichever queues the node serves: remove `queue`"
             )
-        if definition is not None and options.unique is not None and options.unique is not self.options.unique:
-            options = options._replace(unique=definition.complete_rule(options.unique))
+        if definition is not None and options.unique is not None and ("unique" in given or "extra" in given):
+            options = options._replace(unique=definition.complete_rule(options.unique, options.is_extra))
         return JobTemplate(self.task, definition, self.function, self.code, self.middleware, options, self.hub)
 
 
