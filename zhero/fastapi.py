@@ -141,7 +141,7 @@ class _BackgroundJobs:
             target = _run_coroutine if definition_of(target).is_async else _run_function
         job = prepare(self._node, target.__zhero__, [params])
         if self._is_collecting:
-            self._jobs.append(job.deferred())
+            self._jobs.append(job.deferred(self._node))
         else:
             submit_or_log(self._node, job)
 

@@ -332,3 +332,20 @@ async def test_extra_job_of_a_periodic_task_can_be_unique():
         assert sorted(await node.all_jobs(report)) == sorted([*scheduled, first.id])
     with pytest.raises(zhero.ParamsInvalid, match="extra=True"):
         extra.options(extra=False)
+
+
+def test_invalid_job_of_a_periodic_task_fails_before_the_commit():
+    with Session() as session:
+        for task, args in ((report, [1]), (report.options(queue="mail"), []), (report.options(expires=5), [])):
+            with pytest.raises(zhero.ParamsInvalid, match="extra=True"):
+                enqueue_after_commit(session, task, *args)
+            enqueue_after_commit(session, task.options(extra=True), *args)
+        enqueue_after_commit(session, report)  # This may restart a stopped schedule.
+
+
+@pytest.mark.parametrize("value", [7, "x" * 5_000], ids=["number", "large"])
+def test_invalid_carried_value_fails_before_the_commit(value):
+    tenant = ContextVar("tenant")
+    tenant.set(value)
+    with Session() as session, pytest.raises(zhero.ParamsInvalid, match="header"):
+        enqueue_after_commit(session, hang.on(zhero.Client(middleware=[zhero.Carry(tenant)])))

@@ -305,7 +305,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             template = template._replace(function="", code="")
         prepared = prepare(hub, template, [params])
         if is_deferred:
-            prepared = prepared.deferred()
+            prepared = prepared.deferred(hub)
         job_id = prepared.job = next(channel_of(hub).ids)
         redacted_call = backend_task.arguments.redacted(call, definition_of(backend_task).options.spec.sensitive)
         result = new_result(task, format_job_id(job_id), redacted_call, enqueued_at=None)

@@ -27,13 +27,14 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, PAYLOAD_MAX_BYTES, Limits
 from ..core.schema.ids import JobId, keyed_id, step_id
 from ..core.schema.requests import Accepted, Answer, Enqueue, NewStep
+from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.workflows import StepSpec
 from ..diagnostics.logger import LOG
 from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound
 from ..views.redaction import Redactor
 from .job import Job, ResultLoader
 from .job_options import NO_OPTIONS
-from .middleware import run_enqueue_hooks
+from .middleware import check_carried, run_enqueue_hooks
 from .shell_values import guess_values
 from .template import HubBase, JobTemplate
 
@@ -68,8 +69,18 @@ class Prepared:
     flow: PreparedFlow | None = None
     variables: Context | None = None
 
-    def deferred(self) -> Prepared:
-        """Return a copy for other code to submit later, for example after a commit, in the current context."""
+    def deferred(self, hub: HubBase | None) -> Prepared:
+        """Return a copy for other code to submit later, for example after a commit, in the current context.
+
+        Raises:
+            ParamsInvalid: `submit` would raise this error, when the caller can no longer react to it.
+        """
+        template, options = self.template, self.template.options
+        if template.definition is not None and template.definition.options.spec.is_periodic and not options.is_extra:
+            has_queue_or_expiry = bool(options.queue or options.expires_ms or options.expires_at_ms)
+            if problem := check_periodic_enqueue(template.task, self.params, has_queue_or_expiry):
+                raise ParamsInvalid(problem)
+        check_carried(template.task, options.headers, (hub._enqueue_middleware if hub else ()) + template.middleware)
         return replace(self, variables=copy_context())
 
 

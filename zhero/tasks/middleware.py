@@ -274,6 +274,13 @@ def run_enqueue_hooks(
         raise failure
 
 
+def check_carried(task: str, headers: CarriedHeaders, middleware: Sequence[Middleware]) -> None:
+    """Raise `ParamsInvalid` if a `Carry` would add an invalid header. Other hooks can have effects, and do not run."""
+    if carries := [item for item in middleware if type(item) is Carry]:
+        with run_enqueue_hooks(Enqueue(task, [], carried=headers), carries):
+            pass
+
+
 def _pack_headers(context: EnqueueContext) -> CarriedHeaders:
     for name, value in cast("dict[object, object]", context.headers).items():
         if not isinstance(name, str) or not isinstance(value, str):

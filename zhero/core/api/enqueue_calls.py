@@ -14,8 +14,8 @@ from ..limits import LARGE_BYTES, MIB
 from ..replication.log import ShardLog
 from ..schema.effects import Caller
 from ..schema.merged_enqueues import check_merged, single_call, split_by_delay
-from ..schema.payloads import NO_PARAMS
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
+from ..schema.schedules import check_periodic_enqueue
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
 from .context import Context
@@ -25,7 +25,6 @@ from .routing import Routing
 
 RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
-_EXTRA = "For a job outside the schedule, use `options(extra=True)`"
 RELAYED_CHUNKED_MAX_BYTES = 1024 * MIB
 """The maximum total size of the large arguments in such a call. They do not count towards `RELAYED_MAX_BYTES`."""
 
@@ -209,17 +208,9 @@ class EnqueueCalls:
 
         The job id in the call is ignored. The answer contains the job id of the task's next scheduled run.
         """
-        if len(call.jobs) > 1:
-            return Refused(
-                Refusal.PARAMS_INVALID, f"task {call.task} is periodic: it can be enqueued only once. {_EXTRA}"
-            )
-        if call.jobs[0][1] != NO_PARAMS:
-            return Refused(
-                Refusal.PARAMS_INVALID, f"task {call.task} is periodic: its runs take no arguments. {_EXTRA}"
-            )
-        if call.queue or call.expires_ms:
-            text = f"task {call.task} is periodic: its runs take their queue and expiry from the task. {_EXTRA}"
-            return Refused(Refusal.PARAMS_INVALID, text)
+        params = [data for _, data in call.jobs]
+        if problem := check_periodic_enqueue(call.task, params, bool(call.queue or call.expires_ms)):
+            return Refused(Refusal.PARAMS_INVALID, problem)
         refused = self._admission.check_capacity(0, 0)
         if refused is not None:
             return refused

@@ -6,6 +6,8 @@ run is the run's scheduled time.
 
 from __future__ import annotations
 
+from .payloads import NO_PARAMS
+
 SCHEDULE_TASK = "runPlan"
 """The name of the built-in task that enqueues the job for one run of a dynamic schedule.
 
@@ -22,6 +24,19 @@ interval are numbered consecutively, so their numbers stay far below this value.
 # runs it.
 CRON_FREQUENCY_MS = 1
 """The special value of `frequency_ms` that means that a schedule uses a cron expression instead of an interval."""
+
+
+def check_periodic_enqueue(task: str, params: list[bytes], has_queue_or_expiry: bool) -> str | None:
+    """Return what is wrong with an enqueue call that starts the schedule of a periodic task, or None."""
+    if len(params) > 1:
+        problem = "it can be enqueued only once"
+    elif params != [NO_PARAMS]:
+        problem = "its runs take no arguments"
+    elif has_queue_or_expiry:
+        problem = "its runs take their queue and expiry from the task"
+    else:
+        return None
+    return f"task {task} is periodic: {problem}. For a job outside the schedule, use `options(extra=True)`"
 
 
 def scheduled_at_ms(number: int) -> int:
