@@ -2,12 +2,13 @@
 
 import asyncio
 import itertools
+import time
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 
 import pytest
 from sqlalchemy.orm import Session
@@ -114,7 +115,7 @@ FORMS = [
 
 OPTIONS = {
     "run_in": (HOUR, lambda sent: getattr(sent, "step", sent).delay_ms == 3_600_000),
-    "run_at": (datetime.now(UTC) + 48 * HOUR, lambda sent: 24 < sent.delay_ms / 3_600_000 <= 48),
+    "run_at": (datetime.now(UTC) + 48 * HOUR, lambda sent: 24 < getattr(sent, "step", sent).delay_ms / 3_600_000 <= 48),
     "priority": (7, lambda sent: sent.priority == 7),
     "id": ("own", lambda sent: sent.keyed and sent.key == "own"),
     "announce": (False, lambda sent: sent.announce is False),
@@ -124,7 +125,7 @@ OPTIONS = {
     "headers": ({"tenant": "acme"}, lambda sent: ("tenant", "acme") in sent.carried),
     "extra": (True, lambda sent: sent.is_extra),
 }
-REFUSED_FOR_STEPS = ("run_at", "id", "unique", "extra")
+REFUSED_FOR_STEPS = ("id", "unique", "extra")
 
 
 @pytest.fixture
@@ -349,3 +350,36 @@ def test_invalid_carried_value_fails_before_the_commit(value):
     tenant.set(value)
     with Session() as session, pytest.raises(zhero.ParamsInvalid, match="header"):
         enqueue_after_commit(session, hang.on(zhero.Client(middleware=[zhero.Carry(tenant)])))
+
+
+@pytest.mark.parametrize("option", ["run_at", "expires"])
+def test_step_that_waits_for_others_refuses_an_absolute_time(option):
+    flow, timed = zhero.Flow("billing"), bill.options(**{option: datetime.now(UTC) + HOUR})
+    first, second = flow.add(timed, []), flow.add(timed, [])
+    for add in (
+        lambda: flow.add(timed, first),
+        lambda: flow.add(timed, [], run_on="ended"),
+        lambda: first.then(second),
+    ):
+        with pytest.raises(zhero.ParamsInvalid, match=f"{option} .*if it waits for others: use"):
+            add()
+
+
+def test_first_step_keeps_its_absolute_times_in_the_inbox(tmp_path, monkeypatch):
+    first, second = (zhero.Node([bill], data_dir=tmp_path / "data") for _ in range(2))
+    first.start()
+    first.stop()
+    flows = {option: zhero.Flow("billing") for option in ("run_at", "expires")}
+    for option, flow in flows.items():
+        flow.add(bill.options(**{option: datetime.now(UTC) + HOUR}), [1])
+    two_hours_later = SimpleNamespace(**{**vars(time), "time_ns": lambda: time.time_ns() + 7_200 * 10**9})
+    monkeypatch.setattr("zhero.runtime.inbox.reader.time", two_hours_later)
+    try:
+        due, expired = (flow.enqueue_sync() for flow in flows.values())
+        second.start()
+        assert due.result_sync(WAIT).lines == [1]
+        with pytest.raises(zhero.JobFailed, match=r"[Ee]xpired"):
+            expired.result_sync(WAIT)
+    finally:
+        close_sessions()
+        second.stop()

@@ -12,7 +12,7 @@ from datetime import timedelta
 from heapq import heapify, heappop, heappush
 from typing import Any, Literal, NoReturn, ParamSpec, Self, TypeVar, cast, get_args, overload
 
-from ..channel import require_no_event_loop
+from ..channel import channel_of, require_no_event_loop
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import STEPS_MAX_COUNT
 from ..core.schema.ids import NO_JOB
@@ -185,8 +185,8 @@ class Flow:
         If the task has a parameter with one of these names, the value goes to the task. Use `add_step` to set both.
 
         Args:
-            task: A task or its name. Options set with `Task.options` apply to the job, but `id`, `run_at` and `unique`
-                are not allowed.
+            task: A task or its name. Options set with `Task.options` apply to the job, except `id`, `unique` and
+                `extra`. Only a step that waits for no other step can have `run_at`, or `expires` as a `datetime`.
             *args: Positional arguments for the task. An argument can be a placeholder that `add` or `map` returned, or
                 a list of placeholders. The task then receives the results of those steps.
             **kwargs: Keyword arguments for the task. They can be placeholders too.
@@ -302,9 +302,11 @@ class Flow:
             second: The step that waits.
 
         Raises:
-            ParamsInvalid: An argument is not a step of this workflow.
+            ParamsInvalid: An argument is not a step of this workflow, or an option of `second` is an absolute time.
         """
-        self._steps[self._index_of(second)].after.add(self._index_of(first))
+        step = self._steps[self._index_of(second)]
+        _check_options(step.prepared.template, waits=True)
+        step.after.add(self._index_of(first))
 
     def _index_of(self, step: object) -> int:
         if not isinstance(step, FlowStep) or step.flow._steps is not self._steps:
@@ -337,7 +339,7 @@ class Flow:
                     f"task {name}: the argument {key} contains {nested!r}, but a placeholder must be a whole argument "
                     "or an element of a flat list of steps: pass it as an argument of its own"
                 )
-        _check_options(template)
+        _check_options(template, waits=bool(inputs) or run_on != "succeeded")
         prepared = prepare(self._hub, template, [params], is_partial=True)
         needs = {index for item in inputs.values() for index in item.indexes}
         self._steps.append(_StepDraft(prepared, inputs, needs, each, run_on, retries))
@@ -468,19 +470,20 @@ def _steps_in(value: object) -> tuple[list[FlowStep], bool] | None:
     return (steps, True) if steps else None
 
 
-def _check_options(template: JobTemplate) -> None:
-    """Raise `ParamsInvalid` if the task has a job option that a workflow step does not support."""
-    given = template.options
+def _check_options(template: JobTemplate, *, waits: bool) -> None:
+    """Raise `ParamsInvalid` if the task has a job option that this workflow step does not support."""
+    task, given = template.task, template.options
+    # A step stores its times relative to the end of the steps that it waits for, which is not known yet.
     unsupported = {
-        "id": given.key,
-        "run_at": given.run_at_ms,
-        "unique": given.unique,
-        "extra": given.is_extra or None,
-        "expires with a datetime": given.expires_at_ms,
+        "id: pass the id to `Flow`": given.key is not None,
+        "unique: deduplicate the whole workflow with `Flow(name, id=...)`": given.unique is not None,
+        "extra: remove it, and use a task that is not periodic": given.is_extra,
+        "run_at if it waits for others: use `run_in`": waits and given.run_at_ms is not None,
+        "expires with a datetime if it waits for others: use a duration": waits and given.expires_at_ms is not None,
     }
-    wrong = next((name for name, value in unsupported.items() if value is not None), None)
-    if wrong is not None:
-        raise ParamsInvalid(f"task {template.task}: a step of a flow does not support the option {wrong}: remove it")
+    for problem, is_given in unsupported.items():
+        if is_given:
+            raise ParamsInvalid(f"task {task}: a step of a flow does not support the option {problem}")
 
 
 def _number_step(
@@ -501,7 +504,7 @@ def _number_step(
         draft.each,
         is_cleanup=draft.run_on != "succeeded",
         retries=draft.retries,
-        delay_ms=template.options.run_in_ms or 0,
+        delay_ms=template.options.delay_ms(channel_of(hub).wall_ms()),
         needs_failure=draft.run_on == "failed",
     )
     return step, Prepared(template, draft.prepared.params)

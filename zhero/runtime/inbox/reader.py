@@ -19,7 +19,7 @@ from functools import partial
 from ...cluster.files import try_lock
 from ...codec.encodings import WireError
 from ...concurrency.blocking import in_thread
-from ...core.schema.requests import IN_DOUBT, Answer, Enqueue, Refusal, Refused
+from ...core.schema.requests import IN_DOUBT, Answer, Enqueue, NewStep, Refusal, Refused
 from ...diagnostics.logger import LOG
 from ...errors import NotRunning
 from ...views.refusals import error_from_refusal
@@ -215,5 +215,17 @@ def _with_remaining_delay(call: Enqueue, entry: InboxEntry) -> Enqueue:
     """Return the call with its time in the inbox deducted from its delay and its expiry."""
     waited_ms = (time.time_ns() - entry.called_at_ns) // 1_000_000  # rounded down, so that no job starts early
     remaining_ms = call.delay_ms - waited_ms
+    if call.steps:
+        call = replace(call, steps=[_after_waiting(step, max(0, waited_ms)) for step in call.steps])
     # If the clock was set back, a job without a delay is still due.
     return replace(call, delay_ms=max(0, remaining_ms) if call.delay_ms else 0, overdue_ms=max(0, -remaining_ms))
+
+
+def _after_waiting(new: NewStep, waited_ms: int) -> NewStep:
+    if new.step.needs or new.step.is_cleanup:  # Its times count from the end of other steps.
+        return new
+    remaining_ms = new.step.delay_ms - waited_ms
+    if new.expires_ms and remaining_ms < 0:
+        left_ms = new.expires_ms + remaining_ms
+        new = replace(new, expires_ms=left_ms if left_ms > 0 else -1)
+    return replace(new, step=replace(new.step, delay_ms=max(0, remaining_ms)))
