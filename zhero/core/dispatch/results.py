@@ -271,7 +271,7 @@ class ReportRouter:
             if finished_job.child_outcomes is None and not is_gathered:  # a broadcast is counted by its child jobs
                 self._waiters.count_finished(record.header.task, finished_job.outcome, 1)
             if self._waiters.is_awaited(record.job):
-                self._notify_waiters(log, record.job, record.worker, finished_job.outcome, finished_job.child_outcomes)
+                self._notify_waiters(log, record.job, finished_job.outcome, finished_job.child_outcomes)
             self._fanout.handle_job_finished(log, finished_job)
             if log is self._shards.delayed:
                 self._scheduler.handle_job_finished(finished_job, now_ms)
@@ -298,7 +298,7 @@ class ReportRouter:
             for job, outcome, run in zip(jobs, outcomes, runs or [(header, 1, 0)] * len(jobs), strict=True):
                 self._emit_finished(job, *run, outcome, batch.at_ms)
         for job, outcome in self._waiters.filter_awaited(jobs, outcomes):
-            self._notify_waiters(log, job, batch.worker, outcome, None)
+            self._notify_waiters(log, job, outcome, None)
 
     def _emit_finished(
         self, job: JobId, header: Header, attempt: int, started_at_ms: int, outcome: Outcome, at_ms: int
@@ -311,26 +311,10 @@ class ReportRouter:
             )
 
     def _notify_waiters(
-        self,
-        log: ShardLog,
-        job: JobId,
-        worker: Incarnation | None,
-        outcome: Outcome,
-        child_outcomes: dict[Incarnation, Outcome] | None,
+        self, log: ShardLog, job: JobId, outcome: Outcome, child_outcomes: dict[Incarnation, Outcome] | None
     ) -> None:
         """Send a job's result to the waiting callers, as soon as a failover can no longer lose the result."""
-        # If the only backup ran the job, it keeps its report until the ack and would use it in a takeover. That makes a
-        # commit unnecessary, unless a journal must have the result too.
-        has_succeeded = outcome.status is Status.SUCCEEDED and child_outcomes is None
-        is_backup = log.journaled_index is None and worker in log.backups and worker == log.only_backup(self._backups)
-        # Only a success is certain to come from the worker: the primary may have decided any other outcome.
-        ran_on_backup = has_succeeded and is_backup
-        if ran_on_backup or log.is_committed(self._backups):
-            self._waiters.handle_job_finished(job, outcome, child_outcomes)
-        else:
-            log.add_commit_waiter(
-                self._backups, partial(self._waiters.handle_job_finished, job, outcome, child_outcomes)
-            )
+        log.when_committed(self._backups, partial(self._waiters.handle_job_finished, job, outcome, child_outcomes))
 
 
 def _buffer_report(log: ShardLog, worker: Incarnation, job: JobId, report: RunReport | None) -> None:
