@@ -161,11 +161,6 @@ class Membership:
         if member is self._member_list.local:
             return []
         if member is not None:
-            if frame.to is None and not frame.reliable and len(frame.messages) == 1:
-                (heartbeat,) = frame.messages
-                if type(heartbeat) is Heartbeat:  # fast path: an idle node receives little else
-                    self._apply_heartbeat(member, heartbeat, now_ms)
-                    return []
             return self._receive_from_member(member, frame, now_ms)
         messages = self._release_gate.screen(sender, frame.messages)
         departed = self._member_list.departed.get(sender)
@@ -197,7 +192,9 @@ class Membership:
 
     def _handle_gossip(self, member: Member, messages: list[Message], now_ms: int) -> list[Message]:
         """Handle the membership messages among `messages`, and return the remaining messages."""
-        self._pending_work.cluster = True
+        # Most heartbeats change nothing, so their handler sets the flag itself.
+        if self._swim.disputed_deaths or {*map(type, messages)} != {Heartbeat}:
+            self._pending_work.cluster = True
         other_messages: list[Message] = []
         for message in messages:
             handler = self._handlers.get(type(message))
@@ -342,9 +339,6 @@ class Membership:
     def _handle_heartbeat(self, sender: Incarnation, heartbeat: Heartbeat, now_ms: int) -> None:
         member = self._member_list.get(sender)
         assert member is not None
-        self._apply_heartbeat(member, heartbeat, now_ms)
-
-    def _apply_heartbeat(self, member: Member, heartbeat: Heartbeat, now_ms: int) -> None:
         if not is_valid_heartbeat(heartbeat):
             self._outbox.emit(PeerMisbehaved(member.incarnation, "the peer sent a heartbeat with out-of-range values"))
             return
