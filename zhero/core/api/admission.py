@@ -177,7 +177,7 @@ class Admission:
         if rule is not None and not call.keyed:
             return self._put_unique(log, call, rule, dict(new), now_ms)
         count = len(new)
-        size = len(new[0][1]) if count == 1 else params_bytes(new)
+        size = params_bytes(new)
         refused = self.check_capacity(count, size + (count * carried_size(call.carried) if call.carried else 0), log)
         if refused is not None:
             return refused, 0
@@ -188,8 +188,6 @@ class Admission:
         if call.merged is not None and call.merged.keys:
             pairs = zip(new, call.merged.keys, strict=True)
             puts = [Put(header.with_key(key), [job], now_ms, due_at_ms, keyed) for job, key in pairs]
-        elif count == 1:
-            puts = [Put(header, new, now_ms, due_at_ms, keyed)]
         else:
             batches = split_batch(new, size)
             puts = [Put(header, batch, now_ms, due_at_ms, keyed, batch is not batches[-1]) for batch in batches]
@@ -270,12 +268,6 @@ class Admission:
 
     def _new_jobs(self, jobs: list[tuple[JobId, bytes]]) -> list[tuple[JobId, bytes]]:
         """Return the jobs whose ids this node has not seen before. If `jobs` repeats an id, keep only the first job."""
-        # Fast path: no shard is moving.
-        if len(jobs) == 1 and not (self._handed_off or self._outbox.pending_work.cluster):
-            for log in self._shards.logs:
-                if jobs[0][0] in log.shard.jobs or jobs[0][0] in log.shard.results:
-                    return []
-            return jobs[:]
         new = dict(jobs)
         if len(new) < len(jobs):
             for job, params in reversed(jobs):
@@ -286,13 +278,15 @@ class Admission:
 
     def _known_ids(self, jobs: Mapping[JobId, bytes]) -> list[JobId]:
         """Return the ids in `jobs` for which this node already has an unfinished or recently finished job."""
+        known: list[JobId] = []
+        for log in self._shards.logs:
+            known += log.shard.known_jobs(jobs)
         # Also search the shards that have just moved to another node, and the shards that are moving to this node.
-        shards = [
-            *[log.shard for log in self._shards],
-            *[shard for _, shard in self._handed_off],
-            *self._context.placement.imports.shards(),
-        ]
-        return [job for shard in shards for job in shard.known_jobs(jobs)]
+        for _, shard in self._handed_off:
+            known += shard.known_jobs(jobs)
+        for shard in self._context.placement.imports.shards():
+            known += shard.known_jobs(jobs)
+        return known
 
     def _header(self, call: Enqueue, now_ms: int) -> Header:
         definition = self._definition_in_deploy(call) if call.task in self._signatures else call.definition

@@ -258,24 +258,16 @@ class Shard:
             return
         prefix = self.jobs.headers.intern(header).to_bytes(4) + entry.at_ms.to_bytes(6) + due_at_ms.to_bytes(6)
         table = self.jobs.delayed if due_at_ms else self.jobs.ready
-        if len(entry.jobs) == 1:  # fast path: a third of the cost of the general case
-            ((job, params),) = entry.jobs
-            if job in self.jobs:
+        new = dict(entry.jobs)
+        if len(new) < len(entry.jobs):
+            raise self.jobs.bug(f"a job id appears twice in {entry}")
+        if not self.jobs.contains_none(new):
+            for job in new:
                 self.jobs.require_transition(job, entry)
+        for job, params in entry.jobs:
             table[job] = prefix + params
-            self.jobs.bytes += len(params)
-            jobs = [job]
-        else:
-            new = dict(entry.jobs)
-            if len(new) < len(entry.jobs):
-                raise self.jobs.bug(f"a job id appears twice in {entry}")
-            if not self.jobs.contains_none(new):
-                for job in new:
-                    self.jobs.require_transition(job, entry)
-            for job, params in new.items():
-                table[job] = prefix + params
-            self.jobs.bytes += sum(map(len, new.values()))
-            jobs = list(new)
+        self.jobs.bytes += sum(map(len, new.values()))
+        jobs = list(new)
         if entry.keyed:
             self.jobs.keyed.update(jobs)
         if due_at_ms:

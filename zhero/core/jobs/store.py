@@ -189,8 +189,10 @@ class JobStore:
         return set[JobId]().union(*[table.keys() & jobs.keys() for table in tables if table])
 
     def contains_none(self, jobs: Collection[JobId]) -> bool:
-        tables = (self.ready, self.delayed, self.in_flight_batches, self.stored_records, self.dead)
-        return not any(table and not table.keys().isdisjoint(jobs) for table in tables)
+        for table in (self.ready, self.delayed, self.in_flight_batches, self.stored_records, self.dead):
+            if table and not table.keys().isdisjoint(jobs):
+                return False
+        return True
 
     def __len__(self) -> int:
         """Return the number of live jobs, which excludes dead letters."""
