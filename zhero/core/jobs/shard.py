@@ -293,26 +293,20 @@ class Shard:
         self.queue.prune_if_needed()
 
     def _apply_due(self, entry: Due) -> None:
-        header_number, group = b"", list[JobId]()  # consecutive jobs with the same header are queued together
-        for job in entry.jobs:
-            packed = self.jobs.delayed.pop(job, None)
-            if packed is not None and packed[:4] == header_number:
-                group.append(job)
-                self.jobs.ready[job] = packed
+        delayed, ready = self.jobs.delayed, self.jobs.ready
+        # A packed job begins with the number of its header. A job that has a record is not in `delayed`.
+        for header_number, group in groupby(entry.jobs, lambda job: delayed.get(job, b"")[:4]):
+            jobs = list(group)
+            if header_number:
+                for job in jobs:
+                    ready[job] = delayed.pop(job)
+                self.queue.enqueue_ready(self.jobs.headers.header_of(header_number), jobs)
                 continue
-            if group:
-                self.queue.enqueue_ready(self.jobs.headers.header_of(header_number), group)
-                header_number, group = b"", []
-            if packed is not None:
-                header_number, group = packed[:4], [job]
-                self.jobs.ready[job] = packed
-                continue
-            self.jobs.require_transition(job, entry)
-            record = self.jobs.records[job]
-            self.jobs.set_state(record, JobState.READY)
-            self.queue.enqueue_ready(record.header, [job], record.target)
-        if group:
-            self.queue.enqueue_ready(self.jobs.headers.header_of(header_number), group)
+            for job in jobs:
+                self.jobs.require_transition(job, entry)
+                record = self.jobs.records[job]
+                self.jobs.set_state(record, JobState.READY)
+                self.queue.enqueue_ready(record.header, [job], record.target)
 
     def _apply_assigned(self, entry: Assigned) -> None:
         if entry.limiter_states:
