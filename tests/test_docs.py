@@ -216,8 +216,6 @@ UNITS = {"": 1, "KiB": 1024, "MiB": 1024 * 1024, "s": 1000, "ms": 1}
 UNLISTED_BOUNDS = {
     # batching of the node's own work
     "core.dispatch.balancing.LEAD_MAX_COUNT",
-    "core.replication.log.MERGED_MAX_BYTES",
-    "core.replication.log.MERGED_MAX_COUNT",
     "runtime.journal.journal.GROUP_COMMIT_MAX_COUNT",
     "runtime.journal.database.ROWS_MAX_COUNT",
     "runtime.journal.migrations.CHUNK_JOBS_MAX_COUNT",

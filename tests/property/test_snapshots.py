@@ -67,8 +67,7 @@ class SnapshotMachine(JobMachine):
         super().__init__()
         self.open_snapshots: list[OpenSnapshot] = []
         for log in self.node.engine.shards:
-            for name in ("apply", "extend_last_put"):
-                setattr(log.shard, name, partial(self.apply_entry, log, getattr(log.shard, name)))
+            log.shard.apply = partial(self.apply_entry, log, log.shard.apply)
 
     def apply_entry(self, log: ShardLog, apply: Callable[[Entry], None], entry: Entry) -> None:
         """Let the open snapshots preserve the old state, then apply the entry."""

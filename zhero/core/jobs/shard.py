@@ -216,13 +216,6 @@ class Shard:
         self.last_index += 1
         self._handlers[type(entry)](entry)
 
-    def extend_last_put(self, entry: Put) -> None:
-        """Add the jobs of `entry` to the shard without advancing the log index.
-
-        The jobs become part of the last log entry, which must be a `Put` with the same header and timestamps.
-        """
-        self._insert(entry)
-
     @property
     def open_batch(self) -> list[Put]:
         """The log entries received so far for an incomplete batch of jobs.

@@ -253,8 +253,6 @@ class JournalWriter:
         if not entries:
             return None
         log.unjournaled_entries = []
-        if isinstance(log, ShardLog):
-            log.seal()
         ops.append(AppendToSegment(segment.number, entries))
         for entry in entries:
             _track_entry(segment, entry, log.shard)
@@ -460,8 +458,6 @@ def _track_unwritten(segment: _Segment, log: ShardLog | Replica) -> None:
         chunks, log.unjournaled_chunks = log.unjournaled_chunks, []
         for chunk in chunks:
             segment.compaction.track_chunk(chunk)
-    else:
-        log.seal()
     entries, log.unjournaled_entries = log.unjournaled_entries, []
     for entry in entries:
         _track_entry(segment, entry, log.shard)

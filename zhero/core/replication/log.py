@@ -23,16 +23,10 @@ from ..schema.entries import Entry, PrimaryRejoined, Put, Revived, ScheduleAdvan
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId, ShardName, ShardSummary
 from ..schema.messages import AppendEntries
-from ..schema.payloads import params_bytes
 from ..schema.policies import Policies
 from ..schema.records import Chunk
 from ..schema.values import RunReport
 from .roles import Role, checked_transition
-
-MERGED_MAX_COUNT = 1_000
-"""Maximum number of jobs in a log entry that combines several enqueue calls."""
-MERGED_MAX_BYTES = 64 * 1024
-"""Maximum total size of the job arguments in a log entry that combines several enqueue calls."""
 
 
 @dataclass(slots=True)
@@ -89,14 +83,11 @@ class ShardLog:
             result of None means that the worker returned the job without starting it.
         is_strict: Whether a log entry is committed only after every in-sync backup has acknowledged it. This is true if
             `partition="majority"` is set.
-        on_append: A callback that receives each new log entry and its index. A `Put` entry can still get more jobs
-            after the callback, until `seal` is called.
+        on_append: A callback that receives each new log entry and its index.
     """
 
     __slots__ = (
         "_log_id",
-        "_open_put",
-        "_open_put_bytes",
         "backups",
         "buffered_reports",
         "chosen_replica_counts",
@@ -137,8 +128,6 @@ class ShardLog:
         self.journaled_index: int | None = None  # index of the last entry in the journal; None without a journal
         self.unjournaled_entries: list[Entry] = []  # not yet passed to the journal
         self.journal_is_late = False  # if true, commits do not wait for the journal
-        self._open_put: Put | None = None  # the last entry, if later `Put` entries may be merged into it
-        self._open_put_bytes = 0  # size of its arguments; 0 until the first merge
         self.commit_waiters: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # replica count -> (index, callback)
         shard.queue.waits_for_commit = True
 
@@ -193,55 +182,19 @@ class ShardLog:
             snapshot.preserve_before(entry)
         for snapshot in self.export_snapshots:
             snapshot.preserve_before(entry)
-        if self._open_put is not None and type(entry) is Put and self._merge_put(self._open_put, entry):
-            return
         self.shard.apply(entry)
-        is_replicated = bool(self.peer_count or self.backups)
-        if is_replicated:
+        if self.peer_count or self.backups:
             self.unsent_entries.append(entry)
         if self.journaled_index is not None:
             self.unjournaled_entries.append(entry)
-        self._open_put = None
-        if type(entry) is Put and not entry.more and (is_replicated or self.journaled_index is not None):
-            self._open_put, self._open_put_bytes = entry, 0
         if self.on_append is not None:
             self.on_append(self.shard.last_index, entry)
-
-    def _merge_put(self, last_put: Put, entry: Put) -> bool:
-        """Try to add the jobs of `entry` to the last log entry, `last_put`, and return whether that was possible.
-
-        Both entries must have the same header and timestamps, and the combined entry must not be too large.
-        """
-        if (
-            last_put.header is not entry.header
-            or last_put.log_id != entry.log_id
-            or last_put.at_ms != entry.at_ms
-            or last_put.due_at_ms != entry.due_at_ms
-            or last_put.keyed is not entry.keyed
-            or entry.more
-            or len(last_put.jobs) + len(entry.jobs) > MERGED_MAX_COUNT
-        ):
-            return False
-        if not self._open_put_bytes:
-            self._open_put_bytes = params_bytes(last_put.jobs)
-        self._open_put_bytes += params_bytes(entry.jobs)
-        if self._open_put_bytes > MERGED_MAX_BYTES:
-            return False
-        # In this way, a hundred enqueue calls in one loop iteration produce a single log entry.
-        self.shard.extend_last_put(entry)
-        last_put.jobs += entry.jobs
-        return True
-
-    def seal(self) -> None:
-        """Stop adding jobs to the last log entry, because that entry is about to be sent or written."""
-        self._open_put = None
 
     def enable_journal(self) -> None:
         """Write all later log entries to the journal.
 
         An entry then counts as committed only when the journal has it.
         """
-        self.seal()
         self.journaled_index = self.shard.last_index
         self.shard.queue.is_journaled = True
 

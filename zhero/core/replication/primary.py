@@ -352,7 +352,6 @@ class Replicator:
 
     def flush(self, log: ShardLog, now_ms: int) -> None:
         """Send the unsent entries of a shard to its backups."""
-        log.seal()
         if not log.unsent_entries:
             return
         entries, log.unsent_entries = log.unsent_entries, []
@@ -391,7 +390,6 @@ class Replicator:
             self._outbox.send_reliable(incarnation, DropReplica(log.id))
         log.backups.clear()
         log.snapshots.clear()
-        log.seal()
         log.unsent_entries.clear()
 
     def restart(self, log: ShardLog) -> None:
@@ -401,7 +399,6 @@ class Replicator:
         """
         log.backups.clear()
         log.snapshots.clear()
-        log.seal()
         log.unsent_entries.clear()
 
     # --- status -------------------------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import Counter
 from copy import deepcopy
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, fields
 from operator import attrgetter
 from typing import Protocol
 
@@ -115,8 +115,6 @@ class ReplicaChecker:
         self._limits = limits
         self._replicas: dict[ShardLog, Shard] = {}
         self._entries: list[tuple[ShardLog, Entry]] = []  # since the last step
-        # If a shard's last entry is a `Put`: that entry, and how many of its jobs have been applied.
-        self._puts: dict[ShardLog, tuple[Put, int]] = {}
         for log in engine.shards:
             self.add_shard(log)
 
@@ -127,24 +125,15 @@ class ReplicaChecker:
         for chunk in (*export_all(log.shard), export_schedules(log.shard)):
             replica.import_chunk(deepcopy(chunk))
         replica.last_index = log.shard.last_index
-        self._puts.pop(log, None)
 
     def record_entry(self, log: ShardLog, entry: Entry) -> None:
         """Queue a shard's new log entry. `after_step` applies it to the checker's replica."""
         self._entries.append((log, entry))
 
     def after_step(self, step: TraceStep) -> None:
-        changed = {log: None for log, (put, count) in self._puts.items() if len(put.jobs) > count}
-        for log in changed:  # enqueue calls in one loop iteration may extend a single entry over several steps
-            put, count = self._puts[log]
-            self._replicas[log].extend_last_put(replace(put, jobs=put.jobs[count:]))
-            self._puts[log] = put, len(put.jobs)
+        changed = {log: None for log, _ in self._entries}
         for log, entry in self._entries:
-            changed[log] = None
             self._replicas[log].apply(entry)
-            self._puts.pop(log, None)
-            if isinstance(entry, Put):
-                self._puts[log] = entry, len(entry.jobs)
         if not changed:
             return
         for log in changed:
@@ -154,7 +143,6 @@ class ReplicaChecker:
         self._entries.clear()
         current_logs = list(self._engine.shards)
         self._replicas = {log: replica for log, replica in self._replicas.items() if log in current_logs}
-        self._puts = {log: put for log, put in self._puts.items() if log in current_logs}
 
     def _compare(self, name: str, shard: Shard, replica: Shard) -> None:
         numbered_alike = shard.jobs.headers.from_number(0) == replica.jobs.headers.from_number(0)

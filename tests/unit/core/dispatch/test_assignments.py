@@ -234,7 +234,7 @@ def test_jobs_enqueued_together_are_sent_in_one_network_frame() -> None:
     frame_counts.append(len(cluster.frames))
     assert frame_counts[1] - frame_counts[0] == 1
     (entries,) = [item for item in cluster.frames[-1].reliable if isinstance(item, AppendEntries)]
-    assert [type(entry) for entry in entries.entries] == [Put, Assigned]  # one merged put, and one assignment
+    assert [type(entry) for entry in entries.entries] == [Put] * 100 + [Assigned]
     (assignment,) = cluster.sent(AssignJobs)[-1:]
     assert assignment is cluster.frames[-1].reliable[-1]  # the assignment follows the log entries
     cluster.until(lambda: all(10_000 + n in a.replies for n in range(100)), 10)
