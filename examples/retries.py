@@ -9,7 +9,7 @@ The exception that a task raises decides what happens to its job:
     Snooze(run_in=...)        run again after the given delay, without using a retry
     Discard("reason")         fail without a retry
 
-A job that has failed permanently is a dead letter. It is kept, with its traceback, until you retry or discard it.
+A job that has failed permanently is a failed job. It is kept, with its traceback, until you retry or discard it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ async def main() -> None:
                 print("failed:", error)
 
         for job_id, failed in (await node.failed_jobs("buy")).items():
-            print("dead letter:", failed.params["item"], "-", failed.error)
+            print("failed job:", failed.params["item"], "-", failed.error)
             if failed.status == "failed":
                 shop["stock"] = 1
                 await node.retry(job_id)

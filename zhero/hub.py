@@ -23,7 +23,7 @@ from .core.schema.requests import (
     CancelJob,
     ClusterStatus,
     CountJobs,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     FindJob,
     GetStats,
     GetStatus,
@@ -31,7 +31,7 @@ from .core.schema.requests import (
     JobList,
     ListJobs,
     PauseJobs,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     Stats,
     StopTask,
@@ -228,7 +228,7 @@ class Hub(HubBase):
             ParamsInvalid: A filter is an empty string, which would select every failed job.
             NotReached: A member did not reply. The failed jobs of the other members have been retried.
         """
-        return await jobs.change_failed(self._channel, _name_of(name), text, error, RetryDeadLetter)
+        return await jobs.change_failed(self._channel, _name_of(name), text, error, RetryFailedJob)
 
     async def discard_failed(
         self, name: str | Task | None = None, *, text: str | None = None, error: str | None = None
@@ -239,7 +239,7 @@ class Hub(HubBase):
             ParamsInvalid: A filter is an empty string, which would select every failed job.
             NotReached: A member did not reply. The failed jobs of the other members have been deleted.
         """
-        return await jobs.change_failed(self._channel, _name_of(name), text, error, DiscardDeadLetter)
+        return await jobs.change_failed(self._channel, _name_of(name), text, error, DiscardFailedJob)
 
     async def job(self, job_id: str) -> JobView:
         """Return a snapshot of a job, with its attempts. A finished job comes from the history.
@@ -390,7 +390,7 @@ class Hub(HubBase):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._change_job(job_id, RetryDeadLetter)
+        return await self._change_job(job_id, RetryFailedJob)
 
     async def discard(self, job_id: str) -> bool:
         """Delete a permanently failed job, or cancel a job whose state is "doubtful".
@@ -404,7 +404,7 @@ class Hub(HubBase):
         Raises:
             JobNotFound: The job is unknown.
         """
-        return await self._change_job(job_id, DiscardDeadLetter)
+        return await self._change_job(job_id, DiscardFailedJob)
 
     async def _change_job(self, job_id: str, change: Callable[[JobId], Call]) -> bool:
         channel = self._channel

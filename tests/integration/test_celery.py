@@ -135,7 +135,7 @@ def test_chain_and_chord_run(shop):
     assert get(chord([shop.add.s(n, n) for n in range(3)])(shop.total.s())) == 6
 
 
-def test_failure_is_a_dead_letter_that_can_be_retried(shop):
+def test_failure_is_a_failed_job_that_can_be_retried(shop):
     result = shop.fail.delay("broken")
     with pytest.raises(ValueError, match="broken"):
         get(result)

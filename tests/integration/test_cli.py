@@ -256,7 +256,7 @@ def test_top_command_redraws_the_screen_and_fits_it_to_the_terminal(project: Pat
     assert max(len(line.removesuffix("\x1b[K")) for line in lines) <= 30
 
 
-def test_dead_letters_are_listed_retried_and_discarded(project: Path, zhero: Shell) -> None:
+def test_failed_jobs_are_listed_retried_and_discarded(project: Path, zhero: Shell) -> None:
     with running(project) as node:
         zhero("enqueue", "fail", "--wait", code=1)
         (dead,) = zhero.read("failed")

@@ -66,8 +66,8 @@ EXPECTED_OUTPUT = {
         "call_shop: succeeded on try 3",
         "failed: buy failed: LookupError: out of stock",
         "discarded: buy was discarded by its task: Discard: not for sale",
-        "dead letter: lamp - LookupError: out of stock",
-        "dead letter: moon - Discard: not for sale",
+        "failed job: lamp - LookupError: out of stock",
+        "failed job: moon - Discard: not for sale",
         "retried: bought a lamp",
     ],
     "workflow": [

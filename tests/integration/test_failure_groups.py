@@ -1,4 +1,4 @@
-"""Tests of grouping dead letters by error, and of retrying or discarding many at once."""
+"""Tests of grouping failed jobs by error, and of retrying or discarding many at once."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def node() -> AsyncIterator[TestNode]:
         yield node
 
 
-async def test_dead_letters_are_grouped_by_task_and_error(node: TestNode) -> None:
+async def test_failed_jobs_are_grouped_by_task_and_error(node: TestNode) -> None:
     groups = await node.failure_groups()
     assert [(group.count, group.name, group.error) for group in groups] == [
         (3, "mail", "OSError: SMTP has no mailbox *"),
@@ -97,7 +97,7 @@ async def test_value_that_is_marked_later_is_hidden_in_groups(node: TestNode) ->
 
 @pytest.mark.parametrize("argument", ["name", "text", "error"])
 @pytest.mark.parametrize("empty", ["", " "])
-async def test_empty_filter_does_not_select_every_dead_letter(node: TestNode, argument: str, empty: str) -> None:
+async def test_empty_filter_does_not_select_every_failed_job(node: TestNode, argument: str, empty: str) -> None:
     for action in (node.retry_failed, node.discard_failed):
         with pytest.raises(ParamsInvalid, match=f"`{argument}` is empty"):
             await action(**{argument: empty})

@@ -107,7 +107,7 @@ async def test_finished_job_shows_its_arguments_result_and_attempts(node: zhero.
     assert json.loads(json.dumps(view.to_dict()))["attempts"][0]["number"] == 1
 
 
-async def test_dead_letter_has_its_attempts_and_one_entry_for_each_finish(node: zhero.Node) -> None:
+async def test_failed_job_has_its_attempts_and_one_entry_for_each_finish(node: zhero.Node) -> None:
     job = await finished(await invoice.enqueue(7, failures=3))
     view = await node.job(job.id)
     assert (view.state, len(view.attempts)) == ("dead", 3)

@@ -60,7 +60,7 @@ async def test_set_timeout_extends_the_timeout_and_refuses_other_values():
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("expired", "error"), [(False, "was skipped: Skip: too late"), (True, "expired: too late")])
-async def test_skipped_job_is_neither_retried_nor_a_dead_letter(expired, error):
+async def test_skipped_job_is_neither_retried_nor_a_failed_job(expired, error):
     runs = []
 
     @zhero.task(retries=3, backoff=0)

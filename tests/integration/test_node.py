@@ -83,7 +83,7 @@ def test_crashed_child_process_fails_only_its_job() -> None:
     asyncio.run(main())
 
 
-def test_failed_job_keeps_its_traceback_and_becomes_a_dead_letter() -> None:
+def test_failed_job_keeps_its_traceback_and_becomes_a_failed_job() -> None:
     async def main() -> None:
         async with zhero.Node([Fails], **NODE_OPTIONS) as node:
             job = await node.enqueue("fails", {"why": "no reason"})

@@ -127,7 +127,7 @@ def deployment(tmp_path: Path) -> Iterator[Deployment]:
 
 @each_ending
 @pytest.mark.parametrize("release", COMMITS)
-def test_jobs_and_dead_letters_survive(deployment: Deployment, release: str, ending: Ending) -> None:
+def test_jobs_and_failed_jobs_survive(deployment: Deployment, release: str, ending: Ending) -> None:
     old = deployment.start(release, "old node")
     old("outcome(await enqueue(note, {'text': 'finished'}))")
     dead = old("enqueue(read, {'word': 'broken'})")

@@ -153,7 +153,7 @@ async def test_client_receives_each_progress_update_of_a_running_job() -> None:
         assert [(change.id, change.state) async for change in job.follow()] == [(job.id, "succeeded")]
 
 
-async def test_follow_ends_with_the_dead_letter_or_the_cancellation() -> None:
+async def test_follow_ends_with_the_failed_job_or_the_cancellation() -> None:
     @zhero.task
     async def broken() -> None:
         raise ValueError("a bug")

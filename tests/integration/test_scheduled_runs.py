@@ -113,7 +113,7 @@ async def test_until_holds_while_the_workers_are_busy() -> None:
 
 
 @pytest.mark.parametrize("is_declared", [True, False])
-async def test_retried_dead_letter_keeps_its_planned_time(is_declared: bool) -> None:
+async def test_retried_failed_job_keeps_its_planned_time(is_declared: bool) -> None:
     runs: list[datetime] = []
     timing: dict[str, Any] = {"cron": "0 9 * * mon", "tz": "Asia/Tokyo"}
     task = recording_task(runs, lambda: len(runs) == 1, **(timing if is_declared else {}))

@@ -218,7 +218,7 @@ async def order_of(order: Order) -> Order:
 
 
 @pytest.mark.anyio
-async def test_job_whose_arguments_do_not_match_their_type_annotations_becomes_a_dead_letter() -> None:
+async def test_job_whose_arguments_do_not_match_their_type_annotations_becomes_a_failed_job() -> None:
     """A member with an older model may enqueue such a job. The error names the field."""
 
     async with zhero.Node(tasks=[order_of], cluster="types") as node:

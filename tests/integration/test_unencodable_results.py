@@ -30,7 +30,7 @@ def open_everywhere() -> Any:
     return User()
 
 
-def test_unencodable_result_causes_no_retry_or_dead_letter(tmp_path: Path) -> None:
+def test_unencodable_result_causes_no_retry_or_failed_job(tmp_path: Path) -> None:
     async def scenario() -> None:
         first = zhero.Node(tasks=[create_user, open_everywhere], cluster="unsent", runtime_dir=tmp_path, workers=0)
         other = zhero.Node(tasks=[create_user, open_everywhere], cluster="unsent", runtime_dir=tmp_path, name="other")

@@ -52,7 +52,7 @@ async def test_older_job_is_not_retried_and_shares_the_newer_result(then: str) -
 
 
 @pytest.mark.parametrize("then", ["replace", "again"])
-async def test_superseded_dead_letter_cannot_be_retried_even_after_a_restart(then: str, tmp_path: Path) -> None:
+async def test_superseded_failed_job_cannot_be_retried_even_after_a_restart(then: str, tmp_path: Path) -> None:
     index = Index(then, result_ttl=0)
     index.may_fail.set()
     async with zhero.Node([index.task], data_dir=tmp_path) as node, asyncio.timeout(TIMEOUT_S):

@@ -325,8 +325,8 @@ LINES: dict[str, LineMutation] = {
     "a workflow misses the success of a step": LineMutation(
         "P1",
         "jobs.shard",
-        "        self.steps.update(record)\n\n    def _apply_dead_lettered(",
-        "\n    def _apply_dead_lettered(",
+        "        self.steps.update(record)\n\n    def _apply_marked_failed(",
+        "\n    def _apply_marked_failed(",
         "flowing",
     ),
     "a cleanup step does not wait for the other steps": LineMutation(
@@ -362,11 +362,11 @@ LINES: dict[str, LineMutation] = {
     "a deadline is extended for the worker": LineMutation(
         "P3", "dispatch.run_batches", "expires_at_ms - now_ms if", "expires_at_ms - now_ms + 60_000 if", "routed"
     ),
-    "a dead letter gets no handler job": LineMutation(
+    "a failed job gets no handler job": LineMutation(
         "P1",
         "dispatch.dispositions",
-        "append_final(log, DeadLettered(job, outcome, now_ms))",
-        "log.append(DeadLettered(job, outcome, now_ms))",
+        "append_final(log, MarkedFailed(job, outcome, now_ms))",
+        "log.append(MarkedFailed(job, outcome, now_ms))",
         "routed",
     ),
     "a cancelled job gets a handler job": LineMutation(

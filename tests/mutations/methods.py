@@ -29,7 +29,7 @@ from zhero.core.membership.joining import Joining
 from zhero.core.membership.link import Link
 from zhero.core.membership.swim import Swim
 from zhero.core.replication.primary import ShardLog
-from zhero.core.schema.entries import Assigned, DeadLetterRemoved, Done, ScheduleSet
+from zhero.core.schema.entries import Assigned, Done, FailedJobRemoved, ScheduleSet
 from zhero.core.schema.events import DeathCause
 from zhero.core.schema.members import MemberState, MemberUpdate, ProbeResult
 from zhero.core.schema.messages import Frame
@@ -127,9 +127,9 @@ def assign_one_too_many(original: Any, dispatcher: Dispatcher, member: Any, pool
     return int(original(dispatcher, member, pool)) + 1
 
 
-def lose_a_dead_letter(original: Any, shard: Shard, entry: Any) -> None:
+def lose_a_failed_job(original: Any, shard: Shard, entry: Any) -> None:
     original(shard, entry)
-    shard._apply_dead_letter_removed(DeadLetterRemoved(entry.job))
+    shard._apply_failed_job_removed(FailedJobRemoved(entry.job))
 
 
 def hide_entry_from_replica(append: Any, log: ShardLog, entry: Any) -> None:
@@ -199,7 +199,7 @@ ENGINE_MUTATIONS: dict[str, Patch] = {
     ),
     "results are forgotten at once": wrap(ResultStore, "add", lambda original, store, *args: None),
     "a running job is reported as cancelled": wrap(JobCalls, "cancel", report_running_as_cancelled),
-    "a dead letter is lost": wrap(Shard, "_apply_dead_lettered", lose_a_dead_letter),
+    "a failed job is lost": wrap(Shard, "_apply_marked_failed", lose_a_failed_job),
     "a schedule skips its delay after a run": wrap(ScheduleTable, "handle_job_finished", skip_schedule_delay),
     "a schedule is lost": wrap(ScheduleTable, "handle_job_finished", lose_a_schedule),
     "an occurrence is created twice": wrap(Scheduler, "_advance", duplicate_occurrence),

@@ -64,7 +64,7 @@ FAULTY = {
     "job never runs": ("lost", accepted()),
     "job is killed and not restarted": ("lost", accepted() + run(outcome=None) + fault(3)),
     "stored job disappears": ("lost", accepted(expect="stored")),
-    "dead letter disappears": ("lost", accepted(expect="dead") + run(outcome="planned")),
+    "failed job disappears": ("lost", accepted(expect="dead") + run(outcome="planned")),
     "broadcast misses a node": ("lost", accepted(expect="everywhere", targets=["a", "b"]) + run("1@a")),
     "job runs twice": ("repeated", run() + run(at=5, process="b")),
     "fault is on another node": ("repeated", run() + fault(2.2, "c") + run(at=5, process="b")),

@@ -27,7 +27,7 @@ from zhero.core.schema.journal import JournalChunk, merge_chunks
 pytestmark = pytest.mark.slow
 
 MENTIONED_MAX_COUNT = 60
-"""The maximum number of jobs that the chunks may mention, with at most 12 live jobs and 2 dead letters."""
+"""The maximum number of jobs that the chunks may mention, with at most 12 live jobs and 2 failed jobs."""
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -112,7 +112,7 @@ class CompactionMachine(JobMachine):
 def sorted_state(shard: Shard) -> dict[str, Any]:
     """Return the shard's state with the records sorted by id, because a restart reorders them.
 
-    Dead letters must keep their order, which decides the next eviction.
+    Failed jobs must keep their order, which decides the next eviction.
     """
     state = comparable_state(shard)
     return state | {"records": sorted(state["records"], key=attrgetter("job"))}

@@ -32,10 +32,10 @@ JOB_ENTRIES = {
     e.Adopted: lambda log, value: e.Adopted([JOB], [log.shard.info(JOB).attempt + 1], WORKER),
     e.Done: lambda log, value: e.Done([JOB], [SUCCEEDED], 1_000),
     e.RetryAt: lambda log, value: e.RetryAt(JOB, FAILED, DUE_MS, uses_retry=True),
-    e.DeadLettered: lambda log, value: e.DeadLettered(JOB, FAILED, 1_000),
+    e.MarkedFailed: lambda log, value: e.MarkedFailed(JOB, FAILED, 1_000),
     e.CancelRequested: lambda log, value: e.CancelRequested(JOB),
     e.Revived: lambda log, value: e.Revived(JOB),
-    e.DeadLetterRemoved: lambda log, value: e.DeadLetterRemoved(JOB),
+    e.FailedJobRemoved: lambda log, value: e.FailedJobRemoved(JOB),
     e.Replaced: lambda log, value: e.Replaced(JOB, value, DUE_MS),
     e.CheckpointSaved: lambda log, value: e.CheckpointSaved(JOB, value),
 }
@@ -60,7 +60,7 @@ def merged(name: str, *sources: ShardLog) -> ShardLog:
 def allowed_entries(log: ShardLog) -> list[type]:
     record = log.shard.jobs.record(JOB)
     if record is not None and record.cancel_requested:  # A primary never requeues such a job.
-        return [e.Done, e.DeadLettered, e.CheckpointSaved]
+        return [e.Done, e.MarkedFailed, e.CheckpointSaved]
     return [kind for kind in JOB_ENTRIES if TRANSITIONS.get((log.shard.jobs.state(JOB), kind))]
 
 

@@ -6,8 +6,8 @@ retry jobs. Finally one side is merged into the other. In every case:
 - the shard's invariants hold, and a replica built from the entries equals it;
 - a job that was live on both sides, or live on one and unknown to the other, is live;
 - a job that finished on one side is not live, unless it was retried there or left no trace;
-- a dead letter of either side is still a dead letter, or is live, or has finished for good on the other side;
-- a dead letter of both sides that was retried on either side runs again.
+- a failed job of either side is still a failed job, or is live, or has finished for good on the other side;
+- a failed job of both sides that was retried on either side runs again.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ from zhero.core.schema.entries import (
     Assigned,
     BroadcastStarted,
     CancelRequested,
-    DeadLettered,
-    DeadLetterRemoved,
     Done,
     Due,
     Entry,
+    FailedJobRemoved,
+    MarkedFailed,
     Orphaned,
     Put,
     RetryAt,
@@ -89,13 +89,13 @@ def possible_entries(shard: Shard, job: JobId, choice: int, flag: bool, at_ms: i
             Orphaned([job], [job] if flag else []),
             Done([job], [SUCCEEDED], at_ms),
             RetryAt(job, FAILED, at_ms + 70, flag),
-            DeadLettered(job, FAILED, at_ms),
+            MarkedFailed(job, FAILED, at_ms),
             CancelRequested(job),
         ],
         JobState.BROADCAST: [CancelRequested(job)]
         if shard.broadcasts.get(job, NONE).pending
         else [Done([job], [SUCCEEDED], at_ms)],
-        JobState.DEAD: [DeadLetterRemoved(job)] if info.parent else [DeadLetterRemoved(job), Revived(job)],
+        JobState.DEAD: [FailedJobRemoved(job)] if info.parent else [FailedJobRemoved(job), Revived(job)],
     }
     return entries[state]
 
@@ -283,7 +283,7 @@ def test_job_retried_in_one_copy_of_a_shard_stays_unfinished_after_a_merge(keyed
     one = ShardLog(Shard("own", A, 1, LIMITS))
     one.append(Put(Header("mail", result_ttl_ms=0), [(IDS[0], b"")], 1_000, keyed=keyed))
     other = copy_of(one.shard, B)
-    for entry in (Assigned([IDS[0]], A), DeadLettered(IDS[0], FAILED, 1_001), Revived(IDS[0])):
+    for entry in (Assigned([IDS[0]], A), MarkedFailed(IDS[0], FAILED, 1_001), Revived(IDS[0])):
         one.append(entry)
     for chunk in (*export_all(one.shard), export_schedules(one.shard)):
         merge(other, chunk, ShardId("own", A, 1), 1_002)
@@ -292,10 +292,10 @@ def test_job_retried_in_one_copy_of_a_shard_stays_unfinished_after_a_merge(keyed
 
 @pytest.mark.parametrize("retried", ["one", "other"])
 @pytest.mark.parametrize("is_assigned", [False, True])
-def test_dead_letter_retried_in_either_copy_of_a_shard_runs_after_a_merge(retried: str, is_assigned: bool) -> None:
+def test_failed_job_retried_in_either_copy_of_a_shard_runs_after_a_merge(retried: str, is_assigned: bool) -> None:
     job, header = JobId(1), Header("mail")
     one = ShardLog(Shard("own", A, 1, LIMITS))
-    for entry in (Put(header, [(job, b"12")], 1_000), Assigned([job], A), DeadLettered(job, FAILED, 1_010)):
+    for entry in (Put(header, [(job, b"12")], 1_000), Assigned([job], A), MarkedFailed(job, FAILED, 1_010)):
         one.append(entry)
     other = copy_of(one.shard, B)
     (one if retried == "one" else other).append(Revived(job))
@@ -313,7 +313,7 @@ def test_failed_job_stays_failed_after_merging_with_an_outdated_copy_of_the_shar
     one.append(Put(Header("mail"), [(IDS[0], b"12")], 1_000))
     one.append(Assigned([IDS[0]], C))
     other = copy_of(one.shard, B)
-    other.append(DeadLettered(IDS[0], FAILED, 1_010))
+    other.append(MarkedFailed(IDS[0], FAILED, 1_010))
     for source, target in ((one, other), (other, one)):
         into = copy_of(target.shard, B)
         for chunk in (*export_all(source.shard), export_schedules(source.shard)):

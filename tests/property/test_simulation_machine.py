@@ -17,12 +17,12 @@ from zhero.core.schema.requests import (
     Call,
     CancelJob,
     CountJobs,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     FindJob,
     Leave,
     ListJobs,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     StopTask,
 )
@@ -85,7 +85,7 @@ class SingleNodeMachine(RuleBasedStateMachine):
         self.ask(Enqueue(task, [(job, PARAMS[0])], delay_ms=delay_ms, keyed=True))
         return job
 
-    @rule(job=jobs, kind=st.sampled_from([CancelJob, AwaitResult, RetryDeadLetter, DiscardDeadLetter, FindJob]))
+    @rule(job=jobs, kind=st.sampled_from([CancelJob, AwaitResult, RetryFailedJob, DiscardFailedJob, FindJob]))
     def ask_about(self, job: JobId, kind: Any) -> None:
         self.ask(kind(job))
 
@@ -241,7 +241,7 @@ class ClusterMachine(RuleBasedStateMachine):
     @rule(
         index=HOSTS,
         job=jobs,
-        kind=st.sampled_from([CancelJob, AwaitResult, RetryDeadLetter, DiscardDeadLetter, FindJob]),
+        kind=st.sampled_from([CancelJob, AwaitResult, RetryFailedJob, DiscardFailedJob, FindJob]),
     )
     def ask_about(self, index: int, job: JobId, kind: Any) -> None:
         self.ask(index, kind(job))

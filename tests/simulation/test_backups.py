@@ -63,7 +63,7 @@ class Operator:
         simulation.coverage["import"] += 1
 
     def _stored_jobs(self) -> set[JobId]:
-        """Return the jobs and dead letters of the nodes that the operator's node lists as members."""
+        """Return the jobs and failed jobs of the nodes that the operator's node lists as members."""
         members = {status.member.incarnation for status in self._node.engine.members(self._node.clock.now_ms())}
         nodes = [node for node in self._simulation.live_nodes if node.incarnation in members]
         return {job for node in nodes for log in node.engine.shards for job in exportable_jobs(log.shard)}

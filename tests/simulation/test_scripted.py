@@ -17,7 +17,7 @@ from zhero.core.schema.requests import (
     Enqueue,
     Leave,
     LeaveResult,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     StopTask,
 )
@@ -90,12 +90,12 @@ def test_medium_priority_job_is_not_starved_by_many_high_and_low_priority_jobs()
     assert [started.run.header.priority for started in script.runs].index(0) < 50
 
 
-def test_dead_letter_can_be_retried_after_its_custom_id_has_expired() -> None:
+def test_failed_job_can_be_retried_after_its_custom_id_has_expired() -> None:
     script = single_node(DYING, limits=Limits(id_ttl_ms=1000))
     job = keyed_id("dying", "order-1")
     script.call("a", Enqueue("dying", [(job, NO_PARAMS)], keyed=True))
     script.wait(seconds=2)
-    assert script.call("a", RetryDeadLetter(job)) == ActionResult(True)
+    assert script.call("a", RetryFailedJob(job)) == ActionResult(True)
     script.finish()
     assert [started.run.job for started in script.runs] == [job, job]
 

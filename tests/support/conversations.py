@@ -31,8 +31,8 @@ from zhero.core.limits import Limits
 from zhero.core.schema.codec import NO_CODEC, NextCronTime, ParamsMatcher
 from zhero.core.schema.effects import Effect, Emit, Reply, Send, Start, Stop
 from zhero.core.schema.events import (
-    DeadLetterDropped,
     EngineEvent,
+    FailedJobDropped,
     JobFinished,
     JobQueued,
     JobRetried,
@@ -60,7 +60,7 @@ from zhero.core.schema.requests import (
     ClientResponse,
     ClusterStatus,
     CountJobs,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     FindJob,
     GetStats,
@@ -73,7 +73,7 @@ from zhero.core.schema.requests import (
     LeaveResult,
     ListJobs,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     Stats,
     StopTask,
@@ -424,10 +424,10 @@ class Conversation:
         self._call(AwaitResult(self._job(words[0])))
 
     def on_retry(self, words: list[str]) -> None:
-        self._call(RetryDeadLetter(self._job(words[0])))
+        self._call(RetryFailedJob(self._job(words[0])))
 
     def on_discard(self, words: list[str]) -> None:
-        self._call(DiscardDeadLetter(self._job(words[0])))
+        self._call(DiscardFailedJob(self._job(words[0])))
 
     def on_find(self, words: list[str]) -> None:
         self._call(FindJob(self._job(words[0])))
@@ -597,8 +597,8 @@ class Conversation:
                 return f"unscheduled {task}: {reason}"
             case TaskMissing(task, waiting):
                 return f"missing {task} waiting={waiting}"
-            case DeadLetterDropped(job, task):
-                return f"dropped the dead letter {self._names[job]} {task}"
+            case FailedJobDropped(job, task):
+                return f"dropped the failed job {self._names[job]} {task}"
             case ReportIgnored(job, attempt):
                 return f"ignored a report {self._names[job]} attempt={attempt}"
             case PeerMisbehaved(_, detail):

@@ -19,11 +19,11 @@ from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
     CancelJob,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     StopTask,
 )
@@ -49,7 +49,7 @@ STATES = {
 
 @dataclass
 class ModelJob:
-    """The model of a live job or dead letter. `parent` is the broadcast of a child job; `shard_name` holds the job."""
+    """The model of a live job or failed job. `parent` is the broadcast of a child job; `shard_name` holds the job."""
 
     task: str
     shard_name: str
@@ -224,7 +224,7 @@ class JobMachine(RuleBasedStateMachine):
     @rule(choice=st.integers(0, 99))
     def retry(self, choice: int) -> None:
         job = self.pick(choice, "dead")
-        assert self.node.ask(RetryDeadLetter(job)) == ActionResult(True)
+        assert self.node.ask(RetryFailedJob(job)) == ActionResult(True)
         known = self.known.pop(job)
         known.state, known.tries, known.not_before_ms, known.cancel_requested = "waiting", 0, 0, False
         self.known[job] = known
@@ -234,7 +234,7 @@ class JobMachine(RuleBasedStateMachine):
     @rule(choice=st.integers(0, 99))
     def discard(self, choice: int) -> None:
         job = self.pick(choice, "dead")
-        assert self.node.ask(DiscardDeadLetter(job)) == ActionResult(True)
+        assert self.node.ask(DiscardFailedJob(job)) == ActionResult(True)
         del self.known[job]
         self.check_step()
 

@@ -404,7 +404,7 @@ class Draining:
 def _is_empty(log: ShardLog) -> bool:
     """Return whether the shard contains nothing that another node would need.
 
-    An empty shard has no jobs, dead letters, schedules or results, and no record of shards that were merged into it.
+    An empty shard has no jobs, failed jobs, schedules or results, and no record of shards that were merged into it.
     """
     shard = log.shard
     return not (len(shard) or shard.dead or shard.schedules or len(shard.results) or shard.lineage.known)

@@ -32,7 +32,7 @@ class Limits:
         payload_max_bytes: The maximum size of one job's encoded arguments, and of its result.
         batch_max_count: The maximum number of jobs in one `enqueue_many` call.
         results_max_count: How many results each shard stores. The oldest result is evicted first.
-        dead_max_count: How many dead letters each shard stores. The oldest is evicted first, and an event reports it.
+        dead_max_count: How many failed jobs each shard stores. The oldest is evicted first, and an event reports it.
         ids_max_count: How many custom ids of finished jobs each shard remembers. The oldest id is evicted first.
         id_ttl_ms: How long a custom id is remembered after its job has finished.
         waiters_max_count: How many callers may wait for results. Further callers are refused.

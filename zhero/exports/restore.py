@@ -229,7 +229,7 @@ class _PartBuilder:
 
 def _size(record: JobRecord) -> int:
     step = record.header.step
-    return record.dead_letter_size + (0 if step is None else 6 * len(step.needs))
+    return record.failed_job_size + (0 if step is None else 6 * len(step.needs))
 
 
 def _is_packable(record: JobRecord) -> bool:

@@ -50,7 +50,7 @@ from ..core.schema.requests import (
     ClientRequest,
     ClientResponse,
     CountJobs,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     FindJob,
     GetStats,
@@ -60,7 +60,7 @@ from ..core.schema.requests import (
     PauseJobs,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     StopTask,
     Welcome,
@@ -75,10 +75,10 @@ from .execution.main_module import refuse_while_imported
 from .mailbox import Mailbox, ThreadCall
 from .network.connection import HELLO, ClientConnection
 
-NEVER_RESENT_CALLS = (RetryDeadLetter, DiscardDeadLetter, StopTask, StartTask)
+NEVER_RESENT_CALLS = (RetryFailedJob, DiscardFailedJob, StopTask, StartTask)
 """The types of calls that the client never resends, because they are not idempotent.
 
-For example, a second request to discard a dead letter would fail, although the first request succeeded.
+For example, a second request to discard a failed job would fail, although the first request succeeded.
 """
 LONG_CALLS = (AwaitResult, CancelJob)
 """The types of *long calls*: calls whose reply arrives only when a job finishes."""

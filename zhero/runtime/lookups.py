@@ -24,15 +24,15 @@ from ..core.schema.requests import (
     CancelJob,
     ClientRequest,
     ClientResponse,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     FindJob,
     JobList,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
 )
 
-LOOKUPS = (AwaitResult, FindJob, CancelJob, RetryDeadLetter, DiscardDeadLetter)
+LOOKUPS = (AwaitResult, FindJob, CancelJob, RetryFailedJob, DiscardFailedJob)
 RECOVERY_WAIT_S = 15.0
 """Maximum time for which a lookup is repeated. After that, the caller gets the answer "unknown job"."""
 REPEAT_S = 0.2

@@ -31,7 +31,7 @@ COMMON_SITUATIONS = (
     "revived",
     "discarded",
     "late report ignored",
-    "dead letter evicted",
+    "failed job evicted",
     "cancel: waiting",
     "cancel: delayed",
     "cancel: assigned",

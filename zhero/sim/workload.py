@@ -27,7 +27,7 @@ from ..core.schema.requests import (
     CancelJob,
     ChangeSchedule,
     CountJobs,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     FindJob,
     GetStats,
@@ -36,7 +36,7 @@ from ..core.schema.requests import (
     ListJobs,
     NewStep,
     PauseJobs,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     StopTask,
 )
@@ -199,8 +199,8 @@ class Workload:
             (self._repeat_enqueue, 4),
             (self._enqueue_duplicate_id, 1),
             (self._cancel, 12),
-            (lambda ids: RetryDeadLetter(self._pick_dead_letter()), 5),
-            (lambda ids: DiscardDeadLetter(self._pick_dead_letter()), 2),
+            (lambda ids: RetryFailedJob(self._pick_failed_job()), 5),
+            (lambda ids: DiscardFailedJob(self._pick_failed_job()), 2),
             (lambda ids: AwaitResult(self._pick_job()), 15),
             (lambda ids: StopTask(rng.choice(self._periodic)), 2),
             (lambda ids: StartTask(rng.choice(self._periodic)), 4),
@@ -287,7 +287,7 @@ class Workload:
             return JobId(self._rng.getrandbits(128))
         return self._jobs[-1 - min(int(self._rng.expovariate(0.15)), len(self._jobs) - 1)]
 
-    def _pick_dead_letter(self) -> JobId:
+    def _pick_failed_job(self) -> JobId:
         return self._rng.choice(self._dead) if self._dead and self._rng.random() < 0.9 else self._pick_job()
 
     def _build_enqueue(self, ids: list[JobId], delay_ms: int = 0, task: str = "", keyed: bool = False) -> Enqueue:

@@ -55,7 +55,7 @@ _UNLIMITED = {
     Entry(engine.JobRetried, WARNING, "job.retried"): (
         "job will retry task={task} id={id} attempt={attempt} run_in={run_in_ms}ms{error_field}"
     ),
-    Entry(engine.DeadLetterDropped, WARNING): (
+    Entry(engine.FailedJobDropped, WARNING): (
         "dead letter dropped task={task} id={id}: the storage for failed jobs is full, so this job was deleted"
     ),
     Entry(engine.ResultsEvicted, WARNING): (

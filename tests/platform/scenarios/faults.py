@@ -179,12 +179,12 @@ with_hog = partial(on_pods, gap_s=60, warnings=HOG_WARNINGS)
 @with_hog("oom-no-volumes", web(3))
 @with_hog("oom-volumes", stateful)
 def out_of_memory(cluster):
-    """One job kills every pod that runs it, until it is a dead letter. A killed pod is replaced after three seconds."""
+    """One job kills every pod that runs it, until it is a failed job. A killed pod is replaced after three seconds."""
     cluster.ask("send_hog")
     restarts, deadline = [], time.monotonic() + POISON_S
     while restarts or not is_poisoned(cluster):
         if time.monotonic() > deadline:
-            raise Aborted(f"waited {POISON_S:.0f} s for the job to become a dead letter")
+            raise Aborted(f"waited {POISON_S:.0f} s for the job to become a failed job")
         full = {event.process.rpartition("-")[0] for event in cluster.events("out_of_memory")}
         for instance in cluster.live():
             if instance.name in full:

@@ -241,7 +241,7 @@ class QueueMachine(RuleBasedStateMachine):
         return [job for job in jobs if not job.flow] + [flow for flow in flows if all(map(self.can_stop, flow.chain))]
 
     def dead_letters(self) -> list[Job]:
-        # The manual leaves open whether a dead letter from before its task became unique is found as a duplicate.
+        # The manual leaves open whether a failed job from before its task became unique is found as a duplicate.
         jobs = [job for job in self.model.in_state("dead") if job.is_coordinated or job.successor is None]
         return [job for job in jobs if job.flow is None]
 

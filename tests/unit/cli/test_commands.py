@@ -33,7 +33,7 @@ from zhero.core.schema.requests import (
     CancelJob,
     ChildResult,
     ClusterStatus,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     FindJob,
     GetStats,
@@ -45,7 +45,7 @@ from zhero.core.schema.requests import (
     PauseJobs,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     ScheduleInfo,
     Stats,
     StopTask,
@@ -302,7 +302,7 @@ def test_job_command_shows_the_outcome_of_a_finished_job(status: Status, capsys:
 
 @pytest.mark.parametrize(
     ("command", "call", "message"),
-    [("retry", RetryDeadLetter, "run again"), ("discard", DiscardDeadLetter, "discarded")],
+    [("retry", RetryFailedJob, "run again"), ("discard", DiscardFailedJob, "discarded")],
 )
 def test_one_command_can_retry_or_discard_all_failed_jobs_of_a_task(
     command: str, call: type[Call], message: str, capsys: Capture

@@ -13,7 +13,7 @@ from zhero.core.limits import CARRIED_MAX_BYTES, DURATION_MAX_MS, PRIORITY_MAX, 
 from zhero.core.schema.effects import Emit, Reply, Send, Start, Stop
 from zhero.core.schema.entries import Entry
 from zhero.core.schema.events import (
-    DeadLetterDropped,
+    FailedJobDropped,
     JobFinished,
     JobQueued,
     JobRetried,
@@ -34,7 +34,7 @@ from zhero.core.schema.requests import (
     ClientRequest,
     ClientResponse,
     CountJobs,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     Hello,
     JobCounts,
@@ -43,7 +43,7 @@ from zhero.core.schema.requests import (
     LeaveResult,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     StopTask,
     Welcome,
@@ -156,7 +156,7 @@ def test_queue_size_limit_does_not_block_retries_or_internally_created_jobs() ->
     node.finished(second, Disposition.DEAD)
     node.enqueue("clean")
     node.tick(1001)
-    assert node.ask(RetryDeadLetter(second)) == ActionResult(True)
+    assert node.ask(RetryFailedJob(second)) == ActionResult(True)
     assert sum(node.queues().values()) == 4
 
 
@@ -169,7 +169,7 @@ def test_enqueuing_an_existing_job_id_creates_no_duplicate_in_any_state() -> Non
         lambda: node.finished(A, Disposition.RETRY, delay_ms=10),
         lambda: node.tick(11),
         lambda: node.finished(A, Disposition.DEAD),
-        lambda: node.ask(RetryDeadLetter(A)),
+        lambda: node.ask(RetryFailedJob(A)),
         lambda: node.finished(A),
     ):
         step()
@@ -213,15 +213,15 @@ def test_custom_id_is_remembered_after_its_result_expires() -> None:
     assert node.started_jobs == [job]
 
 
-def test_retrying_a_dead_letter_restarts_the_deduplication_period_of_its_id() -> None:
+def test_retrying_a_failed_job_restarts_the_deduplication_period_of_its_id() -> None:
     node = Node(MAIL, capacity=1, limits=Limits(id_ttl_ms=70_000))
     job = keyed_id("mail", "invoice-17")
     call = Enqueue("mail", [(job, NO_PARAMS)], keyed=True)
     node.ask(call)
     node.finished(job, Disposition.DEAD)
     node.tick(80_000)
-    assert node.ask(call) == Accepted([job], existed=True)  # The dead letter still exists.
-    node.ask(RetryDeadLetter(job))
+    assert node.ask(call) == Accepted([job], existed=True)  # The failed job still exists.
+    node.ask(RetryFailedJob(job))
     node.finished(job)
     node.tick(69_999)
     assert node.ask(call) == Accepted([job], existed=True)
@@ -319,13 +319,13 @@ def test_retry_delay_is_clamped_to_the_allowed_range() -> None:
     assert runs_at == {long: DURATION_MAX_MS + 1, short: 2}
 
 
-def test_evicted_dead_letter_emits_an_event() -> None:
+def test_evicted_failed_job_emits_an_event() -> None:
     node = Node(MAIL, capacity=2, limits=Limits(dead_max_count=1))
     first, second = node.enqueue("mail", 2)
     node.finished(first, Disposition.DEAD)
-    assert DeadLetterDropped(first, "mail") not in node.events
+    assert FailedJobDropped(first, "mail") not in node.events
     node.finished(second, Disposition.DEAD)
-    assert DeadLetterDropped(first, "mail") in node.events
+    assert FailedJobDropped(first, "mail") in node.events
 
 
 # --- cancel, retry, discard -------------------------------------------------------------------------------------------
@@ -371,27 +371,27 @@ def test_job_is_not_retried_after_an_unsuccessful_attempt_to_cancel_it() -> None
     assert node.jobs() == []
 
 
-def test_retrying_a_dead_letter_clears_an_earlier_cancel_request() -> None:
+def test_retrying_a_failed_job_clears_an_earlier_cancel_request() -> None:
     node = Node(MAIL, capacity=1)
     (job,) = node.enqueue("mail")
     node.ask(CancelJob(job))
     node.finished(job, Disposition.DEAD)
-    node.ask(RetryDeadLetter(job))
+    node.ask(RetryFailedJob(job))
     node.finished(job, Disposition.RETRY, delay_ms=10)
     assert node.queues() == {"delayed": 1}
 
 
-def test_only_dead_letters_can_be_retried_or_discarded() -> None:
+def test_only_failed_jobs_can_be_retried_or_discarded() -> None:
     node = Node(MAIL, capacity=1)
     emitted_types, dead = node.enqueue("mail", 2)
     node.finished(emitted_types, Disposition.RETRY, delay_ms=10)
     node.finished(dead, Disposition.DEAD)
     unknown = Refused(Refusal.UNKNOWN_JOB, f"{99:032x}")
-    for call in (RetryDeadLetter, DiscardDeadLetter):
+    for call in (RetryFailedJob, DiscardFailedJob):
         assert node.ask(call(emitted_types)) == ActionResult(False)
         assert node.ask(call(JobId(99))) == unknown
-    assert node.ask(DiscardDeadLetter(dead)) == ActionResult(True)
-    assert node.ask(RetryDeadLetter(dead)) == Refused(Refusal.UNKNOWN_JOB, f"{dead:032x}")
+    assert node.ask(DiscardFailedJob(dead)) == ActionResult(True)
+    assert node.ask(RetryFailedJob(dead)) == Refused(Refusal.UNKNOWN_JOB, f"{dead:032x}")
 
 
 # --- events -----------------------------------------------------------------------------------------------------------
@@ -484,8 +484,8 @@ def test_random_client_requests_never_make_the_engine_raise() -> None:
                 rng.random() < 0.2,
             ),
             CancelJob(job),
-            RetryDeadLetter(job),
-            DiscardDeadLetter(job),
+            RetryFailedJob(job),
+            DiscardFailedJob(job),
             AwaitResult(job),
             StopTask(rng.choice(("tick", "mail", "unknown"))),
             StartTask(rng.choice(("tick", "mail", "unknown"))),

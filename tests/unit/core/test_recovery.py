@@ -18,7 +18,7 @@ from zhero.core.replication.backup import Replicas
 from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.replication.roles import Role
 from zhero.core.schema.effects import Outbox, Persist
-from zhero.core.schema.entries import Assigned, DeadLettered, Done, Imported, Put
+from zhero.core.schema.entries import Assigned, Done, Imported, MarkedFailed, Put
 from zhero.core.schema.events import DiskFailed, DiskFull, Recovered, TakeoverCompleted
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.journal import DiskFault
@@ -538,14 +538,14 @@ def test_restarted_backup_remembers_shard_merges_that_preceded_its_snapshot() ->
     assert peer.engine._context.assignments.moves.resolve(source) == backup.shard_id  # pyright: ignore[reportPrivateUsage]
 
 
-def test_dead_letter_order_survives_a_restart() -> None:
+def test_failed_job_order_survives_a_restart() -> None:
     """No entry records an eviction, so a different order would make later entries invalid (seed 1520)."""
     backup = JournaledBackup()
     failed = Outcome(Status.FAILED)
     backup.shard.apply(Put(backup.header, [(JobId(2), NO_PARAMS)], 1_001))
     backup.shard.apply(Assigned([JobId(1), JobId(2)], backup.shard.primary))
-    backup.shard.apply(DeadLettered(JobId(2), failed, 1_002))
-    backup.shard.apply(DeadLettered(JobId(1), failed, 1_003))
+    backup.shard.apply(MarkedFailed(JobId(2), failed, 1_002))
+    backup.shard.apply(MarkedFailed(JobId(1), failed, 1_003))
     for chunk in export_all(backup.shard):
         backup.replicas.handle_snapshot_chunk(backup.shard.primary, SnapshotChunk(backup.shard_id, chunk, True), 1_000)
     backup.journal.flush(None, 1_003)

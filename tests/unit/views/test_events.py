@@ -84,7 +84,7 @@ EVENT_TYPES: tuple[type[Any], ...] = get_args(engine_events.EngineEvent)
 LOG_ONLY = {
     engine_events.AwaitingSuccessor,
     engine_events.JobsLeftBehind,
-    engine_events.DeadLetterDropped,
+    engine_events.FailedJobDropped,
     engine_events.ResultsEvicted,
     engine_events.ReportIgnored,
     engine_events.PeerMisbehaved,

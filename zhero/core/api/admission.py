@@ -25,7 +25,7 @@ from ..membership.lifecycle import Stage
 from ..replication.log import ShardLog
 from ..schema.constraints import UniqueRule
 from ..schema.definitions import parse_definition
-from ..schema.entries import DeadLetterRemoved, Put
+from ..schema.entries import FailedJobRemoved, Put
 from ..schema.events import JobMerged, JobQueued
 from ..schema.ids import NO_JOB, JobId
 from ..schema.payloads import carried_size, params_bytes
@@ -211,7 +211,7 @@ class Admission:
         if any(log.shard.jobs.is_live(job) for job in remaining):
             return Accepted([call.jobs[0][0]], call.keyed), 0
         for job in remaining:
-            log.append(DeadLetterRemoved(job))
+            log.append(FailedJobRemoved(job))
         for entry in entries:
             log.append(entry)
         if self._outbox.listening:

@@ -24,14 +24,14 @@ from ..schema.requests import (
     Call,
     CancelJob,
     ChangeSchedule,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     PauseJobs,
     PeerRequest,
     PeerResponse,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     SaveCheckpoint,
     StartTask,
     StopTask,
@@ -57,7 +57,7 @@ from .transfers import Transfers
 _RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)
 _STORING_CALLS = (Enqueue, ChangeSchedule)
 _OWNER_CALLS = (*_STORING_CALLS, StopTask, StartTask, PauseJobs, *_RESTORE_CALLS)
-_ALIAS_CALLS = (AwaitResult, CancelJob, RetryDeadLetter, DiscardDeadLetter)
+_ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
 _FAST_PATH_CALLS = (*_STORING_CALLS, AwaitResult, SaveCheckpoint)
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
@@ -97,8 +97,8 @@ class Calls:
             Enqueue: enqueues.enqueue,
             ChangeSchedule: dynamic_schedules.route,
             CancelJob: jobs.route,
-            RetryDeadLetter: jobs.route,
-            DiscardDeadLetter: jobs.route,
+            RetryFailedJob: jobs.route,
+            DiscardFailedJob: jobs.route,
             AwaitResult: jobs.route,
             SaveCheckpoint: jobs.route,
             StopTask: self._route_to_owner,
@@ -113,8 +113,8 @@ class Calls:
             Enqueue: enqueues.enqueue_at_owner,
             ChangeSchedule: dynamic_schedules.handle_at_owner,
             CancelJob: jobs.cancel,
-            RetryDeadLetter: jobs.retry,
-            DiscardDeadLetter: jobs.discard,
+            RetryFailedJob: jobs.retry,
+            DiscardFailedJob: jobs.discard,
             AwaitResult: jobs.await_result,
             SaveCheckpoint: jobs.save,
             StopTask: schedules.stop_task,

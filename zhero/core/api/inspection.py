@@ -130,7 +130,7 @@ class Inspection:
         return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
 
     def list_pages(self, call: ListJobs) -> Pages:
-        """Return the pages of a job listing, which shows either unfinished jobs or dead letters."""
+        """Return the pages of a job listing, which shows either unfinished jobs or failed jobs."""
         # Orphaned shards come first, so a job that is imported meanwhile is listed twice and not missed.
         shards = [*self._orphaned_shards(), *[log.shard for log in self._shards]]
         local, owner = self._member_list.local.incarnation, self._context.ownership.owner

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 
-from ..dispatch.flows import has_nothing_to_retry, remove_dead_letter, revive_flow
+from ..dispatch.flows import has_nothing_to_retry, remove_failed_job, revive_flow
 from ..dispatch.unique import newer_duplicate
 from ..limits import CHECKPOINT_MAX_BYTES
 from ..replication.log import ShardLog
 from ..schema.effects import Caller
-from ..schema.entries import CancelRequested, CheckpointSaved, DeadLetterRemoved, Done, DoubtCleared, Revived
+from ..schema.entries import CancelRequested, CheckpointSaved, Done, DoubtCleared, FailedJobRemoved, Revived
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.messages import RecallJobs
@@ -18,10 +18,10 @@ from ..schema.requests import (
     AwaitResult,
     Call,
     CancelJob,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     SaveCheckpoint,
 )
 from ..schema.values import JobState, Outcome, Status
@@ -139,32 +139,32 @@ class JobCalls:
             self._context.outbox.pacing.must_flush = True
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
-    def retry(self, caller: Caller, call: RetryDeadLetter, now_ms: int) -> None:
-        """Retry a dead letter at a user's request, or allow a blocked at-most-once job to run."""
+    def retry(self, caller: Caller, call: RetryFailedJob, now_ms: int) -> None:
+        """Retry a failed job at a user's request, or allow a blocked at-most-once job to run."""
         log = self._shards.find_job(call.job)
         # An at-most-once job is blocked if its former primary is unreachable and might already have started the job.
         if log is not None and log.shard.allows(call.job, DoubtCleared):
             log.append(DoubtCleared([call.job]))
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         else:
-            self._change_dead_letter(caller, call.job, Revived)
+            self._change_failed_job(caller, call.job, Revived)
 
-    def discard(self, caller: Caller, call: DiscardDeadLetter, now_ms: int) -> None:
-        """Delete a dead letter, or cancel a job that waits for an operator's decision."""
+    def discard(self, caller: Caller, call: DiscardFailedJob, now_ms: int) -> None:
+        """Delete a failed job, or cancel a job that waits for an operator's decision."""
         log = self._shards.find_job(call.job)
         if log is not None and log.shard.jobs.state(call.job) is JobState.DOUBTFUL:
             self.cancel(caller, CancelJob(call.job), now_ms)
         else:
-            self._change_dead_letter(caller, call.job, DeadLetterRemoved)
+            self._change_failed_job(caller, call.job, FailedJobRemoved)
 
-    def _change_dead_letter(self, caller: Caller, job: JobId, entry: type[Revived] | type[DeadLetterRemoved]) -> None:
+    def _change_failed_job(self, caller: Caller, job: JobId, entry: type[Revived] | type[FailedJobRemoved]) -> None:
         log = self._shards.find_job(job)
         if log is None:
             self._replies.send(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
         elif not log.shard.allows(job, entry):
             self._replies.send(caller, ActionResult(False))
-        elif entry is DeadLetterRemoved:
-            remove_dead_letter(log, job)
+        elif entry is FailedJobRemoved:
+            remove_failed_job(log, job)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif newer_duplicate(log.shard, log.shard.dead[job]) is not None:
             self._replies.send(caller, ActionResult(False))  # The old arguments would overwrite the newer job's work.
@@ -179,7 +179,7 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def _new_target(self, log: ShardLog, job: JobId) -> Incarnation | None:
-        """Return the member that should retry a dead letter, or None if the job's target member need not change.
+        """Return the member that should retry a failed job, or None if the job's target member need not change.
 
         A broadcast task has one child job for each member. Such a child job needs a new target if its original member
         has left the cluster. Other jobs have no target member.

@@ -142,7 +142,7 @@ class DynamicScheduleCalls:
         row = log.shard.jobs.record(call.follows)
         if row is None or row.cancel_requested or (row.header.task, row.header.key) != (SCHEDULE_TASK, call.name):
             return Refused(Refusal.ALREADY_QUEUED, call.name)  # the schedule has changed in the meantime
-        log.shard.dynamic_schedules.add(row)  # a row that was a dead letter is not in the index
+        log.shard.dynamic_schedules.add(row)  # a row that was a failed job is not in the index
         record = self._scheduler.load(log, call.name, now_ms, successor) or successor
         # A row in the format of zhero 0.2.0 lacks the fields that rank the cursor.
         if record.cursor.timing == successor.cursor.timing:

@@ -8,7 +8,7 @@ schedule's `due_at_ms` is recomputed when the task definition, the wall clock or
   more than `max_late_ms` late. The worker checks that limit again when the run starts.
 - A run that becomes due while the previous run is in progress is skipped, and an event is emitted. For a broadcast
   task, which runs on every node, only the nodes that are still busy skip the run.
-- A run that keeps failing becomes a dead letter when the next run is due (see `RETRY_PRECEDENCE_MS`).
+- A run that keeps failing becomes a failed job when the next run is due (see `RETRY_PRECEDENCE_MS`).
 - When the cron expression changes, only future times that match the new expression are scheduled.
 
 An owner without cron support starts no cron runs. It keeps the schedules unchanged for a later owner.

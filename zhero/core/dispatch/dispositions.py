@@ -1,7 +1,7 @@
 """Conversion of the job results that workers report into log entries.
 
 The worker decides what happens to a job after each attempt. This decision is the *disposition*: the job is done, is
-retried, is postponed because it raised `Snooze`, becomes a dead letter, or is cancelled. The primary only records the
+retried, is postponed because it raised `Snooze`, becomes a failed job, or is cancelled. The primary only records the
 decision, so it does not need the task's definition.
 
 The primary accepts a result only from the job's assigned worker, and only for the current attempt. For a very short
@@ -18,7 +18,7 @@ from ..limits import DURATION_MAX_MS
 from ..membership.member_list import MemberList
 from ..replication.log import ShardLog
 from ..schema.effects import Outbox
-from ..schema.entries import DeadLettered, Done, Orphaned, RetryAt, Unassigned
+from ..schema.entries import Done, MarkedFailed, Orphaned, RetryAt, Unassigned
 from ..schema.events import JobRetried, JobStarted, ReportIgnored
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -100,7 +100,7 @@ class Dispositions:
                 if record.state is JobState.ASSIGNED:
                     self._count_started([record])
                 entry = entry_for_success(shard, record, report.outcome, now_ms)
-                if isinstance(entry, DeadLettered):
+                if isinstance(entry, MarkedFailed):
                     append_final(log, entry)
                 else:
                     log.append(entry)
@@ -184,4 +184,4 @@ class Dispositions:
                 )
             log.append(entry)
         else:
-            append_final(log, DeadLettered(job, outcome, now_ms))
+            append_final(log, MarkedFailed(job, outcome, now_ms))

@@ -1,7 +1,7 @@
-"""Eviction of results and dead letters, which keeps the data in this node's shards within `max_bytes`.
+"""Eviction of results and failed jobs, which keeps the data in this node's shards within `max_bytes`.
 
 Unfinished jobs and unfinished workflows are never evicted; `api/admission.py` refuses new jobs instead. Results and
-dead letters use the space that is left. A failed workflow is evicted as a whole, like one dead letter.
+failed jobs use the space that is left. A failed workflow is evicted as a whole, like one failed job.
 
 Only the primary evicts, and it appends each eviction to the log. A replica therefore has the same contents as its
 primary, even if the two nodes have different settings.
@@ -17,13 +17,13 @@ from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Outbox
 from ..schema.entries import Moved
-from ..schema.events import DeadLetterDropped, ResultsEvicted
+from ..schema.events import FailedJobDropped, ResultsEvicted
 from ..schema.ids import JobId
 from ..schema.records import JobRecord
-from .flows import remove_dead_letter
+from .flows import remove_failed_job
 
 HEADROOM_PERCENT = 5
-"""The share of the space for results and dead letters that an eviction leaves free, so that evictions are batched."""
+"""The share of the space for results and failed jobs that an eviction leaves free, so that evictions are batched."""
 RESULTS_PER_ENTRY_MAX_COUNT = 1_000
 """The maximum number of results that one log entry evicts."""
 REPORT_INTERVAL_MS = 10_000
@@ -31,7 +31,7 @@ REPORT_INTERVAL_MS = 10_000
 
 
 class Eviction:
-    """The component that evicts the oldest results and dead letters when the node exceeds `max_bytes`."""
+    """The component that evicts the oldest results and failed jobs when the node exceeds `max_bytes`."""
 
     def __init__(self, shards: LocalShards, limits: Limits, outbox: Outbox) -> None:
         self._shards = shards
@@ -41,7 +41,7 @@ class Eviction:
         self._report_at_ms = 0
 
     def process_pending(self, now_ms: int) -> bool:
-        """Evict results and dead letters if the node's shards hold more than `max_bytes`.
+        """Evict results and failed jobs if the node's shards hold more than `max_bytes`.
 
         Returns:
             Whether the engine must call this method again, after it has processed the jobs that have just finished.
@@ -65,12 +65,12 @@ class Eviction:
         return False
 
     def _evict_next(self, logs: list[ShardLog], excess: int) -> int:
-        """Evict some results or one dead letter, and return the number of bytes that this frees."""
+        """Evict some results or one failed job, and return the number of bytes that this frees."""
         result_bytes = sum([log.shard.results.bytes for log in logs])
         dead_bytes = sum([log.shard.total_bytes - log.shard.live_bytes for log in logs]) - result_bytes
         # Evict the kind that uses more space, so that a burst of one kind cannot displace all of the other kind.
         if dead_bytes > result_bytes:
-            if freed := self._evict_dead_letter(logs):
+            if freed := self._evict_failed_job(logs):
                 return freed
         elif dead_bytes:
             excess = min(excess, result_bytes - dead_bytes + 1)
@@ -88,20 +88,20 @@ class Eviction:
         self._unreported.size_bytes += freed
         return freed
 
-    def _evict_dead_letter(self, logs: list[ShardLog]) -> int:
-        candidates = [(log, record) for log in logs if (record := self._oldest_dead_letter(log.shard)) is not None]
+    def _evict_failed_job(self, logs: list[ShardLog]) -> int:
+        candidates = [(log, record) for log in logs if (record := self._oldest_failed_job(log.shard)) is not None]
         if not candidates:
             return 0
         log, record = min(candidates, key=lambda candidate: candidate[1].ended_at_ms)
         steps = log.shard.steps
-        freed = steps.sizes[record.job].total_bytes if record.job in steps.sizes else record.dead_letter_size
-        remove_dead_letter(log, record.job)
+        freed = steps.sizes[record.job].total_bytes if record.job in steps.sizes else record.failed_job_size
+        remove_failed_job(log, record.job)
         if record.job in steps.ended:
             steps.evicted.add(record.job)
-        self._outbox.emit(DeadLetterDropped(record.job, record.header.task))
+        self._outbox.emit(FailedJobDropped(record.job, record.header.task))
         return freed
 
-    def _oldest_dead_letter(self, shard: Shard) -> JobRecord | None:
+    def _oldest_failed_job(self, shard: Shard) -> JobRecord | None:
         if shard.endings.evictable_dead:
             return shard.dead[next(iter(shard.endings.evictable_dead))]
         # The failed cleanup steps of a cancelled workflow outlive their workflow.

@@ -3,7 +3,7 @@
 The failure and the new job form one atomic batch in the log, so no replica and no journal has only one of the two:
 
 1. A `Put` with `more=True` opens the batch. Its job does not exist yet.
-2. The `DeadLettered` or `Done` entry records the failure, and adds the job of the open batch (`Shard.apply`).
+2. The `MarkedFailed` or `Done` entry records the failure, and adds the job of the open batch (`Shard.apply`).
 3. An empty `Put` closes the batch, because in the log format every batch ends with a `Put`.
 """
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..replication.log import ShardLog
-from ..schema.entries import DeadLettered, Done, Put
+from ..schema.entries import Done, MarkedFailed, Put
 from ..schema.ids import JobId, display_id, failure_job_id
 from ..schema.payloads import INTERNAL_HEADER_PREFIX
 from ..schema.records import JobRecord
@@ -21,9 +21,9 @@ from ..schema.values import Failure, Header, Outcome, Status
 _LOST = Failure("JobLost", "the job's node died or stopped, and the job cannot run on another node")
 
 
-def append_final(log: ShardLog, entry: DeadLettered | Done) -> None:
+def append_final(log: ShardLog, entry: MarkedFailed | Done) -> None:
     """Append an entry that finishes jobs, together with the `on_failure` jobs of those that have failed or are lost."""
-    if isinstance(entry, DeadLettered):
+    if isinstance(entry, MarkedFailed):
         failed = [(entry.job, entry.outcome)]
     else:
         failed = [item for item in zip(entry.jobs, entry.outcomes, strict=True) if item[1].status is Status.LOST]

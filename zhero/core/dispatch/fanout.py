@@ -1,7 +1,7 @@
 """Execution of broadcast jobs. A broadcast job runs once on every member that can run its task.
 
 When a broadcast job becomes ready, one log entry creates a *child job* for each current member. A child job is
-assigned, retried, cancelled and dead-lettered like any other job, but only its own member may run it. Members that
+assigned, retried, cancelled and marked as failed like any other job, but only its own member may run it. Members that
 cannot run the task are reported as skipped. Members that join later are not included.
 
 The broadcast job finishes when all its child jobs have finished. Its result contains the outcome of each child job.

@@ -9,7 +9,7 @@ A workflow consists of jobs in the delayed shard: a *root job* for the whole wor
   becomes the step's result.
 - A *cleanup* step starts when no other step is running or can start. If its arguments reflect a failure, its result is
   *provisional*: ordinary steps do not receive the result, and the step runs again after a successful retry.
-- The root job succeeds when all steps have succeeded. If no step can run any more, the root job becomes a dead letter
+- The root job succeeds when all steps have succeeded. If no step can run any more, the root job becomes a failed job
   that names the failed step. Steps that depend on the failed step keep waiting, so a retry continues from there.
 - When the root job has left the shard, the workflow has *ended*, and its other jobs are removed. If the workflow was
   cancelled, its cleanup steps run first.
@@ -33,9 +33,9 @@ from ..replication.roles import Role
 from ..schema.codec import ValueCodec
 from ..schema.entries import (
     Adopted,
-    DeadLettered,
-    DeadLetterRemoved,
     Done,
+    FailedJobRemoved,
+    MarkedFailed,
     Put,
     Replaced,
     Revived,
@@ -69,7 +69,7 @@ _ADVICE = "(max_payload): store large data elsewhere and return its key"
 def revive_flow(log: ShardLog, flow: JobId) -> None:
     """Reactivate a failed workflow, because one of its steps is being retried.
 
-    The workflow is removed from the dead letters and waits for its steps again.
+    The workflow is removed from the failed jobs and waits for its steps again.
     """
     if flow in log.shard.dead:
         log.append(Revived(flow))
@@ -82,15 +82,15 @@ def has_nothing_to_retry(log: ShardLog, job: JobId) -> bool:
     return jobs is not None and not any(other != job and other in log.shard.dead for other in jobs)
 
 
-def remove_dead_letter(log: ShardLog, job: JobId) -> None:
-    """Delete a dead letter. If it is a failed workflow, its steps are deleted too."""
+def remove_failed_job(log: ShardLog, job: JobId) -> None:
+    """Delete a failed job. If it is a failed workflow, its steps are deleted too."""
     shard = log.shard
     # `WorkflowRunner` removes the other steps. It keeps failed cleanup steps, because nothing else shows their failure
     # if their workflow was cancelled.
     for other in [other for other in shard.steps.jobs.get(job, ()) if other in shard.dead]:
         if step_of(shard, other).is_cleanup:
-            log.append(DeadLetterRemoved(other))
-    log.append(DeadLetterRemoved(job))
+            log.append(FailedJobRemoved(other))
+    log.append(FailedJobRemoved(job))
 
 
 def _suspend(log: ShardLog, job: JobId) -> None:
@@ -275,7 +275,7 @@ class WorkflowRunner:
         dead_max_bytes = self._limits.jobs_max_bytes * MEMORY_SHARE_PERCENT // 100
         while graph.ready or graph.unqueued:
             is_cleanup = bool(graph.ready) and graph.ready[0] in graph.cleanups
-            # The dead letters of an unfinished workflow cannot be evicted, so let the workflow fail before they fill
+            # The failed jobs of an unfinished workflow cannot be evicted, so let the workflow fail before they fill
             # the node. A retry continues with the remaining steps.
             if not (is_cleanup or graph.has_ended) and log.shard.steps.sizes[graph.flow].dead_bytes > dead_max_bytes:
                 break
@@ -404,7 +404,7 @@ class WorkflowRunner:
         if outcome.status is Status.SUCCEEDED:
             log.append(StepCompleted(job, outcome, now_ms))
         else:
-            append_final(log, DeadLettered(job, outcome, now_ms))
+            append_final(log, MarkedFailed(job, outcome, now_ms))
         graph.update(job)
 
     def _reject_step(self, log: ShardLog, graph: WorkflowGraph, number: int, reason: str, now_ms: int) -> None:
@@ -460,7 +460,7 @@ class WorkflowRunner:
     def _remove_steps(self, log: ShardLog, graph: WorkflowGraph, now_ms: int) -> bool:
         """Remove the jobs that a workflow no longer needs after it has ended. Return False if some were deferred.
 
-        Completed steps get the final status "succeeded", failed steps are removed from the dead letters, and all other
+        Completed steps get the final status "succeeded", failed steps are removed from the failed jobs, and all other
         steps are cancelled.
         """
         shard, statuses = log.shard, dict[JobId, Status]()
@@ -476,7 +476,7 @@ class WorkflowRunner:
                 continue
             self._budget -= 1
             if record.state is JobState.DEAD:
-                log.append(DeadLetterRemoved(job))
+                log.append(FailedJobRemoved(job))
                 graph.update(job)
             elif record.state not in _IN_FLIGHT:
                 statuses[job] = Status.SUCCEEDED if is_completed else Status.CANCELLED

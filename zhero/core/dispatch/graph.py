@@ -46,7 +46,7 @@ class WorkflowGraph:
         jobs: The job of each step that is in the shard, except for the elements of mapped steps.
         active: The jobs that are running or can run, each with the size of its arguments.
         active_bytes: The sum of the sizes in `active`.
-        dead: The steps and elements that are dead letters, oldest first.
+        dead: The steps and elements that are failed jobs, oldest first.
         blocked: For each waiting step, the dependencies that have not succeeded yet.
         cleanups: The waiting cleanup steps.
         provisional: The completed cleanup steps whose results ordinary steps must not receive (see `PROVISIONAL`).
@@ -221,7 +221,7 @@ class WorkflowGraph:
 
 
 def record_of(shard: Shard, job: JobId) -> JobRecord:
-    """Return the `JobRecord` of a job that belongs to a workflow. The job must be unfinished or a dead letter."""
+    """Return the `JobRecord` of a job that belongs to a workflow. The job must be unfinished or a failed job."""
     return shard.jobs.record(job) or shard.dead[job]
 
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import Adopted, DeadLettered, Moved
+from ..schema.entries import Adopted, MarkedFailed, Moved
 from ..schema.ids import JobId
 from ..schema.values import JobState, Status
 from .failure_handlers import append_final
@@ -52,12 +52,12 @@ def is_failing_for_long(shard: Shard, job: JobId) -> bool:
 
 
 def give_up_retries(log: ShardLog, job: JobId, now_ms: int) -> None:
-    """Make a job that is waiting for a retry a dead letter, with the error of its last attempt."""
+    """Make a job that is waiting for a retry a failed job, with the error of its last attempt."""
     record = log.shard.jobs.record_of(job)
     assert record.outcome is not None
-    # Only an assigned job can become a dead letter, so the primary first assigns the failed attempt to itself.
+    # Only an assigned job can become a failed job, so the primary first assigns the failed attempt to itself.
     log.append(Adopted([job], [record.attempt], log.primary))
-    append_final(log, DeadLettered(job, record.outcome, now_ms))
+    append_final(log, MarkedFailed(job, record.outcome, now_ms))
 
 
 def drop_silently(log: ShardLog, jobs: list[JobId]) -> None:

@@ -19,7 +19,7 @@ from ..membership.member_list import MemberList
 from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Outbox
-from ..schema.events import DeadLetterDropped, JobFinished, JobQueued, ReportIgnored
+from ..schema.events import FailedJobDropped, JobFinished, JobQueued, ReportIgnored
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import AssignmentsMissing, CannotStop, ReturnJobs, RunsFinished, RunsObsolete, RunsStarted
@@ -267,7 +267,7 @@ class ReportRouter:
                 self.record_ending(record, finished_job.outcome, finished_job.number)
             if finished_job.evicted is not None:
                 displaced = finished_job.evicted
-                self._outbox.emit(DeadLetterDropped(displaced.job, displaced.header.task))
+                self._outbox.emit(FailedJobDropped(displaced.job, displaced.header.task))
             if finished_job.child_outcomes is None and not is_gathered:  # a broadcast is counted by its child jobs
                 self._waiters.count_finished(record.header.task, finished_job.outcome, 1)
             if self._waiters.is_awaited(record.job):

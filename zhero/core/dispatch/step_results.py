@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..jobs.shard import Shard
 from ..limits import PAYLOAD_MAX_BYTES
-from ..schema.entries import DeadLettered, StepCompleted
+from ..schema.entries import MarkedFailed, StepCompleted
 from ..schema.payloads import ENCODED_NONE
 from ..schema.records import JobRecord
 from ..schema.values import Failure, Outcome, Status
@@ -21,7 +21,7 @@ OVERDRAFT_PERCENT = 25
 """How far the results of steps may exceed `max_bytes`, so that workflows can finish on a node whose queue is full."""
 
 
-def entry_for_success(shard: Shard, record: JobRecord, outcome: Outcome, now_ms: int) -> StepCompleted | DeadLettered:
+def entry_for_success(shard: Shard, record: JobRecord, outcome: Outcome, now_ms: int) -> StepCompleted | MarkedFailed:
     """Return the log entry for a workflow step whose task has returned.
 
     If the return value is too large or cannot be encoded, `outcome` has a failure in place of the result.
@@ -29,7 +29,7 @@ def entry_for_success(shard: Shard, record: JobRecord, outcome: Outcome, now_ms:
     job, step = record.job, record.header.step
     assert step is not None
     if outcome.failure is not None and step.is_result_used:
-        return DeadLettered(job, unusable(outcome.failure), now_ms)
+        return MarkedFailed(job, unusable(outcome.failure), now_ms)
     if len(outcome.result) <= SMALL_RESULT_BYTES:
         return StepCompleted(job, outcome, now_ms)
     if step.is_result_used is False:
@@ -40,7 +40,7 @@ def entry_for_success(shard: Shard, record: JobRecord, outcome: Outcome, now_ms:
     max_bytes = shard.limits.jobs_max_bytes
     if shard.live_bytes - record.size + len(outcome.result) > max_bytes + max_bytes * OVERDRAFT_PERCENT // 100:
         text = f"no space for a result of {len(outcome.result)} bytes; the limit is {max_bytes} (max_bytes)"
-        return DeadLettered(job, unusable(Failure("QueueFull", text)), now_ms)
+        return MarkedFailed(job, unusable(Failure("QueueFull", text)), now_ms)
     return StepCompleted(job, outcome, now_ms)
 
 

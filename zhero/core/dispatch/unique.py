@@ -115,7 +115,7 @@ class UniqueUpkeep:
 
 
 def newer_duplicate(shard: Shard, record: JobRecord) -> JobId | None:
-    """Return the job that supersedes a live job or a dead letter, or None."""
+    """Return the job that supersedes a live job or a failed job, or None."""
     if record.superseded_by:
         return record.superseded_by
     unique, rule = shard.unique.keys.get(record.job), shard.unique.rules.get(record.header.task)

@@ -44,7 +44,7 @@ class Waiters:
         """
         for log in self._shards:
             shard = log.shard
-            dead = shard.dead.get(job)  # A dead letter keeps its error even if the stored outcome was evicted.
+            dead = shard.dead.get(job)  # A failed job keeps its error even if the stored outcome was evicted.
             outcome = (shard.results.outcome(job) or shard.jobs.step_outcome(job)) if dead is None else dead.outcome
             if outcome is not None:
                 self._outbox.reply(caller, self._build_result(job, outcome, shard.results.child_outcomes(job)))

@@ -69,7 +69,7 @@ def _rank(record: JobRecord) -> tuple[Version, bytes, str, Version, bytes, int]:
 
 
 def merge_successors(log: ShardLog, records: Iterable[JobRecord], now_ms: int) -> None:
-    """Give each local job or dead letter the successor and the aliases that its copy in `records` has."""
+    """Give each local job or failed job the successor and the aliases that its copy in `records` has."""
     shard = log.shard
     successors: list[tuple[JobId, JobId]] = []
     for record in records:

@@ -3,7 +3,7 @@
 The rules apply to each job separately:
 
 - A job that has finished in either shard is finished.
-- A dead letter in either shard stays a dead letter, unless the job was retried later in the other shard.
+- A failed job in either shard stays a failed job, unless the job was retried later in the other shard.
 - An assigned job stays with its worker, unless the target has retried or replaced the job since. If two workers have
   the same job, both run it, and the primary accepts only one result.
 - If the source's primary is unreachable, it might have started its waiting at-most-once jobs. These jobs are *in
@@ -38,7 +38,7 @@ NOT_STARTED = (*_WAITING, JobState.DOUBTFUL)
 _UNASSIGNED = (*NOT_STARTED, JobState.COMPLETED)
 _LIVE = (*NOT_STARTED, JobState.ASSIGNED, JobState.RUNNING)
 _FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
-"""The statuses of a failed attempt that can make the job a dead letter."""
+"""The statuses of a failed attempt that can make the job a failed job."""
 _FINISHED = (JobState.ABSENT, JobState.DEAD)
 
 
@@ -68,7 +68,7 @@ def merge(
     replaced = _drop_earlier_jobs(log, [job for job, _, _ in chunk.origins if job in had and job not in known])
     origins = {job: log_id << INDEX_BITS | index for job, log_id, index in chunk.origins} if known else {}
     # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time before
-    # the job was revived as a dead letter. With equal origins, neither side has revived the job.
+    # the job was revived as a failed job. With equal origins, neither side has revived the job.
     earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, origins[job])}
     if is_source_current:
         _resolve_in_doubt(log, chunk)
@@ -84,7 +84,7 @@ def merge(
         for item in chunk.dead
         if item.outcome is not None
         and item.job not in earlier
-        and (item.job in known or not _supersedes_dead_letter(shard, item))
+        and (item.job in known or not _supersedes_failed_job(shard, item))
     )
     finished = {job: outcome for job, outcome in finished.items() if shard.jobs.state(job) not in _FINISHED}
     _finish_jobs(log, finished, now_ms)
@@ -100,7 +100,7 @@ def merge(
     progress: list[JobProgress] = []
     for record in chunk.records:
         dead = shard.dead.get(record.job)
-        if dead is not None and record.job not in known and _is_newer_than_dead_letter(record, dead):
+        if dead is not None and record.job not in known and _is_newer_than_failed_job(record, dead):
             log.append(Revived(record.job, record.target))  # the job was retried on the other side
         if record.job in shard.steps.completed:
             continue  # this workflow step has already succeeded here
@@ -223,18 +223,18 @@ def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bo
     if record is None or record.parent or (record.header.scope == "all" and record.target is None):
         return False
     # The outcome alone does not show whether the failure came before or after a local retry. But the failure has also
-    # created a dead letter, which includes the attempt number and is merged separately.
+    # created a failed job, which includes the attempt number and is merged separately.
     return record.attempt > 0 and outcome.status in _FAILURES
 
 
-def _supersedes_dead_letter(shard: Shard, dead: JobRecord) -> bool:
-    """Return whether the job in `shard` is more recent than `dead`, the same job's dead letter in another shard."""
+def _supersedes_failed_job(shard: Shard, dead: JobRecord) -> bool:
+    """Return whether the job in `shard` is more recent than `dead`, the same job's failed job in another shard."""
     record = shard.jobs.records.get(dead.job)
-    return record is not None and _is_newer_than_dead_letter(record, dead)
+    return record is not None and _is_newer_than_failed_job(record, dead)
 
 
-def _is_newer_than_dead_letter(record: JobRecord, dead: JobRecord) -> bool:
-    """Return whether the job in `record` was retried after the attempt that created the dead letter `dead`."""
+def _is_newer_than_failed_job(record: JobRecord, dead: JobRecord) -> bool:
+    """Return whether the job in `record` was retried after the attempt that created the failed job `dead`."""
     if record.parent or record.attempt < dead.attempt:
         return False
     return record.attempt > dead.attempt or record.worker is None  # otherwise the failed run itself is still assigned

@@ -17,7 +17,7 @@ from ..jobs.crashes import (
 )
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import Adopted, DeadLettered, Done, Imported, Orphaned, RetryAt, Unassigned, WorkerRejoined
+from ..schema.entries import Adopted, Done, Imported, MarkedFailed, Orphaned, RetryAt, Unassigned, WorkerRejoined
 from ..schema.events import JobRetried
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
@@ -238,7 +238,7 @@ def requeue_jobs_of(
         elif record.cancel_requested:
             log.append(Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
         elif may_have_killed and suspects == [record.job] and record.crash_count + 1 >= POISON_DEATHS:
-            append_final(log, DeadLettered(record.job, poison_outcome(record), now_ms))
+            append_final(log, MarkedFailed(record.job, poison_outcome(record), now_ms))
         else:
             requeued.append(record.job)
             if may_have_killed:

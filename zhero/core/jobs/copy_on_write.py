@@ -17,11 +17,11 @@ from ..schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
-    DeadLettered,
-    DeadLetterRemoved,
     Done,
     Entry,
+    FailedJobRemoved,
     Imported,
+    MarkedFailed,
     PrimaryRejoined,
     Put,
     Replaced,
@@ -89,10 +89,10 @@ class Snapshot:
             Replaced
             | RetryAt
             | StepCompleted
-            | DeadLettered
+            | MarkedFailed
             | CancelRequested
             | Revived
-            | DeadLetterRemoved
+            | FailedJobRemoved
             | CheckpointSaved
             | BroadcastStarted,
         ):
@@ -148,7 +148,7 @@ class Snapshot:
             if builder.is_full:
                 yield builder.take()
         for dead in self._dead.values():
-            builder.add_dead_letter(dead)
+            builder.add_failed_job(dead)
             if builder.is_full:
                 yield builder.take()
         yield builder.take()

@@ -4,7 +4,7 @@
 |---|---|
 | 1 | It runs again immediately. |
 | 2 | It becomes a *suspect*. It waits for `crash_delay`, and then runs apart from all other suspects. |
-| 3 | It becomes a dead letter, if it was the only suspect on its worker. Otherwise it waits again, twice as long. |
+| 3 | It becomes a failed job, if it was the only suspect on its worker. Otherwise it waits again, twice as long. |
 
 A suspect waits like a job that has snoozed, so it uses no retry.
 `failover/workers.py` counts the deaths, and `dispatch/reruns.py` decides when and where the jobs run.

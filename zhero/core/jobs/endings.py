@@ -1,4 +1,4 @@
-"""What remains of a job when it finishes: its result, its dead letter, and a notice for the engine."""
+"""What remains of a job when it finishes: its result, its failed job, and a notice for the engine."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _NO_GROUP = FinishedBatch([], None, None, [], 0)
 
 
 class Endings:
-    """Removes finished jobs from the other parts of a shard, and stores their results and dead letters."""
+    """Removes finished jobs from the other parts of a shard, and stores their results and failed jobs."""
 
     def __init__(
         self,
@@ -45,10 +45,10 @@ class Endings:
         self._limits = limits
         self.results = ResultStore(limits)
         self.finished: list[FinishedJob | FinishedBatch] = []  # since the engine last read this list
-        # The dead letters that can be evicted, oldest first; at most `dead_max_count`. The steps of a workflow are not
+        # The failed jobs that can be evicted, oldest first; at most `dead_max_count`. The steps of a workflow are not
         # included, because they are evicted only together with their workflow.
         self.evictable_dead = OrderedDict[JobId, None]()
-        self.dead_bytes = 0  # total `dead_letter_size` of the dead letters
+        self.dead_bytes = 0  # total `failed_job_size` of the failed jobs
 
     def finish_jobs(self, entry: Done) -> None:
         """Finish the jobs of a `Done` entry. Consecutive jobs that finish alike share one `FinishedBatch`."""
@@ -211,42 +211,42 @@ class Endings:
             self._jobs.bytes += len(aliases) - len(record.aliases)
         record.aliases = aliases
 
-    # --- dead letters -------------------------------------------------------------------------------------------------
+    # --- failed jobs -------------------------------------------------------------------------------------------------
 
-    def add_dead_letter(self, record: JobRecord) -> JobRecord | None:
-        """Store a dead letter. If there are too many now, remove the oldest one and return it."""
+    def add_failed_job(self, record: JobRecord) -> JobRecord | None:
+        """Store a failed job. If there are too many now, remove the oldest one and return it."""
         if record.job in self._jobs.dead:
-            self.take_dead_letter(record.job)
+            self.take_failed_job(record.job)
         self._jobs.dead[record.job] = record
-        self.dead_bytes += record.dead_letter_size
+        self.dead_bytes += record.failed_job_size
         self._unique.add(record)
         self._steps.update(record)
         step = record.header.step
         if step is None or step.flow == record.job:
             self.evictable_dead[record.job] = None
-        # This limit is not a setting, so the primary and its replicas evict the same dead letter without a log entry.
+        # This limit is not a setting, so the primary and its replicas evict the same failed job without a log entry.
         if len(self.evictable_dead) > self._limits.dead_max_count:
-            return self.remove_dead_letter(next(iter(self.evictable_dead)))
+            return self.remove_failed_job(next(iter(self.evictable_dead)))
         return None
 
-    def take_dead_letter(self, job: JobId) -> JobRecord:
+    def take_failed_job(self, job: JobId) -> JobRecord:
         record = self._jobs.dead.pop(job)
-        self.dead_bytes -= record.dead_letter_size
+        self.dead_bytes -= record.failed_job_size
         self.evictable_dead.pop(job, None)
         self._unique.remove(record)
         return record
 
-    def remove_dead_letter(self, job: JobId) -> JobRecord:
-        record = self.take_dead_letter(job)
+    def remove_failed_job(self, job: JobId) -> JobRecord:
+        record = self.take_failed_job(job)
         self._steps.remove(record)
         self._lineage.origins.pop(job, None)
         return record
 
     def check(self) -> None:
-        if self.dead_bytes != sum(record.dead_letter_size for record in self._jobs.dead.values()):
-            raise self._jobs.bug("the byte counter of the dead letters differs from their total size")
+        if self.dead_bytes != sum(record.failed_job_size for record in self._jobs.dead.values()):
+            raise self._jobs.bug("the byte counter of the failed jobs differs from their total size")
         if len(self.evictable_dead) > self._limits.dead_max_count or len(self.results) > self._limits.results_max_count:
-            raise self._jobs.bug("there are more dead letters or results than the limits allow")
+            raise self._jobs.bug("there are more failed jobs or results than the limits allow")
 
 
 def _finish_alike(header: Header, other: Header | None) -> bool:

@@ -25,7 +25,7 @@ def describe(
     number: int,
     wait: Wait | None,
 ) -> JobInfo:
-    """Return the description of a live job or a dead letter. `number` is that of its scheduled run, or 0."""
+    """Return the description of a live job or a failed job. `number` is that of its scheduled run, or 0."""
     job, header, outcome = record.job, record.header, record.outcome
     waits_for: tuple[str, ...] = ()
     parent, progress = record.parent, jobs.progress.get(job)
@@ -91,4 +91,4 @@ def _hide_step_error(outcome: Outcome | None, jobs: JobStore, policies: Policies
     step, policy = jobs.dead.get(parse_job_id(step_id) or NO_JOB), policies.get(task)
     if policy is None or set(policy.sensitive) <= set(() if step is None else step.header.sensitive):
         return outcome
-    return replace(outcome, failure=Failure(failure.kind, f"{subject}{separator}see the dead letter of that step"))
+    return replace(outcome, failure=Failure(failure.kind, f"{subject}{separator}see the failed job of that step"))

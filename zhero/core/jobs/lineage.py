@@ -74,7 +74,7 @@ class Lineage:
     """Records which log entry enqueued each job of a shard, and which logs of other shards were merged into the shard.
 
     Attributes:
-        origins: For each unfinished job and dead letter, the log entry that enqueued it, packed as `log_id <<
+        origins: For each unfinished job and failed job, the log entry that enqueued it, packed as `log_id <<
             INDEX_BITS | index`.
         known: For each log id, the index up to which the shard includes that log. Every job that was enqueued up to
             that index is in the shard or has finished.

@@ -415,7 +415,7 @@ class ResultStore:
             for job in jobs:
                 group.results.pop(job, None)
         for job in jobs:
-            # A retried dead letter finishes twice. Its first group must not remove the outcome of the second run.
+            # A retried failed job finishes twice. Its first group must not remove the outcome of the second run.
             if groups.get(job) is group:
                 del groups[job]
                 if has_extras:

@@ -22,13 +22,13 @@ from ..schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
-    DeadLettered,
-    DeadLetterRemoved,
     Done,
     DoubtCleared,
     Due,
     Entry,
+    FailedJobRemoved,
     Imported,
+    MarkedFailed,
     Moved,
     Orphaned,
     PrimaryRejoined,
@@ -114,12 +114,12 @@ class Shard:
             Done: self._apply_done,
             RetryAt: self._apply_retry,
             StepCompleted: self._apply_step_completed,
-            DeadLettered: self._apply_dead_lettered,
+            MarkedFailed: self._apply_marked_failed,
             CancelRequested: self._apply_cancel_requested,
             Replaced: self._apply_replaced,
             CheckpointSaved: self._apply_checkpoint,
             Revived: self._apply_revived,
-            DeadLetterRemoved: self._apply_dead_letter_removed,
+            FailedJobRemoved: self._apply_failed_job_removed,
             BroadcastStarted: self._apply_broadcast,
             ScheduleSet: self._apply_schedule_set,
             ScheduleStopped: self._apply_schedule_stopped,
@@ -146,7 +146,7 @@ class Shard:
 
     @property
     def total_bytes(self) -> int:
-        """The size of all data that counts towards `max_bytes`: jobs, dead letters and results."""
+        """The size of all data that counts towards `max_bytes`: jobs, failed jobs and results."""
         return self.jobs.bytes + self.endings.dead_bytes + self.results.bytes
 
     def resolve(self, job: JobId) -> JobId:
@@ -155,7 +155,7 @@ class Shard:
         return job if target is None or job in self.jobs else target
 
     def known_jobs(self, jobs: Collection[JobId]) -> list[JobId]:
-        """Return the ids in `jobs` that this shard has stored as unfinished jobs, dead letters or finished jobs."""
+        """Return the ids in `jobs` that this shard has stored as unfinished jobs, failed jobs or finished jobs."""
         if len(jobs) > 1 and self.jobs.contains_none(jobs) and self.results.contains_none(jobs):
             return []
         return [job for job in jobs if job in self.jobs or job in self.results]
@@ -170,7 +170,7 @@ class Shard:
     def is_gone(self, job: JobId) -> bool:
         """Return whether `job` was in this shard earlier and has since been removed.
 
-        A dead letter counts as still being in the shard.
+        A failed job counts as still being in the shard.
         """
         return job not in self.jobs and (job in self.results or self.results.was_imported(job))
 
@@ -188,7 +188,7 @@ class Shard:
         return len(finished.union(steps.completed))
 
     def info(self, job: JobId, wait: Wait | None = None) -> JobInfo | None:
-        """Return a description of a live job or a dead letter, or None if the shard does not have `job`."""
+        """Return a description of a live job or a failed job, or None if the shard does not have `job`."""
         record = self.jobs.find_record(job)
         if record is None:
             return None
@@ -431,7 +431,7 @@ class Shard:
         self.jobs.bytes += record.size
         self.steps.update(record)
 
-    def _apply_dead_lettered(self, entry: DeadLettered) -> None:
+    def _apply_marked_failed(self, entry: MarkedFailed) -> None:
         job = entry.job
         self.jobs.require_transition(job, entry)
         record = self.jobs.records[job]
@@ -439,7 +439,7 @@ class Shard:
         keyed, origin = job in self.jobs.keyed, self.lineage.export([job])
         ending = self.endings.finish(record, entry.outcome, entry.at_ms)
         self.lineage.import_origins(origin)
-        ending.evicted = self.endings.add_dead_letter(
+        ending.evicted = self.endings.add_failed_job(
             replace(record, state=JobState.DEAD, outcome=entry.outcome, keyed=keyed, ended_at_ms=entry.at_ms)
         )
         self._close_batch()
@@ -475,7 +475,7 @@ class Shard:
     def _apply_revived(self, entry: Revived) -> None:
         job = entry.job
         self.jobs.require_transition(job, entry)
-        record = self.endings.take_dead_letter(job)
+        record = self.endings.take_failed_job(job)
         record.state = JobState.READY
         record.tries, record.never_expires = 0, True
         record.worker = None
@@ -499,9 +499,9 @@ class Shard:
             self.jobs.keyed.add(job)  # remember the keyed id again when the job finishes for the second time
         self.queue.enqueue_ready(record.header, [job], record.target)
 
-    def _apply_dead_letter_removed(self, entry: DeadLetterRemoved) -> None:
+    def _apply_failed_job_removed(self, entry: FailedJobRemoved) -> None:
         self.jobs.require_transition(entry.job, entry)
-        self.endings.remove_dead_letter(entry.job)
+        self.endings.remove_failed_job(entry.job)
 
     def _apply_schedule_set(self, entry: ScheduleSet) -> None:
         self.schedule_table.put(entry, Version(self.epoch, self.last_index))
@@ -527,8 +527,8 @@ class Shard:
             job = child_job_id(entry.job, member.node)
             child = JobRecord(job, header, record.params, record.enqueued_at_ms, JobState.READY)
             child.parent, child.target = entry.job, member
-            if job in self.dead:  # a dead letter of an earlier broadcast with the same keyed id
-                self.endings.remove_dead_letter(job)
+            if job in self.dead:  # a failed job of an earlier broadcast with the same keyed id
+                self.endings.remove_failed_job(job)
             self.lineage.origins.pop(job, None)
             self.jobs.add_record(child)
             broadcast.pending[job] = member
@@ -643,7 +643,7 @@ class Shard:
         if chunk.known_logs:
             self.lineage.absorb(chunk.known_logs)
         for dead in chunk.dead:
-            self.endings.add_dead_letter(replace(dead))
+            self.endings.add_failed_job(replace(dead))
         self.schedule_table.merge(chunk.schedules, chunk.occurrences)
         self.queue.limiter_states.add(chunk.limiter_states)
         self.queue.limiter_states.merge(chunk.limit_histories)
@@ -709,7 +709,7 @@ class Shard:
         """
         for job in jobs:
             if job in self.dead:
-                self.endings.remove_dead_letter(job)
+                self.endings.remove_failed_job(job)
                 continue
             self.lineage.origins.pop(job, None)
             if self.queue.limiter is not None:

@@ -25,7 +25,7 @@ CHUNK_BYTES = 128 * 1024
 
 
 def export_all(shard: Shard, size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
-    """Yield all live jobs, dead letters and stored results of `shard` in chunks of about `size_bytes`."""
+    """Yield all live jobs, failed jobs and stored results of `shard` in chunks of about `size_bytes`."""
     builder = ChunkBuilder(shard, size_bytes)
     yield from _add_jobs(shard, builder, [*shard.jobs.live(), *shard.dead])
     yield from _add_results(shard, builder, shard.results.jobs())
@@ -33,7 +33,7 @@ def export_all(shard: Shard, size_bytes: int = CHUNK_BYTES) -> Iterator[Chunk]:
 
 
 def export_jobs(shard: Shard, jobs: Iterable[JobId]) -> Iterator[Chunk]:
-    """Yield the given live jobs and dead letters in chunks of about `CHUNK_BYTES`."""
+    """Yield the given live jobs and failed jobs in chunks of about `CHUNK_BYTES`."""
     builder = ChunkBuilder(shard, CHUNK_BYTES)
     yield from _add_jobs(shard, builder, jobs)
     yield builder.take()
@@ -42,7 +42,7 @@ def export_jobs(shard: Shard, jobs: Iterable[JobId]) -> Iterator[Chunk]:
 def drain_jobs(shard: Shard, size_bytes: int, policies: Policies) -> Iterator[Chunk]:
     """Remove all jobs from the replica `shard`, and yield them in chunks of about `size_bytes`.
 
-    The ready jobs come first, by their priority under `policies`, and the dead letters last. A chunk can be empty. The
+    The ready jobs come first, by their priority under `policies`, and the failed jobs last. A chunk can be empty. The
     replica cannot be used afterwards.
     """
     builder = ChunkBuilder(shard, size_bytes)
@@ -72,7 +72,7 @@ def _iter_urgent(shard: Shard, policies: Policies) -> Iterator[JobId | None]:
 
 
 def _iter_waiting(shard: Shard) -> Iterator[JobId]:
-    """Yield the ids of all unfinished jobs and dead letters of `shard`, starting with the ready jobs.
+    """Yield the ids of all unfinished jobs and failed jobs of `shard`, starting with the ready jobs.
 
     The caller must remove each job from the shard before it requests the next id.
     """
@@ -118,7 +118,7 @@ def _add_jobs(shard: Shard, builder: ChunkBuilder, jobs: Iterable[JobId]) -> Ite
 
 
 def add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
-    """Add an unfinished job or a dead letter to `builder`.
+    """Add an unfinished job or a failed job to `builder`.
 
     The per-member jobs of a broadcast are skipped, because they are added together with their parent job.
     """
@@ -127,7 +127,7 @@ def add_job(shard: Shard, builder: ChunkBuilder, job: JobId) -> None:
     elif (packed := shard.jobs.delayed.get(job)) is not None:
         builder.add_queued("delayed", job, packed, shard.jobs.keyed)
     elif (record := shard.jobs.peek_record(job)) is None:
-        builder.add_dead_letter(shard.dead[job])
+        builder.add_failed_job(shard.dead[job])
     elif not record.parent:
         builder.add_recorded(job)
 
@@ -209,7 +209,7 @@ class ChunkBuilder:
         self.chunk.origins += other.origins
         self.size += sum(map(_record_size, other.records))
 
-    def add_dead_letter(self, record: JobRecord) -> None:
+    def add_failed_job(self, record: JobRecord) -> None:
         self.chunk.dead.append(replace(record))
         self.chunk.origins += self._shard.lineage.export((record.job,))
         self.size += _record_size(record)

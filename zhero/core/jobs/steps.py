@@ -30,7 +30,7 @@ class FlowSize:
 
     Attributes:
         idle_bytes: The size of the waiting and completed jobs.
-        dead_bytes: The size of the dead letters.
+        dead_bytes: The size of the failed jobs.
         root_state: The state of the root job when the index was last updated.
         removed_tasks: The task of each step, by number, that has left this replica. Snapshots do not include it.
         element_bytes: For each mapped step, by number, the size of its completed elements.
@@ -71,7 +71,7 @@ class FlowSize:
             old_state, old_size = self._counted.pop(record.job)
             self._add(step, old_state, -old_size)
         if state is JobState.DEAD or state in _IDLE:
-            size = record.dead_letter_size if state is JobState.DEAD else record.size
+            size = record.failed_job_size if state is JobState.DEAD else record.size
             self._counted[record.job] = state, size
             self._add(step, state, size)
         if record.job == step.flow:
@@ -90,7 +90,7 @@ class StepIndex:
     """The jobs of a shard that belong to workflows. A workflow is identified by its root job.
 
     Attributes:
-        jobs: The live jobs and dead letters of each workflow, including the root job.
+        jobs: The live jobs and failed jobs of each workflow, including the root job.
         sizes: The amount of data that each workflow holds.
         ended: The workflows whose root job has left the shard before its other jobs.
         evicted: The workflows that this primary has evicted, and whose steps it has not removed yet.
@@ -99,7 +99,7 @@ class StepIndex:
         deferred: The workflows with steps that must be started or removed later.
         graphs: The primary's cached `WorkflowGraph` of each workflow. It is deleted with the workflow or the shard.
         live_offset_bytes: The size of the data that cannot be evicted, minus the size of the shard's live jobs. The
-            dead letters of an unfinished workflow cannot be evicted, whereas all jobs of a failed workflow can.
+            failed jobs of an unfinished workflow cannot be evicted, whereas all jobs of a failed workflow can.
     """
 
     __slots__ = ("changed", "completed", "deferred", "ended", "evicted", "graphs", "jobs", "live_offset_bytes", "sizes")
@@ -116,7 +116,7 @@ class StepIndex:
         self.live_offset_bytes = 0
 
     def update(self, record: JobRecord) -> None:
-        """Update the index for a job or dead letter that is new or has changed. Jobs outside workflows are ignored."""
+        """Update the index for a job or failed job that is new or has changed. Jobs outside workflows are ignored."""
         step = record.header.step
         if step is None:
             return

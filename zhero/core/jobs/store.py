@@ -77,7 +77,7 @@ def _intersection(first: Collection[JobId], second: Collection[JobId]) -> list[J
 
 
 class JobStore:
-    """The unfinished jobs and the dead letters of one shard, by id."""
+    """The unfinished jobs and the failed jobs of one shard, by id."""
 
     def __init__(self, shard_name: ShardName) -> None:
         self._shard_name = shard_name
@@ -141,7 +141,7 @@ class JobStore:
         )
 
     def find_record(self, job: JobId) -> JobRecord | None:
-        """Return the record of any live job or dead letter. The record of a job that waits packed is temporary."""
+        """Return the record of any live job or failed job. The record of a job that waits packed is temporary."""
         packed = self.ready.get(job) or self.delayed.get(job)
         if packed is not None:
             return self._unpack(job, packed, self.state(job))
@@ -181,7 +181,7 @@ class JobStore:
         return job in self.ready or job in self.in_flight_batches or job in self.delayed or job in self.stored_records
 
     def present_jobs(self, jobs: Mapping[JobId, object]) -> set[JobId]:
-        """Return the ids in `jobs` that are unfinished jobs or dead letters in this shard.
+        """Return the ids in `jobs` that are unfinished jobs or failed jobs in this shard.
 
         This method is fast even for many ids.
         """
@@ -195,7 +195,7 @@ class JobStore:
         return True
 
     def __len__(self) -> int:
-        """Return the number of live jobs, which excludes dead letters."""
+        """Return the number of live jobs, which excludes failed jobs."""
         return len(self.ready) + len(self.delayed) + len(self.in_flight_batches) + len(self.stored_records)
 
     def live(self) -> Iterator[JobId]:
@@ -206,7 +206,7 @@ class JobStore:
         yield from self.in_flight_batches
 
     def all_jobs(self, *, dead: bool) -> list[JobId]:
-        """Return a new list of all dead letters if `dead` is true, and of all live jobs otherwise."""
+        """Return a new list of all failed jobs if `dead` is true, and of all live jobs otherwise."""
         return [*self.dead] if dead else [*self.ready, *self.delayed, *self.stored_records, *self.in_flight_batches]
 
     def oldest_wait_ms(self, now_ms: int) -> int:
@@ -299,8 +299,8 @@ class JobStore:
         record = self.stored_records.get(job)
         if record is None or not record.attempt:
             return False
-        is_retried_dead_letter = record.outcome is not None and not (record.tries or record.due_at_ms)
-        return record.state in (JobState.DELAYED, JobState.READY) and not is_retried_dead_letter
+        is_retried_failed_job = record.outcome is not None and not (record.tries or record.due_at_ms)
+        return record.state in (JobState.DELAYED, JobState.READY) and not is_retried_failed_job
 
     def is_transferring(self, job: JobId) -> bool:
         """Return whether `job` is waiting here while it is being moved to the delayed shard."""

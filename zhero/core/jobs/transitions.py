@@ -10,7 +10,7 @@ entry is ignored. A missing combination is a `Bug`.
            \\_________________/  ^   \\  Unassigned    |                 |
                  Put            |    \\               +--- Done -------+--> absent (outcome kept for result_ttl)
                                 |     v              +--- RetryAt ----+--> DELAYED (waiting for a retry)
-                                |  BROADCAST         +- DeadLettered -+--> DEAD --- DeadLetterRemoved --> absent
+                                |  BROADCAST         +- MarkedFailed -+--> DEAD --- FailedJobRemoved --> absent
                                 +-------------------------- Revived ---------'
 ```
 
@@ -32,12 +32,12 @@ from ..schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
-    DeadLettered,
-    DeadLetterRemoved,
     Done,
     DoubtCleared,
     Due,
     Entry,
+    FailedJobRemoved,
+    MarkedFailed,
     Moved,
     Orphaned,
     Put,
@@ -69,8 +69,8 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     (S.BROADCAST, Done): S.ABSENT,
     (S.ASSIGNED, RetryAt): S.DELAYED,
     (S.RUNNING, RetryAt): S.DELAYED,
-    (S.ASSIGNED, DeadLettered): S.DEAD,
-    (S.RUNNING, DeadLettered): S.DEAD,
+    (S.ASSIGNED, MarkedFailed): S.DEAD,
+    (S.RUNNING, MarkedFailed): S.DEAD,
     (S.ASSIGNED, CancelRequested): S.ASSIGNED,
     (S.RUNNING, CancelRequested): S.RUNNING,
     (S.BROADCAST, CancelRequested): S.BROADCAST,
@@ -83,7 +83,7 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     (S.READY, TransferStarted): S.READY,
     (S.DELAYED, TransferStarted): S.DELAYED,
     (S.DEAD, Revived): S.READY,
-    (S.DEAD, DeadLetterRemoved): S.ABSENT,
+    (S.DEAD, FailedJobRemoved): S.ABSENT,
     **{(state, Moved): S.ABSENT for state in S if state is not S.ABSENT},
     # Workflows. A `Replaced` entry with the due time `NEVER_MS` leads from READY or DELAYED back to WAITING.
     (S.WAITING, Replaced): S.DELAYED,  # or READY, if the entry has no due time
@@ -102,14 +102,14 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     **{
         (state, entry): None
         for state in (S.WAITING, S.COMPLETED)
-        for entry in (Orphaned, RetryAt, DeadLettered, Unassigned, Revived, DeadLetterRemoved)
+        for entry in (Orphaned, RetryAt, MarkedFailed, Unassigned, Revived, FailedJobRemoved)
     },
     (S.DOUBTFUL, Orphaned): None,
     (S.DOUBTFUL, RetryAt): None,
-    (S.DOUBTFUL, DeadLettered): None,
+    (S.DOUBTFUL, MarkedFailed): None,
     (S.DOUBTFUL, Unassigned): None,
     (S.DOUBTFUL, Revived): None,
-    (S.DOUBTFUL, DeadLetterRemoved): None,
+    (S.DOUBTFUL, FailedJobRemoved): None,
     (S.ABSENT, Moved): None,
     (S.ABSENT, Adopted): None,
     (S.ASSIGNED, Adopted): None,
@@ -122,21 +122,21 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     (S.DEAD, Orphaned): None,
     (S.ABSENT, Done): None,
     (S.ABSENT, RetryAt): None,
-    (S.ABSENT, DeadLettered): None,
+    (S.ABSENT, MarkedFailed): None,
     (S.ABSENT, Unassigned): None,
     (S.ABSENT, CancelRequested): None,
     (S.ABSENT, Revived): None,
-    (S.ABSENT, DeadLetterRemoved): None,
+    (S.ABSENT, FailedJobRemoved): None,
     (S.DEAD, Done): None,
     (S.DEAD, RetryAt): None,
-    (S.DEAD, DeadLettered): None,
+    (S.DEAD, MarkedFailed): None,
     (S.DEAD, Unassigned): None,
     (S.DEAD, CancelRequested): None,
     (S.READY, RetryAt): None,
-    (S.READY, DeadLettered): None,
+    (S.READY, MarkedFailed): None,
     (S.READY, Unassigned): None,
     (S.DELAYED, RetryAt): None,
-    (S.DELAYED, DeadLettered): None,
+    (S.DELAYED, MarkedFailed): None,
     (S.DELAYED, Unassigned): None,
     (S.RUNNING, Unassigned): None,
     (S.DELAYED, Revived): None,
@@ -144,9 +144,9 @@ TRANSITIONS: dict[tuple[JobState, type[Entry]], JobState | None] = {
     (S.ASSIGNED, Revived): None,
     (S.RUNNING, Revived): None,
     (S.BROADCAST, Revived): None,
-    (S.DELAYED, DeadLetterRemoved): None,
-    (S.READY, DeadLetterRemoved): None,
-    (S.ASSIGNED, DeadLetterRemoved): None,
-    (S.RUNNING, DeadLetterRemoved): None,
-    (S.BROADCAST, DeadLetterRemoved): None,
+    (S.DELAYED, FailedJobRemoved): None,
+    (S.READY, FailedJobRemoved): None,
+    (S.ASSIGNED, FailedJobRemoved): None,
+    (S.RUNNING, FailedJobRemoved): None,
+    (S.BROADCAST, FailedJobRemoved): None,
 }

@@ -1,4 +1,4 @@
-"""An index of a shard's unfinished jobs and dead letters by deduplication key.
+"""An index of a shard's unfinished jobs and failed jobs by deduplication key.
 
 A job is first indexed by the key that it was enqueued with (`Header.unique`). The primary of the delayed shard then
 corrects the key if the task's rule has changed (see `dispatch/unique.py`). These corrections are not logged, because
@@ -37,7 +37,7 @@ class UniqueJobs:
     def __init__(self, records: Mapping[JobId, JobRecord]) -> None:
         self._records = records
         self._live: dict[bytes, list[JobRecord]] = {}  # in the order in which sequential jobs run
-        self._dead: dict[bytes, dict[JobId, None]] = {}  # only the dead letters that are not superseded yet
+        self._dead: dict[bytes, dict[JobId, None]] = {}  # only the failed jobs that are not superseded yet
         self.aliases = AliasIndex()
         self.policies: object = None
         self.rules: Mapping[str, UniqueRule | None] = {}
@@ -47,7 +47,7 @@ class UniqueJobs:
         self.is_dirty = False
 
     def add(self, record: JobRecord) -> None:
-        """Index a live job or a dead letter that has entered the shard."""
+        """Index a live job or a failed job that has entered the shard."""
         job, header = record.job, record.header
         if header.unique is not None:
             self._file(record, header.unique)
@@ -76,7 +76,7 @@ class UniqueJobs:
             self.is_dirty = True
 
     def remove(self, record: JobRecord) -> JobId | None:
-        """Remove a live job or a dead letter. Return the ready job that was waiting for it, if there is one."""
+        """Remove a live job or a failed job. Return the ready job that was waiting for it, if there is one."""
         if record.aliases:
             self.aliases.remove(record.job, record.aliases)
         self.superseded.pop(record.job, None)
@@ -136,11 +136,11 @@ class UniqueJobs:
         return [item.job for item in candidates if item.state is JobState.READY and self.is_blocked(item)]
 
     def has_key(self, key: bytes) -> bool:
-        """Return whether a live job, or a dead letter that is not superseded, has `key`."""
+        """Return whether a live job, or a failed job that is not superseded, has `key`."""
         return key in self._live or key in self._dead
 
     def jobs_with(self, key: bytes) -> Iterator[JobId]:
-        """Yield the live jobs with `key`, and its dead letters that are not superseded yet."""
+        """Yield the live jobs with `key`, and its failed jobs that are not superseded yet."""
         yield from [record.job for record in self._live.get(key, ())]
         yield from self._dead.get(key, ())
 

@@ -24,13 +24,13 @@ from ..schema.entries import (
     BroadcastStarted,
     CancelRequested,
     CheckpointSaved,
-    DeadLettered,
-    DeadLetterRemoved,
     Done,
     DoubtCleared,
     Due,
     Entry,
+    FailedJobRemoved,
     Imported,
+    MarkedFailed,
     Moved,
     Orphaned,
     PrimaryRejoined,
@@ -67,7 +67,7 @@ BATCH_COUNT = 100
 QUEUED_BYTES = PREFIX_BYTES + 20
 """The approximate size of a queued job without its arguments."""
 RECORD_BYTES = 500
-"""The approximate size of a job record or a dead letter without its arguments and traceback."""
+"""The approximate size of a job record or a failed job without its arguments and traceback."""
 
 
 _MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, DoubtCleared, Orphaned, Adopted, Moved, TransferStarted)
@@ -130,7 +130,7 @@ class Compaction:
             changed[entry.job] = None
             changed.update(dict.fromkeys([child_job_id(entry.job, member.node) for member in entry.members]))
         elif isinstance(
-            entry, RetryAt | DeadLettered | CancelRequested | Revived | DeadLetterRemoved | Replaced | CheckpointSaved
+            entry, RetryAt | MarkedFailed | CancelRequested | Revived | FailedJobRemoved | Replaced | CheckpointSaved
         ):
             changed[entry.job] = None
             self.bytes += 400

@@ -405,7 +405,7 @@ class LocalShards:
         return self.own if name == "own" else self.delayed
 
     def find_job(self, job: JobId) -> ShardLog | None:
-        """Return the log whose shard has `job` as a live job or a dead letter, or None."""
+        """Return the log whose shard has `job` as a live job or a failed job, or None."""
         for log in self.logs:
             if job in log.shard.jobs:
                 return log

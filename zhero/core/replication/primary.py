@@ -23,7 +23,7 @@ from ..membership.lifecycle import Stage
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
 from ..schema.effects import Outbox
-from ..schema.entries import Assigned, DeadLettered, Done, Entry, Imported, Moved, Put, Replaced, RetryAt, StepCompleted
+from ..schema.entries import Assigned, Done, Entry, Imported, MarkedFailed, Moved, Put, Replaced, RetryAt, StepCompleted
 from ..schema.events import Degraded
 from ..schema.members import Incarnation, MemberState
 from ..schema.messages import (
@@ -525,7 +525,7 @@ def _estimate_bytes(entry: Entry) -> int:
         if len(set(map(id, outcomes))) == 1:  # the common case: one shared outcome, which is encoded once
             return 50 + 20 * len(outcomes) + len(outcomes[0].result)
         return 50 + sum([len(outcome.result) + 40 for outcome in outcomes])
-    if isinstance(entry, StepCompleted | RetryAt | DeadLettered):
+    if isinstance(entry, StepCompleted | RetryAt | MarkedFailed):
         return 100 + entry.outcome.size
     if isinstance(entry, Replaced):
         return 100 + len(entry.params)

@@ -152,8 +152,8 @@ class StepCompleted:
 
 
 @dataclass(slots=True)
-class DeadLettered:
-    """A log entry: a job became a dead letter, because the job has no retries left or was discarded."""
+class MarkedFailed:
+    """A log entry: a job became a failed job, because the job has no retries left or was discarded."""
 
     job: JobId
     outcome: Outcome
@@ -172,7 +172,7 @@ class CancelRequested:
 
 @dataclass(slots=True)
 class Revived:
-    """A log entry: an operator retried a dead letter. The job's retry count starts again from zero.
+    """A log entry: an operator retried a failed job. The job's retry count starts again from zero.
 
     Attributes:
         target: The new member that must run the job, or None. This is set for a job of a broadcast whose original
@@ -183,15 +183,15 @@ class Revived:
 
     job: JobId
     target: Incarnation | None = None
-    # The retried job counts as newly enqueued in this log. Otherwise, a shard that has deleted the dead letter would
+    # The retried job counts as newly enqueued in this log. Otherwise, a shard that has deleted the failed job would
     # treat the job as finished in a merge.
     log_id: int = 0
     index: int = 0
 
 
 @dataclass(slots=True)
-class DeadLetterRemoved:
-    """A dead letter was deleted."""
+class FailedJobRemoved:
+    """A failed job was deleted."""
 
     job: JobId
 
@@ -342,10 +342,10 @@ Entry = (
     | Adopted
     | Done
     | RetryAt
-    | DeadLettered
+    | MarkedFailed
     | CancelRequested
     | Revived
-    | DeadLetterRemoved
+    | FailedJobRemoved
     | BroadcastStarted
     | ScheduleSet
     | ScheduleStopped

@@ -177,7 +177,7 @@ class TaskMixed:
 
 
 @dataclass(slots=True)
-class DeadLetterDropped:
+class FailedJobDropped:
     """The oldest failed job was dropped because the node has too many failed jobs or has reached `max_bytes`."""
 
     job: JobId
@@ -543,7 +543,7 @@ EngineEvent = (
     | QueueUnserved
     | TaskMixed
     | FunctionMissing
-    | DeadLetterDropped
+    | FailedJobDropped
     | ResultsEvicted
     | ReportIgnored
     | PeerMisbehaved

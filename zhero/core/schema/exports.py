@@ -56,7 +56,7 @@ class MemberSnapshot:
     Attributes:
         is_usable: False if the member has no snapshot, or if a job may have moved to the member since the snapshot.
         members: The members that this member knows, including itself.
-        job_count: The number of jobs and dead letters in the snapshot.
+        job_count: The number of jobs and failed jobs in the snapshot.
     """
 
     member: Incarnation
@@ -99,7 +99,7 @@ class RestorePart:
     """A part of an export, which the owner adds to the delayed shard in one loop iteration.
 
     Attributes:
-        chunks: Jobs, dead letters and schedules, with timestamps on the wall clock. Each chunk becomes one log entry.
+        chunks: Jobs, failed jobs and schedules, with timestamps on the wall clock. Each chunk becomes one log entry.
         pauses: The pause rules from the export. A newer rule in the cluster takes precedence.
         paused_tasks: The tasks to pause now.
     """

@@ -95,7 +95,7 @@ class CompactSegment:
         chunks: The new pieces of the snapshot. They are numbered from `first_chunk`.
         first_needed_chunk: Pieces with a lower number can be deleted.
         schedules: The schedules of all periodic tasks, their unfinished jobs, and the rate limiter states.
-        dead: The ids of all dead letters, oldest first.
+        dead: The ids of all failed jobs, oldest first.
         results: The results of the jobs that finished since the last compaction, or None if there are none.
         forget_at_ms: The time at which all results in `results` have expired.
     """
@@ -112,8 +112,8 @@ class CompactSegment:
     chunks: list[JournalChunk]
     first_needed_chunk: int
     schedules: Chunk
-    # The order matters. The shard evicts its oldest dead letter without writing a log entry, so a replay of the log
-    # needs the order to evict the same dead letter.
+    # The order matters. The shard evicts its oldest failed job without writing a log entry, so a replay of the log
+    # needs the order to evict the same failed job.
     dead: list[JobId]
     results: Chunk | None
     forget_at_ms: int
@@ -186,7 +186,7 @@ def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -
 
     Args:
         stored_chunks: The pieces, ordered from newest to oldest.
-        dead: The ids of the dead letters to keep, in the order that they must have in the result.
+        dead: The ids of the failed jobs to keep, in the order that they must have in the result.
 
     Returns:
         The merged chunk. Its ready jobs are sorted by enqueue time.
@@ -212,8 +212,8 @@ def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -
     merged.ready.sort(key=itemgetter(0))  # Jobs enqueued within the same millisecond have increasing ids.
     merged.ready.sort(key=lambda item: item[1][4:10])
     merged.records.sort(key=attrgetter("enqueued_at_ms"))
-    dead_letters = {record.job: record for chunk in chunks for record in chunk.dead}
-    merged.dead = [dead_letters[job] for job in dead if job in dead_letters]
+    failed_jobs = {record.job: record for chunk in chunks for record in chunk.dead}
+    merged.dead = [failed_jobs[job] for job in dead if job in failed_jobs]
     return merged
 
 

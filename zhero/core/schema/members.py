@@ -136,7 +136,7 @@ class ShardSummary(NamedTuple):
     """What a primary publishes about one of its shards.
 
     Attributes:
-        jobs: The number of unfinished jobs, dead letters and dynamic schedules.
+        jobs: The number of unfinished jobs, failed jobs and dynamic schedules.
         backups: The ids of the nodes that have an in-sync replica.
     """
 

@@ -28,8 +28,8 @@ PREFIX_BYTES = 16
 The metadata has three fields: the index of the job's `Header` in a list of headers (4 bytes), the enqueue time (6
 bytes), and the due time (6 bytes; 0 if the job is not delayed).
 """
-DEAD_LETTER_BYTES = 200
-"""The size that is counted for a dead letter in addition to its data, so that the number of dead letters is bounded."""
+FAILED_JOB_BYTES = 200
+"""The size that is counted for a failed job in addition to its data, so that the number of failed jobs is bounded."""
 
 
 @dataclass(slots=True)
@@ -41,9 +41,9 @@ class JobRecord:
         tries: The number of finished runs that count against the task's `retries` option.
         target: For a job of a broadcast, the only member that is allowed to run the job. For a job in the state
             DOUBTFUL, the unreachable primary that might have started the job.
-        keyed: For a dead letter, whether the application chose the job's id.
+        keyed: For a failed job, whether the application chose the job's id.
         crash_count: The number of members that died while they ran this job.
-        ended_at_ms: For a dead letter, when its last run finished.
+        ended_at_ms: For a failed job, when its last run finished.
         checkpoint: The state that a run has saved for the next run.
         params_version: The log position at which the job's arguments were last replaced.
         progress_version: The log position of the job's latest checkpoint or retry with the current arguments.
@@ -94,9 +94,9 @@ class JobRecord:
         return len(self.params) + self.header.carried_bytes + len(self.checkpoint) + len(self.aliases) + result
 
     @property
-    def dead_letter_size(self) -> int:
-        """The number of bytes that the job counts towards `max_bytes` as a dead letter, including its traceback."""
-        return DEAD_LETTER_BYTES + self.size + (0 if self.outcome is None else self.outcome.size)
+    def failed_job_size(self) -> int:
+        """The number of bytes that the job counts towards `max_bytes` as a failed job, including its traceback."""
+        return FAILED_JOB_BYTES + self.size + (0 if self.outcome is None else self.outcome.size)
 
 
 @dataclass(slots=True)
@@ -186,7 +186,7 @@ class FinishedJob:
         record: The last state of the job.
         child_outcomes: For a broadcast job, the outcome on each member.
         number: For a job of a periodic task, the number of the scheduled run; otherwise 0.
-        evicted: An older dead letter that was deleted to make space when this job became a dead letter, or None.
+        evicted: An older failed job that was deleted to make space when this job became a failed job, or None.
     """
 
     record: JobRecord
@@ -288,7 +288,7 @@ class Chunk:
         ready: The ready jobs, each encoded as `bytes` (see `PREFIX_BYTES`).
         delayed: The jobs that are due later, each encoded as `bytes`.
         records: The unfinished jobs that are stored as `JobRecord` objects.
-        dead: The dead letters.
+        dead: The failed jobs.
         broadcasts: The progress of each broadcast job.
         schedules: The schedules of periodic tasks.
         occurrences: The job id, task name and run number of each unfinished job of a periodic task.
@@ -343,7 +343,7 @@ class Chunk:
         return [*self.jobs, *others, *[job for job, *_ in self.occurrences], *[job for job, _ in self.keyed_ids]]
 
     def mentions(self, job: JobId) -> bool:
-        """Return whether the chunk contains `job` in any form, such as a queued job, a dead letter or a result."""
+        """Return whether the chunk contains `job` in any form, such as a queued job, a failed job or a result."""
         others = [
             *[item.job for item in self.dead],
             *[item.job for item in self.broadcasts],

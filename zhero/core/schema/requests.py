@@ -171,15 +171,15 @@ class CancelJob:
 
 
 @dataclass(slots=True)
-class RetryDeadLetter:
-    """Run a dead letter again, with its retry count reset."""
+class RetryFailedJob:
+    """Run a failed job again, with its retry count reset."""
 
     job: JobId
 
 
 @dataclass(slots=True)
-class DiscardDeadLetter:
-    """Delete a dead letter."""
+class DiscardFailedJob:
+    """Delete a failed job."""
 
     job: JobId
 
@@ -236,11 +236,11 @@ class PauseJobs:
 
 @dataclass(slots=True)
 class ListJobs:
-    """A call that lists the unfinished jobs or the dead letters.
+    """A call that lists the unfinished jobs or the failed jobs.
 
     Attributes:
         task: List only the jobs of this task.
-        dead: List dead letters instead of unfinished jobs.
+        dead: List failed jobs instead of unfinished jobs.
         limit: Return at most this many jobs, ordered by `JobInfo.sort_key`; 0 returns all jobs in no particular order.
         after: With `limit`, return only the jobs whose sort key is greater than this key.
         queue: List only the jobs in this queue; empty means all queues.
@@ -267,7 +267,7 @@ class ListJobs:
 
 @dataclass(slots=True)
 class FindJob:
-    """A call that looks up an unfinished job or a dead letter by its id.
+    """A call that looks up an unfinished job or a failed job by its id.
 
     Attributes:
         key: An application-chosen job id. If set, the call finds every job that has this id, whatever its task. It then
@@ -313,8 +313,8 @@ class Leave:
 Call = (
     Enqueue
     | CancelJob
-    | RetryDeadLetter
-    | DiscardDeadLetter
+    | RetryFailedJob
+    | DiscardFailedJob
     | AwaitResult
     | SaveCheckpoint
     | ChangeSchedule

@@ -1,6 +1,6 @@
 """The times that a scheduled run carries in its job's headers.
 
-The header stays with the job through retries and dead letters.
+The header stays with the job through retries and failed jobs.
 """
 
 from __future__ import annotations

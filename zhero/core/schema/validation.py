@@ -44,10 +44,10 @@ from .entries import (
     Assigned,
     BroadcastStarted,
     CheckpointSaved,
-    DeadLettered,
     Done,
     Entry,
     Imported,
+    MarkedFailed,
     Put,
     Replaced,
     RetryAt,
@@ -279,7 +279,7 @@ def is_valid_entry(entry: Entry) -> bool:
             return not entry.limiter_states or (
                 _are_valid_limiter_states(entry.limiter_states) and are_valid_numbers(entry.at_ms)
             )
-        case Done() | DeadLettered() | BroadcastStarted() | StepCompleted():
+        case Done() | MarkedFailed() | BroadcastStarted() | StepCompleted():
             return _is_timestamp(entry.at_ms)
         case CheckpointSaved():
             return len(entry.state) <= CHECKPOINT_MAX_BYTES
@@ -346,7 +346,7 @@ def is_valid_restore_part(part: RestorePart) -> bool:
 
 
 def _is_restorable(chunk: Chunk) -> bool:
-    """Return whether a chunk has only unassigned jobs, dead letters and schedules, and all of them are valid."""
+    """Return whether a chunk has only unassigned jobs, failed jobs and schedules, and all of them are valid."""
     records, dead = chunk.records, chunk.dead
     ids = [*chunk.jobs, *[item.job for item in dead]]
     tasks = {header.task for header in (*chunk.headers, *[item.header for item in (*records, *dead)])}

@@ -445,10 +445,10 @@ class JobInfo:
         node: The member to which the job is assigned.
         parent: The id of the broadcast or workflow that the job belongs to; otherwise 0.
         number: For a periodic task, the number of the scheduled run; otherwise 0.
-        outcome: The failure of the last finished attempt, if the job was retried or is a dead letter.
+        outcome: The failure of the last finished attempt, if the job was retried or is a failed job.
         sensitive: The names of the parameters whose values must be redacted.
         key: The id that the application chose for the job; empty if there is none.
-        ended_at_ms: For a dead letter, when its last run finished.
+        ended_at_ms: For a failed job, when its last run finished.
         progress: The progress of the current run, or None if the run has reported none.
         waits_for: The task names of the workflow steps that this job is waiting for. If the job represents a whole
             workflow, these are the workflow's active steps.
@@ -492,7 +492,7 @@ class JobInfo:
     def sort_key(self) -> SortKey:
         """The sort key for job listings.
 
-        Unfinished jobs are sorted by due time, and dead letters from newest to oldest.
+        Unfinished jobs are sorted by due time, and failed jobs from newest to oldest.
         """
         if self.state is JobState.DEAD:
             return -self.ended_at_ms, self.job

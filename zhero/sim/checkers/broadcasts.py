@@ -107,5 +107,5 @@ class BroadcastChecker:
     def _ran_older_child(self, job: JobId, member: SimNode) -> bool:
         """Return whether the member already ran an earlier broadcast job that had the same id as `job`."""
         child = self._histories.jobs.get(child_job_id(job, member.incarnation.node))
-        # If the member's child job of the earlier broadcast was retried as a dead letter, it may still be unfinished.
+        # If the member's child job of the earlier broadcast was retried as a failed job, it may still be unfinished.
         return child is not None and len(child.runs) > 1 and child.revived_us > 0

@@ -25,10 +25,10 @@ from ...core.replication.log import ShardLog
 from ...core.schema.entries import (
     Assigned,
     CheckpointSaved,
-    DeadLettered,
     Done,
     Entry,
     Imported,
+    MarkedFailed,
     Put,
     Replaced,
     ScheduleAdvanced,
@@ -210,7 +210,7 @@ class ChangeChecker:
 
     def _record_completions(self, node: SimNode, log: ShardLog, entries: list[Entry]) -> None:
         for entry in entries:
-            if isinstance(entry, DeadLettered):
+            if isinstance(entry, MarkedFailed):
                 self._lineages.pop(entry.job, None)
             elif isinstance(entry, Done) and entry.jobs:
                 is_cancelled = entry.outcomes[0].status is Status.CANCELLED
@@ -265,7 +265,7 @@ class ChangeChecker:
         return None if state is None or _read(log.shard, subject) is None else state.superseded_by
 
     def _finishes_once(self, job: JobId) -> bool:
-        """Return whether a job was enqueued once and never retried as a dead letter, so that it cannot return."""
+        """Return whether a job was enqueued once and never retried as a failed job, so that it cannot return."""
         histories = self._histories
         history = histories.jobs[job]
         flow = histories.jobs.get(history.flow, history)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...core.schema.entries import DeadLetterRemoved, Done, Imported, Moved, Put
+from ...core.schema.entries import Done, FailedJobRemoved, Imported, Moved, Put
 from ...core.schema.ids import JobId
 from ...core.schema.journal import JournalContents, StoredSegment
 from ...core.schema.records import Chunk
@@ -53,7 +53,7 @@ class JobCopies:
 
 
 def jobs_in_memory(node: SimNode) -> set[JobId]:
-    """Return the unfinished jobs and dead letters in a process's shards and complete replicas."""
+    """Return the unfinished jobs and failed jobs in a process's shards and complete replicas."""
     shards = [log.shard for log in node.engine.shards]
     shards += [replica.shard for _, replica in node.engine.replicas if replica.is_in_sync]
     return {job for shard in shards for job in (*shard.jobs.live(), *shard.dead)}
@@ -72,6 +72,6 @@ def _jobs_in_segment(segment: StoredSegment) -> set[JobId]:
             jobs.update(_jobs_in_chunk(entry.chunk))
         elif isinstance(entry, Done | Moved):
             jobs.difference_update(entry.jobs)
-        elif isinstance(entry, DeadLetterRemoved):
+        elif isinstance(entry, FailedJobRemoved):
             jobs.discard(entry.job)
     return jobs

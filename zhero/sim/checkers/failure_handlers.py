@@ -1,6 +1,6 @@
 """Checks that exactly the jobs that fail for good get a job of their `on_failure` task (guarantees P1 and P3).
 
-A job fails for good if it becomes a dead letter or is lost. A job that succeeds, expires or is cancelled does not.
+A job fails for good if it is marked as failed or is lost. A job that succeeds, expires or is cancelled does not.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from ...codec.values import decode
-from ...core.schema.entries import DeadLettered, Done, Put
+from ...core.schema.entries import Done, MarkedFailed, Put
 from ...core.schema.ids import JobId, format_job_id
 from ...core.schema.values import Status, TaskSpec
 from ..processes.node import SimNode
@@ -42,7 +42,7 @@ class FailureHandlerChecker:
         for _, entry in step.entries:
             if isinstance(entry, Put) and self.is_handler(entry.header.task):
                 added += [(job, entry.header.task, decode(params)["job_id"]) for job, params in entry.jobs]
-            elif isinstance(entry, DeadLettered | Done):
+            elif isinstance(entry, MarkedFailed | Done):
                 histories = filter(None, map(self._histories.jobs.get, _failed_jobs(entry)))
                 failed.update((format_job_id(item.job), item) for item in histories if item.task in self._handlers)
         for job, task, failed_id in added:
@@ -61,28 +61,28 @@ class FailureHandlerChecker:
         history = self._histories.jobs.get(job)
         if history is None:
             self._histories.jobs[job] = JobHistory(job, task, "any")
-        else:  # Each further failure allows one more run, as the retry of a dead letter does.
+        else:  # Each further failure allows one more run, as the retry of a failed job does.
             history.revivals_us.append(at_us)
 
-    def check_dead_letters(self, live_nodes: list[SimNode]) -> None:
-        """Check that no fault has separated a dead letter from its handler job. Call this when all jobs have finished.
+    def check_failed_jobs(self, live_nodes: list[SimNode]) -> None:
+        """Check that no fault has separated a failed job from its handler job. Call this when all jobs have finished.
 
         Raises:
-            InvariantViolation: A dead letter has survived, but its handler job has disappeared without running.
+            InvariantViolation: A failed job has survived, but its handler job has disappeared without running.
         """
         if self._coverage["journal damaged"]:
             return  # Damage can destroy any part of a journal.
         for job in [job for node in live_nodes for log in node.engine.shards for job in log.shard.dead]:
             handlers = [self._histories.jobs[handler] for handler in self._handler_jobs.get(job, ())]
             if handlers and not any(self._is_accounted_for(handler, live_nodes) for handler in handlers):
-                raise InvariantViolation("P1: a dead letter has survived, but its handler job is lost", job)
+                raise InvariantViolation("P1: a failed job has survived, but its handler job is lost", job)
 
     def _is_accounted_for(self, handler: JobHistory, live_nodes: list[SimNode]) -> bool:
         is_queued = any(node.engine.shards.find_job(handler.job) for node in live_nodes)
         return bool(handler.runs or handler.finishes or handler.cancel_requested_us) or is_queued
 
 
-def _failed_jobs(entry: DeadLettered | Done) -> list[JobId]:
-    if isinstance(entry, DeadLettered):
+def _failed_jobs(entry: MarkedFailed | Done) -> list[JobId]:
+    if isinstance(entry, MarkedFailed):
         return [entry.job]
     return [job for job, outcome in zip(entry.jobs, entry.outcomes, strict=True) if outcome.status is Status.LOST]

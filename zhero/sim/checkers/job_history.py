@@ -26,12 +26,12 @@ from ...core.schema.requests import (
     Answer,
     Call,
     CancelJob,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     JobResult,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
 )
 from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import Disposition, JobState, Run, RunReport, Scope, TaskSpec
@@ -104,7 +104,7 @@ class JobHistory:
     """Everything that the checkers have observed about one job.
 
     Timestamps are microseconds since the simulation started, and 0 means never. To *revive* a job means to retry it
-    after it has become a dead letter.
+    after it has become a failed job.
 
     Attributes:
         parent: The id of the broadcast that created this job, if any.
@@ -173,11 +173,11 @@ class JobHistory:
 
     @property
     def is_finished(self) -> bool:
-        """Whether a node has reported the job as finished, and the job has not been retried as a dead letter since."""
+        """Whether a node has reported the job as finished, and the job has not been retried as a failed job since."""
         return bool(self.finishes) and self.finishes[-1].at_us >= self.revived_us
 
     def revivals_explain(self, timestamps_us: Iterable[int]) -> bool:
-        """Return whether retries of this job as a dead letter account for all its repeated starts or completions.
+        """Return whether retries of this job as a failed job account for all its repeated starts or completions.
 
         Args:
             timestamps_us: The times at which the job started, or the times at which it finished.
@@ -248,13 +248,13 @@ class JobHistories:
             if isinstance(call, CancelJob):
                 self.cancelled.add(call.job)
                 self._request_cancel_of_successors(call.job, step.at_us)
-            elif isinstance(call, RetryDeadLetter):
+            elif isinstance(call, RetryFailedJob):
                 self.revived.add(call.job)
-            if isinstance(call, DiscardDeadLetter) and call.job in self.jobs:
+            if isinstance(call, DiscardFailedJob) and call.job in self.jobs:
                 self.jobs[call.job].was_discard_requested = True
-            if isinstance(call, (CancelJob, RetryDeadLetter)) and call.job in self.jobs:
+            if isinstance(call, (CancelJob, RetryFailedJob)) and call.job in self.jobs:
                 history = self.jobs[call.job]
-                if isinstance(call, RetryDeadLetter):
+                if isinstance(call, RetryFailedJob):
                     # Retrying a workflow also revives its failed steps.
                     for target in (history, *[self.jobs[step_job] for step_job in history.steps]):
                         target.revival_requested_us = step.at_us
@@ -278,7 +278,7 @@ class JobHistories:
                         self._assigned_us[job] = step.at_us
             elif isinstance(entry, Revived) and entry.job in self.jobs:
                 history = self.jobs[entry.job]
-                # After many restarts from journals, two primaries may both have the dead letter, and both revive it.
+                # After many restarts from journals, two primaries may both have the failed job, and both revive it.
                 history.revivals_us.append(step.at_us)
                 if history.pending_revivals:
                     history.revival_requested_us = step.at_us
@@ -297,7 +297,7 @@ class JobHistories:
             call, since_us = pending_call
             for answer in answers:
                 answered.append((caller, call, since_us, answer))
-                if isinstance(call, RetryDeadLetter) and call.job in self.jobs:
+                if isinstance(call, RetryFailedJob) and call.job in self.jobs:
                     for job in (call.job, *self.jobs[call.job].steps):
                         self.jobs[job].pending_revivals.discard((node, caller))
                 self._on_answer(node, call, since_us, answer, step.at_us)
@@ -359,14 +359,14 @@ class JobHistories:
                     history.pending_count -= 1
         elif isinstance(answer, JobResult) and answer.job in self.jobs:
             self.jobs[answer.job].replied_us = at_us
-        elif isinstance(call, (CancelJob, RetryDeadLetter)) and answer == ActionResult(True) and call.job in self.jobs:
+        elif isinstance(call, (CancelJob, RetryFailedJob)) and answer == ActionResult(True) and call.job in self.jobs:
             history = self.jobs[call.job]
             if isinstance(call, CancelJob):
                 history.cancelled_us = at_us
             else:
                 history.revived_us = since_us  # the job may already have run when the reply arrives
-        elif isinstance(call, DiscardDeadLetter) and answer == ActionResult(True) and call.job in self.jobs:
-            self.jobs[call.job].revived_us = 0  # the job was a dead letter again, so its last revival is over
+        elif isinstance(call, DiscardFailedJob) and answer == ActionResult(True) and call.job in self.jobs:
+            self.jobs[call.job].revived_us = 0  # the job was a failed job again, so its last revival is over
 
     def _record_duplicates(self, call: Enqueue, answer: Accepted, at_us: int) -> set[JobId]:
         """Record that a call for unique jobs was accepted, and return the ids for which no job was created."""
@@ -399,7 +399,7 @@ class JobHistories:
         if history is not None:
             return history
         header, number = run.header, run.number
-        # The occurrence number is lost with damaged data, and when an operator retries the dead letter.
+        # The occurrence number is lost with damaged data, and when an operator retries the failed job.
         if not number and (self._coverage["journal damaged"] or run.job in self.revived):
             number = self._occurrences.get(header.task, {}).get(run.job, 0)
         parent = NO_JOB
@@ -424,7 +424,7 @@ class JobHistories:
             broadcasts += self._occurrences.get(task, {})
         self._members[node.incarnation.node] = None
         members = [node.incarnation.node]
-        # A broadcast creates one job for each member. If such a job is retried as a dead letter, a different member
+        # A broadcast creates one job for each member. If such a job is retried as a failed job, a different member
         # might run it.
         if run.job in self.revived:
             members += self._members

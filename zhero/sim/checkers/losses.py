@@ -76,7 +76,7 @@ class LossChecker:
             if primary is None:
                 self._on_lost(history)
             elif self._is_dead_again(primary, history):
-                count_exemption(self._coverage, "the retry of a dead letter was lost", "a primary died or was replaced")
+                count_exemption(self._coverage, "the retry of a failed job was lost", "a primary died or was replaced")
             elif self._can_progress(live_nodes, primary, history.job):
                 raise InvariantViolation(f"P1: the job never finished on {primary.address}", history.job)
             else:
@@ -100,8 +100,8 @@ class LossChecker:
     def _on_lost(self, history: JobHistory) -> None:
         if history.recorded_us:
             return  # the job finished, but its primary died before announcing that
-        if self._may_forget_revival(history):  # it became a dead letter again and was evicted by a newer one
-            count_exemption(self._coverage, "the retry of a dead letter was lost", "a primary died or was replaced")
+        if self._may_forget_revival(history):  # it became a failed job again and was evicted by a newer one
+            count_exemption(self._coverage, "the retry of a failed job was lost", "a primary died or was replaced")
             return
         if not self.may_be_lost(history):
             assert history.acceptor is not None
@@ -136,7 +136,7 @@ class LossChecker:
                         yield job
 
     def _find_primary(self, live_nodes: list[SimNode], job: JobId) -> SimNode | None:
-        """Return the node that is the primary of this unfinished job or dead letter, or None."""
+        """Return the node that is the primary of this unfinished job or failed job, or None."""
         return next((node for node in live_nodes if node.engine.shards.find_job(job) is not None), None)
 
     def _awaits_takeover(self, live_nodes: list[SimNode], job: JobId) -> bool:
@@ -154,7 +154,7 @@ class LossChecker:
         return not self._can_progress(live_nodes, primary, job)
 
     def _is_dead_again(self, primary: SimNode, history: JobHistory) -> bool:
-        """Return whether the job is a dead letter, and a fault may have undone a successful call to retry it."""
+        """Return whether the job is a failed job, and a fault may have undone a successful call to retry it."""
         log = primary.engine.shards.find_job(history.job)
         dead = log is not None and log.shard.jobs.state(history.job) is JobState.DEAD
         # The retry is undone if the node that handled the request was no longer the primary, or if the primary died
@@ -181,7 +181,7 @@ class LossChecker:
         if info.node is None:
             is_routed = info.scope != "all" and info.task not in (WORKFLOW_TASK, SCHEDULE_TASK)
             return any(not is_routed or node.executor.pools.pool_of(info.queue) is not None for node in able_nodes)
-        # Only the chosen member can run a child job, even if the job is retried as a dead letter.
+        # Only the chosen member can run a child job, even if the job is retried as a failed job.
         targets = [node for node in live_nodes if node.incarnation == info.node]
         return not targets or targets[0] in able_nodes
 

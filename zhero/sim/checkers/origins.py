@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from ...core.jobs.lineage import covers
 from ...core.jobs.shard import Shard
-from ...core.schema.entries import DeadLettered, Done, Imported, Moved, PrimaryRejoined, Put, TransferStarted
+from ...core.schema.entries import Done, Imported, MarkedFailed, Moved, PrimaryRejoined, Put, TransferStarted
 from ...core.schema.exports import RESTORE_TASK
 from ...core.schema.ids import JobId
 from ...core.schema.schedules import SCHEDULE_TASK
@@ -41,7 +41,7 @@ class OriginChecker:
                 # A repeated enqueue call can add a job that has finished elsewhere. A merge must drop that copy.
                 for job in (job for job, _ in entry.jobs if job in origins and job not in self._finished):
                     self._unfinished.setdefault(job, []).append(origins[job])
-            elif isinstance(entry, Done | DeadLettered):
+            elif isinstance(entry, Done | MarkedFailed):
                 for job in entry.jobs if isinstance(entry, Done) else (entry.job,):
                     self._unfinished.pop(job, None)
                     self._finished.add(job)

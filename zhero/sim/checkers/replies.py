@@ -24,7 +24,7 @@ from ...core.schema.requests import (
     CancelJob,
     ChangeSchedule,
     ClusterStatus,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     FindJob,
     JobCounts,
@@ -33,7 +33,7 @@ from ...core.schema.requests import (
     Leave,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     Stats,
 )
 from ...core.schema.values import Outcome, Status
@@ -45,7 +45,7 @@ from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory, PendingCallKey
 from .losses import LossChecker
 
-_SINGLE_JOB_CALLS = (AwaitResult, CancelJob, FindJob, RetryDeadLetter, DiscardDeadLetter)
+_SINGLE_JOB_CALLS = (AwaitResult, CancelJob, FindJob, RetryFailedJob, DiscardFailedJob)
 _FAULT_WINDOW_US = 12_000_000
 _POISON_COUNT = 3
 """The cluster stops retrying a job after this many processes have died while they were running that job."""

@@ -102,7 +102,7 @@ class UniqueChecker:
             last = other.runs[-1] if other.runs and other is not history else None
             if last is None or last.ended_us or last.node.has_exited or last.node.observed.has_left:
                 continue
-            # A job that is being cancelled no longer blocks its duplicates, and a dead letter can always be retried.
+            # A job that is being cancelled no longer blocks its duplicates, and a failed job can always be retried.
             if any(job.cancel_requested_us or job.revival_requested_us for job in (history, other)):
                 continue
             since_us = min(job.enqueues[0].at_us for job in (history, other)) - self._failover_us

@@ -226,7 +226,7 @@ class LivenessPhase:
             if node.observed.is_leaving:
                 raise InvariantViolation(f"{node.address} was asked to shut down but never exited")
         loss_checker.check(simulation.live_nodes)
-        cluster_checker.failure_handler_checker.check_dead_letters(simulation.live_nodes)
+        cluster_checker.failure_handler_checker.check_failed_jobs(simulation.live_nodes)
         unanswered = reply_checker.find_unanswered(simulation.live_nodes)
         if unanswered is not None:
             raise InvariantViolation(*unanswered)

@@ -27,10 +27,10 @@ from ...core.schema.effects import Caller, Send
 from ...core.schema.entries import (
     Assigned,
     BroadcastStarted,
-    DeadLettered,
     Done,
     Due,
     Entry,
+    MarkedFailed,
     Put,
     Revived,
     ScheduleAdvanced,
@@ -272,7 +272,7 @@ class FairnessChecker:
             elif isinstance(entry, Done):
                 for job in entry.jobs:
                     self._drop(job)
-            elif isinstance(entry, DeadLettered):
+            elif isinstance(entry, MarkedFailed):
                 self._drop(entry.job)
             elif isinstance(entry, Assigned):
                 for job in entry.jobs:

@@ -21,7 +21,7 @@ from ...core.engine import Engine
 from ...core.limits import Limits
 from ...core.schema.effects import Emit, Start
 from ...core.schema.entries import BroadcastStarted, Done, PrimaryRejoined, ScheduleAdvanced
-from ...core.schema.events import DeadLetterDropped, MembershipConfirmed, ProcessPaused, ReportIgnored
+from ...core.schema.events import FailedJobDropped, MembershipConfirmed, ProcessPaused, ReportIgnored
 from ...core.schema.ids import NO_JOB, JobId, child_job_id
 from ...core.schema.payloads import NO_PARAMS
 from ...core.schema.requests import ActionResult
@@ -158,7 +158,7 @@ class JobModel:
                 not_before_us = step.node_clock_us + max(1, report.delay_ms) * 1000
                 self.state.requeue(job, not_before_us, counted=report.disposition is Disposition.RETRY)
             else:
-                self.state.dead_letter(job, report.outcome, step.now_ms)
+                self.state.mark_failed(job, report.outcome, step.now_ms)
         self._coverage["late report ignored"] += ignored
         return ignored
 
@@ -244,7 +244,7 @@ class JobModel:
     def _child_id_is_free(self, job: JobId) -> bool:
         """Return whether the broadcast `job` can create its child job on this node without an id conflict."""
         child = self.state.jobs.get(child_job_id(job, self._engine.me.incarnation.node))
-        # The id can be in use if an older broadcast had the same id, and its child job was retried as a dead letter.
+        # The id can be in use if an older broadcast had the same id, and its child job was retried as a failed job.
         return child is None or not child.is_live
 
     def _on_start(self, run: Run, step: TraceStep) -> None:
@@ -290,7 +290,7 @@ class JobModel:
         events = [effect.event for effect in step.effects if isinstance(effect, Emit)]
         # Compare the order within each shard only, because the entries of different shards have no defined order.
         jobs = self.state.jobs
-        reported = [event.job for event in events if isinstance(event, DeadLetterDropped)]
+        reported = [event.job for event in events if isinstance(event, FailedJobDropped)]
         for job in reported:
             if job in self.state.dead:
                 self.state.evict_for_space(job)
@@ -301,7 +301,7 @@ class JobModel:
         displaced = sorted(self.state.displaced, key=lambda job: jobs[job].shard_name)
         if reported != displaced:
             raise InvariantViolation(
-                f"the engine evicted the dead letters {format_value(reported)}, expected {format_value(displaced)}",
+                f"the engine evicted the failed jobs {format_value(reported)}, expected {format_value(displaced)}",
                 *displaced,
             )
         count = sum(isinstance(event, ReportIgnored) for event in events)
@@ -309,7 +309,7 @@ class JobModel:
             raise InvariantViolation(f"the engine ignored {count} executor reports, expected {ignored}")
 
     def _compare(self) -> None:
-        """Check that the engine's jobs, dead letters and byte count match the model."""
+        """Check that the engine's jobs, failed jobs and byte count match the model."""
         state = self.state
         if self.reply_model.unexplained_puts:
             raise InvariantViolation(
@@ -334,7 +334,7 @@ class JobModel:
         expected = (len(state.live), len(state.dead), state.bytes)
         if actual != expected:
             raise InvariantViolation(
-                f"P1: the counts of unfinished jobs, dead letters and bytes are {actual}, expected {expected}"
+                f"P1: the counts of unfinished jobs, failed jobs and bytes are {actual}, expected {expected}"
             )
 
     def engine_state(self, job: JobId) -> JobState:

@@ -27,7 +27,7 @@ from ...core.schema.requests import (
     Call,
     CancelJob,
     ClusterStatus,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     JobCounts,
     JobList,
@@ -37,7 +37,7 @@ from ...core.schema.requests import (
     ListJobs,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     Stats,
 )
 from ...core.schema.values import JobState, TaskSpec
@@ -90,8 +90,8 @@ class ReplyModel:
         self._handlers: dict[type[Any], Callable[[Caller, Any, Answer | None, TraceStep], None]] = {
             Enqueue: self._on_enqueue,
             CancelJob: self._on_cancel,
-            RetryDeadLetter: self._on_retry,
-            DiscardDeadLetter: self._on_discard,
+            RetryFailedJob: self._on_retry,
+            DiscardFailedJob: self._on_discard,
             AwaitResult: self._on_await,
         }
 
@@ -295,12 +295,12 @@ class ReplyModel:
         if not any(isinstance(effect, Stop) and effect.job == job.job for effect in step.effects):
             raise InvariantViolation("the executor was not asked to stop a cancelled job", job.job)
 
-    def _on_retry(self, caller: Caller, call: RetryDeadLetter, answer: Answer | None, step: TraceStep) -> None:
+    def _on_retry(self, caller: Caller, call: RetryFailedJob, answer: Answer | None, step: TraceStep) -> None:
         self._check_dead(call.job, answer)
         if answer == ActionResult(True):
             self._state.revive(self._state.jobs[call.job])
 
-    def _on_discard(self, caller: Caller, call: DiscardDeadLetter, answer: Answer | None, step: TraceStep) -> None:
+    def _on_discard(self, caller: Caller, call: DiscardFailedJob, answer: Answer | None, step: TraceStep) -> None:
         self._check_dead(call.job, answer)
         if answer == ActionResult(True):
             self._state.drop(call.job)

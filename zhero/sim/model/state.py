@@ -19,7 +19,7 @@ from ...core.schema.effects import Caller
 from ...core.schema.ids import NO_JOB, JobId, child_job_id
 from ...core.schema.members import Incarnation
 from ...core.schema.payloads import CarriedHeaders, carried_size
-from ...core.schema.records import DEAD_LETTER_BYTES
+from ...core.schema.records import FAILED_JOB_BYTES
 from ...core.schema.requests import ActionResult, Answer, ChildResult, JobResult
 from ...core.schema.values import SUCCEEDED, JobState, Outcome, Scope, Status
 from ..trace import InvariantViolation
@@ -110,7 +110,7 @@ class ModelState:
     # --- queries ------------------------------------------------------------------------------------------------------
 
     def is_present(self, job: JobId) -> bool:
-        """Return whether the job is unfinished or is a dead letter."""
+        """Return whether the job is unfinished or is a failed job."""
         known = self.jobs.get(job)
         return known is not None and known.state is not JobState.ABSENT
 
@@ -196,8 +196,8 @@ class ModelState:
         """Finish a job and remove it."""
         self._close(job, JobState.ABSENT, outcome, now_ms)
 
-    def dead_letter(self, job: ModelJob, outcome: Outcome, now_ms: int) -> None:
-        """Turn a job into a dead letter, and evict the shard's oldest dead letter if there are too many."""
+    def mark_failed(self, job: ModelJob, outcome: Outcome, now_ms: int) -> None:
+        """Turn a job into a failed job, and evict the shard's oldest failed job if there are too many."""
         self._close(job, JobState.DEAD, outcome, now_ms)
         self._coverage["dead"] += 1
         self.dead[job.job] = None
@@ -205,45 +205,45 @@ class ModelState:
         if len(same_shard) > self._limits.dead_max_count:
             self.drop(same_shard[0])
             self.displaced.append(same_shard[0])
-            self._coverage["dead letter evicted"] += 1
+            self._coverage["failed job evicted"] += 1
 
     def evict_for_space(self, job: JobId) -> None:
-        """Remove a dead letter that the engine has evicted in order to stay within `max_bytes`.
+        """Remove a failed job that the engine has evicted in order to stay within `max_bytes`.
 
         Raises:
-            InvariantViolation: There was enough space, or the shard has an older dead letter.
+            InvariantViolation: There was enough space, or the shard has an older failed job.
         """
         result_bytes = sum(log.shard.results.bytes for log in self._engine.shards)
         if 100 * (self._stored_bytes() + result_bytes) < (100 - HEADROOM_PERCENT) * self._limits.jobs_max_bytes:
-            raise InvariantViolation("the engine evicted a dead letter although there was enough space", job)
+            raise InvariantViolation("the engine evicted a failed job although there was enough space", job)
         if job != next(dead for dead in self.dead if self.jobs[dead].shard_name == self.jobs[job].shard_name):
-            raise InvariantViolation("the engine evicted a dead letter that was not the oldest", job)
+            raise InvariantViolation("the engine evicted a failed job that was not the oldest", job)
         self.drop(job)
         self.displaced.append(job)
-        self._coverage["dead letter evicted for space"] += 1
+        self._coverage["failed job evicted for space"] += 1
 
     def check_space(self) -> None:
-        """Check that the dead letters use only the space that the unfinished jobs leave.
+        """Check that the failed jobs use only the space that the unfinished jobs leave.
 
         Raises:
-            InvariantViolation: The engine should have evicted a dead letter.
+            InvariantViolation: The engine should have evicted a failed job.
         """
         if self.dead and self._stored_bytes() > self._limits.jobs_max_bytes:
-            raise InvariantViolation(f"the jobs and dead letters take {self._stored_bytes()} bytes, above max_bytes")
+            raise InvariantViolation(f"the jobs and failed jobs take {self._stored_bytes()} bytes, above max_bytes")
 
     def _stored_bytes(self) -> int:
         dead = [self.jobs[job] for job in self.dead]
         outcome_bytes = sum(job.outcome.size for job in dead if job.outcome is not None)
-        return self.bytes + outcome_bytes + sum(DEAD_LETTER_BYTES + job.size for job in dead)
+        return self.bytes + outcome_bytes + sum(FAILED_JOB_BYTES + job.size for job in dead)
 
     def drop(self, job: JobId) -> None:
-        """Remove a dead letter."""
+        """Remove a failed job."""
         del self.dead[job]
         self.jobs[job].state = JobState.ABSENT
         self.touched[job] = None
 
     def revive(self, job: ModelJob) -> None:
-        """Put a dead letter back in the queue as an ordinary job, which is not part of a broadcast or schedule."""
+        """Put a failed job back in the queue as an ordinary job, which is not part of a broadcast or schedule."""
         del self.dead[job.job]
         job.state, job.tries, job.parent, job.not_before_us = JobState.READY, 0, NO_JOB, 0
         job.cancel_requested, job.started, job.revived = False, False, True

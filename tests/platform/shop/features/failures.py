@@ -1,4 +1,4 @@
-"""Retries and dead letters."""
+"""Retries and failed jobs."""
 
 import zhero
 
@@ -8,7 +8,7 @@ from ..routes import route
 
 @zhero.task(retries=1, backoff=1)
 async def flaky(key: str) -> None:
-    """Fail once. The single retry is needed, so a deploy that uses it up causes a dead letter."""
+    """Fail once. The single retry is needed, so a deploy that uses it up causes a failed job."""
     with running("flaky", key):
         if zhero.current().attempt == 1:
             raise PlannedFailure

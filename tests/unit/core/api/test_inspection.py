@@ -30,7 +30,7 @@ from zhero.core.schema.requests import (
     ListJobs,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     Stats,
     StopTask,
 )
@@ -86,7 +86,7 @@ def test_listing_supports_a_task_filter_and_a_limit() -> None:
     assert node.jobs("unknown") == []
 
 
-def test_dead_letters_are_listed_separately() -> None:
+def test_failed_jobs_are_listed_separately() -> None:
     node = node_with_jobs_in_every_state()
     (info,) = node.jobs(dead=True)
     assert (info.state, info.task, info.outcome, info.tries) == (JobState.DEAD, "mail", FAILURE, 1)
@@ -218,7 +218,7 @@ def test_pagination_orders_jobs_by_due_time() -> None:
     assert [info.sort_key for info in found] == sorted(info.sort_key for info in found)
 
 
-def test_newest_dead_letter_is_listed_first() -> None:
+def test_newest_failed_job_is_listed_first() -> None:
     node = Node(MAIL, capacity=3)
     jobs = node.enqueue("mail", 3)
     for job in jobs:
@@ -317,13 +317,13 @@ def test_caller_that_stopped_waiting_gets_no_result() -> None:
     assert list(node.answers) == [first + 1]
 
 
-def test_error_of_a_dead_letter_stays_available_after_ordinary_results_expire() -> None:
+def test_error_of_a_failed_job_stays_available_after_ordinary_results_expire() -> None:
     node = Node(replace(MAIL, result_ttl_ms=100), capacity=1)
     (job,) = node.enqueue("mail")
     node.finished(job, Disposition.DEAD)
     node.tick(60_000)
     assert node.ask(AwaitResult(job)) == JobResult(job, FAILURE)
-    node.ask(RetryDeadLetter(job))
+    node.ask(RetryFailedJob(job))
     assert node.ask(AwaitResult(job)) is None
 
 

@@ -20,7 +20,7 @@ from zhero.core.schema.requests import (
     AwaitResult,
     CancelJob,
     ClusterStatus,
-    DiscardDeadLetter,
+    DiscardFailedJob,
     Enqueue,
     FindJob,
     GetStatus,
@@ -30,7 +30,7 @@ from zhero.core.schema.requests import (
     PeerRequest,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     StopTask,
 )
@@ -212,7 +212,7 @@ def test_any_node_can_cancel_a_job(name: str, state: str) -> None:
 
 
 @ON_EACH_MEMBER
-def test_any_node_can_retry_or_discard_a_dead_letter(name: str) -> None:
+def test_any_node_can_retry_or_discard_a_failed_job(name: str) -> None:
     cluster, a, b, c = three_members(run_duration_ms=None)
     for item in (a, c):
         item.do(partial(item.engine.set_capacity, 0))
@@ -223,12 +223,12 @@ def test_any_node_can_retry_or_discard_a_dead_letter(name: str) -> None:
     b.do(partial(b.engine.handle_finished, [RunReport(job, 1, Disposition.DEAD, failed) for job in (one, other)]))
     peer = cluster.peers[name]
     assert peer.outcomes([one, other]) == {"failed": 2}
-    assert peer.ask_and_wait(RetryDeadLetter(one)) == ActionResult(True)
-    assert peer.ask_and_wait(DiscardDeadLetter(other)) == ActionResult(True)
-    assert peer.ask_and_wait(RetryDeadLetter(one)) == ActionResult(False)
+    assert peer.ask_and_wait(RetryFailedJob(one)) == ActionResult(True)
+    assert peer.ask_and_wait(DiscardFailedJob(other)) == ActionResult(True)
+    assert peer.ask_and_wait(RetryFailedJob(one)) == ActionResult(False)
     cluster.run(20)
     assert [(run.job, run.attempt, run.tries) for run in b.runs[2:]] == [(one, 2, 1)]
-    answer = peer.ask_and_wait(DiscardDeadLetter(other))
+    answer = peer.ask_and_wait(DiscardFailedJob(other))
     assert isinstance(answer, Refused)
     assert answer.reason is Refusal.UNKNOWN_JOB
 
@@ -252,7 +252,7 @@ def test_calls_about_an_unknown_job_are_refused_promptly_in_a_stable_cluster(nam
     cluster, _, _, _ = three_members()
     peer = cluster.peers[name]
     job = JobId(12345)
-    for call in (AwaitResult(job), RetryDeadLetter(job), DiscardDeadLetter(job)):
+    for call in (AwaitResult(job), RetryFailedJob(job), DiscardFailedJob(job)):
         assert peer.ask_and_wait(call, 50) == Refused(Refusal.UNKNOWN_JOB, f"{job:032x}")
     assert peer.ask_and_wait(CancelJob(job), 50) == ActionResult(False)
 

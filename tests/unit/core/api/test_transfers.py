@@ -21,7 +21,7 @@ from zhero.core.schema.requests import (
     JobResult,
     Leave,
     PauseJobs,
-    RetryDeadLetter,
+    RetryFailedJob,
 )
 from zhero.core.schema.values import Disposition, TaskSpec
 
@@ -112,14 +112,14 @@ def test_retry_keeps_its_due_time_and_attempt() -> None:
     assert run_jobs(node, 2, first=1) == [job, *later]
 
 
-def test_retried_dead_letters_obey_an_added_limit() -> None:
+def test_retried_failed_jobs_obey_an_added_limit() -> None:
     node = Node(FREE, capacity=8)
     jobs = node.enqueue("call", 3)
     for job in jobs:
         node.finished(job, Disposition.DEAD)
     node.define(ONE)
     for job in jobs:
-        assert node.ask(RetryDeadLetter(job)) == ActionResult(True)
+        assert node.ask(RetryFailedJob(job)) == ActionResult(True)
     assert all_started(node) == [*jobs, jobs[0]]
     assert run_jobs(node, 3, first=3) == jobs
 

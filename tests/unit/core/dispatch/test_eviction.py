@@ -14,9 +14,9 @@ from zhero.core.dispatch.flows import WINDOW_BYTES
 from zhero.core.dispatch.graph import WorkflowGraph
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import UniqueRule
-from zhero.core.schema.events import DeadLetterDropped, ResultsEvicted
+from zhero.core.schema.events import FailedJobDropped, ResultsEvicted
 from zhero.core.schema.ids import JobId, step_id
-from zhero.core.schema.requests import Accepted, Enqueue, NewStep, Refusal, Refused, RetryDeadLetter
+from zhero.core.schema.requests import Accepted, Enqueue, NewStep, Refusal, Refused, RetryFailedJob
 from zhero.core.schema.values import Disposition, Failure, Outcome, Run, Status, TaskSpec
 from zhero.core.schema.workflows import StepInput
 
@@ -102,7 +102,7 @@ def test_job_with_an_evicted_result_is_still_deduplicated() -> None:
         assert peer.ask_and_wait(Enqueue("daily", [(repeated, encode({}, "params"))])).jobs == [job]
 
 
-def test_dead_letters_and_results_share_the_space() -> None:
+def test_failed_jobs_and_results_share_the_space() -> None:
     cluster = start_cluster("a")
     peer = cluster.peers["a"]
     failed = run_jobs(cluster, peer, 40, fails=True, data=DATA)
@@ -110,11 +110,11 @@ def test_dead_letters_and_results_share_the_space() -> None:
     shard = peer.engine.shards.own.shard
     assert total_bytes(peer) <= MAX_BYTES
     assert 8 <= len(shard.dead) <= 11
-    assert [event.job for event in peer.events_of(DeadLetterDropped)] + list(shard.dead) == failed
+    assert [event.job for event in peer.events_of(FailedJobDropped)] + list(shard.dead) == failed
     assert decode(result_of(peer, succeeded[-8]).result) == DATA
 
 
-def test_unfinished_jobs_displace_dead_letters_and_are_never_evicted() -> None:
+def test_unfinished_jobs_displace_failed_jobs_and_are_never_evicted() -> None:
     cluster = start_cluster("a")
     peer = cluster.peers["a"]
     run_jobs(cluster, peer, 15, fails=True, data=DATA)
@@ -153,9 +153,9 @@ def test_failed_steps_do_not_evict_one_another() -> None:
     flow = enqueue_map(cluster, 10, fails=True)
     assert result_of(peer, flow).status is Status.FAILED
     cluster.work = lambda run: returned(1)
-    peer.ask_and_wait(RetryDeadLetter(flow))
+    peer.ask_and_wait(RetryFailedJob(flow))
     assert decode(result_of(peer, flow).result) == [1] * 10
-    assert not peer.events_of(DeadLetterDropped)
+    assert not peer.events_of(FailedJobDropped)
 
 
 def test_shared_argument_is_copied_only_as_memory_allows() -> None:
@@ -184,7 +184,7 @@ def test_workflow_progresses_on_a_node_that_other_jobs_have_filled() -> None:
     assert result_of(peer, flow).status is Status.SUCCEEDED
 
 
-def test_workflow_fails_before_its_dead_letters_fill_the_node_and_can_be_retried() -> None:
+def test_workflow_fails_before_its_failed_jobs_fill_the_node_and_can_be_retried() -> None:
     cluster = start_cluster("a")
     peer = cluster.peers["a"]
     flow = enqueue_map(cluster, 200, fails=True, data=DATA)
@@ -193,7 +193,7 @@ def test_workflow_fails_before_its_dead_letters_fill_the_node_and_can_be_retried
     cluster.run(5_000)
     assert len(cluster.started_runs) < 25
     cluster.work = lambda run: returned(1)
-    peer.ask_and_wait(RetryDeadLetter(flow))
+    peer.ask_and_wait(RetryFailedJob(flow))
     assert decode(result_of(peer, flow).result) == [1] * 200
 
 
@@ -227,7 +227,7 @@ def test_failed_workflow_is_evicted_as_a_whole() -> None:
     shard = peer.engine.shards.delayed.shard
     kept = [flow for flow in flows if flow in shard]
     assert 17 <= len(kept) < 20
-    assert [event.job for event in peer.events_of(DeadLetterDropped)] + kept == flows
+    assert [event.job for event in peer.events_of(FailedJobDropped)] + kept == flows
     assert [len(jobs) for jobs in shard.steps.jobs.values()] == [3] * len(kept)
     assert shard.live_bytes == 0
 
@@ -247,7 +247,7 @@ def test_retrying_elements_one_by_one_does_not_rebuild_the_graph(monkeypatch: py
     monkeypatch.setattr(flows, "WorkflowGraph", CountedGraph)
     cluster.work = lambda run: returned(1)
     for position in range(50):
-        peer.ask_and_wait(RetryDeadLetter(step_id(flow, 2, position)))
+        peer.ask_and_wait(RetryFailedJob(step_id(flow, 2, position)))
         cluster.run(20)
     assert decode(result_of(peer, flow).result) == [1] * 50
     assert len(built) <= 2

@@ -10,7 +10,7 @@ import pytest
 from tests.support.engine_cluster import form_cluster
 from zhero.core.dispatch.expiry import EXPIRED_PER_ITERATION
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
-from zhero.core.schema.requests import AwaitResult, GetStats, GetStatus, Leave, PauseJobs, RetryDeadLetter
+from zhero.core.schema.requests import AwaitResult, GetStats, GetStatus, Leave, PauseJobs, RetryFailedJob
 from zhero.core.schema.values import Disposition, Failure, Outcome, Status, TaskSpec, interrupted_report
 
 CODE = TaskSpec("send_code", expires_ms=1_000)
@@ -18,7 +18,7 @@ FAILED = Outcome(Status.FAILED, failure=Failure("OSError", "refused"))
 
 
 @pytest.mark.parametrize("limits", [(), (LimitSpec("one", 1, in_order=True),)])
-def test_jobs_that_wait_too_long_expire_and_are_counted_but_are_no_dead_letters(limits):
+def test_jobs_that_wait_too_long_expire_and_are_counted_but_are_no_failed_jobs(limits):
     cluster = form_cluster("a", slots=1, run_duration_ms=600, specs=(replace(CODE, limits=limits),))
     a = cluster.peers["a"]
     count = 2 * EXPIRED_PER_ITERATION + 10
@@ -84,12 +84,12 @@ def test_retry_after_the_deadline_expires_with_the_last_error():
     assert len(cluster.runs_of(jobs)) == 3
 
 
-def test_dead_letter_that_an_operator_retries_does_not_expire():
+def test_failed_job_that_an_operator_retries_does_not_expire():
     cluster = form_cluster("a", specs=(CODE,))
     cluster.work = lambda run: (Disposition.DEAD, FAILED)
     jobs = cluster.peers["a"].put("send_code")
     cluster.run(5_000)
-    cluster.peers["a"].ask_and_wait(RetryDeadLetter(jobs[0]))
+    cluster.peers["a"].ask_and_wait(RetryFailedJob(jobs[0]))
     cluster.run(100)
     assert len(cluster.runs_of(jobs)) == 2
 

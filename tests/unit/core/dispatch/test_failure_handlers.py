@@ -11,7 +11,7 @@ from zhero.codec.values import decode, encode
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.schema.ids import failure_job_id, format_job_id
-from zhero.core.schema.requests import CancelJob, GetStats, RetryDeadLetter
+from zhero.core.schema.requests import CancelJob, GetStats, RetryFailedJob
 from zhero.core.schema.values import (
     FAILURE_PARAMETERS,
     SUCCEEDED,
@@ -94,12 +94,12 @@ def test_handler_runs_when_an_at_most_once_job_dies_with_its_worker():
     assert [decode(run.params)["error"][:8] for run in handler_runs(cluster)] == ["JobLost:"]
 
 
-def test_handler_runs_again_for_a_retried_dead_letter_but_not_for_a_cancelled_job():
+def test_handler_runs_again_for_a_retried_failed_job_but_not_for_a_cancelled_job():
     cluster = failing_cluster("a", run_duration_ms=100)
     a = cluster.peers["a"]
     failed, cancelled = a.put("charge", 2)
     a.ask_and_wait(CancelJob(cancelled))
     cluster.run(500)
-    a.ask_and_wait(RetryDeadLetter(failed))
+    a.ask_and_wait(RetryFailedJob(failed))
     cluster.run(500)
     assert [decode(run.params)["job_id"] for run in handler_runs(cluster)] == [format_job_id(failed)] * 2

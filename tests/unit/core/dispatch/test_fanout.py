@@ -23,7 +23,7 @@ from zhero.core.schema.requests import (
     ChildResult,
     Enqueue,
     JobResult,
-    RetryDeadLetter,
+    RetryFailedJob,
 )
 from zhero.core.schema.values import Disposition, Failure, JobState, Outcome, Status, TaskSpec
 
@@ -137,7 +137,7 @@ def test_retrying_a_failed_child_job_does_not_change_the_broadcast_result() -> N
     child = child_job_id(job, ME.incarnation.node)
     node.finished(child, Disposition.DEAD)
     before = node.ask(AwaitResult(job))
-    assert node.ask(RetryDeadLetter(child)) == ActionResult(True)
+    assert node.ask(RetryFailedJob(child)) == ActionResult(True)
     node.finished(child)
     assert node.ask(AwaitResult(job)) == before
     assert node.ask(AwaitResult(child)) == JobResult(child, SUCCESS)
@@ -165,7 +165,7 @@ def test_broadcast_with_a_reused_id_skips_members_that_still_run_the_earlier_bro
     call = Enqueue("clean", [(job, NO_PARAMS)], keyed=True)
     node.ask(call)
     node.finished(child, Disposition.DEAD)
-    node.ask(RetryDeadLetter(child))
+    node.ask(RetryFailedJob(child))
     node.tick(70_000)  # the keyed id has expired, but the child of the first broadcast is still running
     node.ask(call)
     assert node.starts == []
@@ -261,7 +261,7 @@ def test_manually_retried_child_job_waits_until_its_removed_task_is_defined_agai
     child = child_job_id(job, ME.incarnation.node)
     node.finished(child, Disposition.DEAD)
     node.define(TaskSpec("mail"))
-    assert node.ask(RetryDeadLetter(child)) == ActionResult(True)
+    assert node.ask(RetryFailedJob(child)) == ActionResult(True)
     assert [info.state for info in node.jobs()] == [JobState.READY]
     node.define(CLEAN)
     assert node.started_jobs == [child]  # started by the new definition

@@ -23,7 +23,7 @@ from zhero.core.schema.requests import (
     NewStep,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
 )
 from zhero.core.schema.values import Disposition, JobState, Outcome, Run, Status, TaskSpec
 from zhero.core.schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
@@ -113,7 +113,7 @@ def test_workflow_continues_after_an_operator_retries_a_step_whose_outcome_is_un
     assert delayed is not None
     cluster.until(lambda: delayed.shard.jobs.state(once) is JobState.DOUBTFUL, 60_000)
     owner.running = False
-    successor.ask_and_wait(RetryDeadLetter(once))
+    successor.ask_and_wait(RetryFailedJob(once))
     assert result_of(successor, flow).status is Status.SUCCEEDED
     assert len(cluster.runs_of([once])) == 1
 

@@ -23,7 +23,7 @@ from zhero.core.schema.requests import (
     LeaveResult,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     StartTask,
     StopTask,
 )
@@ -302,14 +302,14 @@ def test_periodic_broadcast_stops_when_a_child_job_of_an_earlier_run_fails() -> 
     assert node.status().schedules[0].stopped
 
 
-def test_retrying_a_dead_letter_does_not_affect_the_schedule() -> None:
+def test_retrying_a_failed_job_does_not_affect_the_schedule() -> None:
     node = Node(ONCE, capacity=1)
     node.tick(1001)
     (job,) = node.started_jobs
     node.finished(job, Disposition.DEAD)
     node.ask(StartTask("tick"))
     due_ms = node.engine.deadline_ms()
-    node.ask(RetryDeadLetter(job))
+    node.ask(RetryFailedJob(job))
     assert node.starts[0].number == 0
     node.finished(job, Disposition.DEAD)
     assert not node.status().schedules[0].stopped

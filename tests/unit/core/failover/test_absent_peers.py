@@ -10,7 +10,7 @@ from tests.support.engine_cluster import ONCE, Cluster, Peer, T, form_cluster
 from zhero.core.limits import JOIN_TIMEOUT_MS, Limits
 from zhero.core.schema.events import AtMostOnceJobsHeld
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import ClusterStatus, GetStatus, RetryDeadLetter
+from zhero.core.schema.requests import ClusterStatus, GetStatus, RetryFailedJob
 
 HOUR_MS = 3_600_000
 
@@ -59,7 +59,7 @@ def test_job_that_a_vanished_peer_has_run_is_held() -> None:
     status = store.ask_and_wait(GetStatus())
     assert isinstance(status, ClusterStatus)
     assert status.held == 1
-    store.ask_and_wait(RetryDeadLetter(once[0]))
+    store.ask_and_wait(RetryFailedJob(once[0]))
     cluster.run(1_000)
     assert len(cluster.runs_of(once)) == 2
 

@@ -11,7 +11,7 @@ from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.membership import swim
 from zhero.core.schema.events import JobsHeld
-from zhero.core.schema.requests import ActionResult, DiscardDeadLetter, RetryDeadLetter
+from zhero.core.schema.requests import ActionResult, DiscardFailedJob, RetryFailedJob
 
 
 @pytest.fixture(autouse=True)
@@ -52,8 +52,8 @@ def test_jobs_of_a_forgotten_shard_are_held_until_an_operator_decides(
     cluster.run(20_000)
     assert len(cluster.runs_of([retried, discarded])) == 2
     assert [event.jobs for event in returned.events_of(JobsHeld)] == [2]
-    assert last.ask_and_wait(RetryDeadLetter(retried)) == ActionResult(True)
-    assert last.ask_and_wait(DiscardDeadLetter(discarded)) == ActionResult(True)
+    assert last.ask_and_wait(RetryFailedJob(retried)) == ActionResult(True)
+    assert last.ask_and_wait(DiscardFailedJob(discarded)) == ActionResult(True)
     cluster.run(5_000)
     assert (len(cluster.runs_of([retried])), len(cluster.runs_of([discarded]))) == (2, 1)
     assert live_jobs(returned, last) == 0

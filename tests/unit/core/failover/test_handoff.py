@@ -36,7 +36,7 @@ from zhero.core.schema.requests import (
     LeaveResult,
     Refusal,
     Refused,
-    RetryDeadLetter,
+    RetryFailedJob,
     StopTask,
     Welcome,
 )
@@ -803,7 +803,7 @@ def test_retried_child_job_gets_status_lost_if_its_target_member_is_dead(monkeyp
     cluster.kill("c")
     cluster.run(1_000)
     a.stopped = False
-    a.ask(RetryDeadLetter(part))
+    a.ask(RetryFailedJob(part))
     assert part in a.engine.shards.own.shard
     cluster.run(40_000)
     assert b.outcomes([part]) == {"lost": 1}

@@ -14,7 +14,7 @@ from zhero.core.schema.gossip import MemberUpdates
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.members import MemberState, MemberUpdate
 from zhero.core.schema.messages import Frame
-from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList, RetryDeadLetter
+from zhero.core.schema.requests import ActionResult, CancelJob, FindJob, JobList, RetryFailedJob
 from zhero.core.schema.values import JobState
 
 
@@ -100,7 +100,7 @@ def test_operator_can_retry_or_cancel_jobs_that_may_already_have_started() -> No
     (successor,) = [peer for peer in cluster.peers.values() if peer.events_of(JobsInDoubt)]
     assert not cluster.runs_of([one, other, third])
     assert state(successor, one) is JobState.DOUBTFUL
-    assert successor.ask_and_wait(RetryDeadLetter(one)) == ActionResult(True)
+    assert successor.ask_and_wait(RetryFailedJob(one)) == ActionResult(True)
     assert successor.ask_and_wait(CancelJob(other)) == ActionResult(True)
     cluster.run(1_000)
     assert successor.outcomes([one, other]) == {"succeeded": 1, "cancelled": 1}

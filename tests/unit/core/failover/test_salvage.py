@@ -16,7 +16,7 @@ from zhero.core.schema.entries import Put
 from zhero.core.schema.events import AtMostOnceJobsHeld, JobFinished
 from zhero.core.schema.ids import NodeId
 from zhero.core.schema.messages import Frame, ShardMoved
-from zhero.core.schema.requests import ActionResult, Leave, RetryDeadLetter, StopTask
+from zhero.core.schema.requests import ActionResult, Leave, RetryFailedJob, StopTask
 
 
 @pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
@@ -85,7 +85,7 @@ def test_at_most_once_jobs_that_only_a_returning_backup_has_are_held() -> None:
     assert peer.events_of(AtMostOnceJobsHeld) == [AtMostOnceJobsHeld(3)]
     assert not cluster.runs_of(jobs)
     for job in jobs:
-        assert peer.ask_and_wait(RetryDeadLetter(job)) == ActionResult(True)
+        assert peer.ask_and_wait(RetryFailedJob(job)) == ActionResult(True)
     cluster.run(5_000)
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
@@ -236,6 +236,6 @@ def test_salvaged_jobs_are_remembered_in_case_another_copy_returns_later() -> No
     origins = rebuild_shard(segment, Limits()).lineage.export(jobs)
     lineages = [log.shard.lineage for name in "ab" for log in cluster.peers[name].engine.shards]
     assert any(lineage.finished_among(origins) == jobs for lineage in lineages)
-    # A later job with the same id, such as a retried dead letter, is a different job.
+    # A later job with the same id, such as a retried failed job, is a different job.
     later = [(job, log_id, index + 1) for job, log_id, index in origins]
     assert not any(lineage.finished_among(later) for lineage in lineages)

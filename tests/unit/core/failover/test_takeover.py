@@ -382,7 +382,7 @@ def test_worker_resends_an_unacknowledged_result_to_the_new_primary() -> None:
     assert len(cluster.runs_of(jobs)) == 8
 
 
-def test_retry_delay_and_dead_letter_survive_takeover() -> None:
+def test_retry_delay_and_failed_job_survive_takeover() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=None)
     a = cluster.peers["a"]
     for peer in (cluster.peers["b"], cluster.peers["c"]):

@@ -17,11 +17,11 @@ from zhero.core.schema.entries import (
     Assigned,
     BroadcastStarted,
     CancelRequested,
-    DeadLettered,
     Done,
     Due,
     Entry,
     Imported,
+    MarkedFailed,
     Put,
     RetryAt,
     Revived,
@@ -89,7 +89,7 @@ def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
     shard.apply(RetryAt(A, FAILED, 30, uses_retry=True))
     shard.apply(Due([A]))
     shard.apply(Assigned([A], ME))
-    shard.apply(DeadLettered(A, FAILED, 40))
+    shard.apply(MarkedFailed(A, FAILED, 40))
     shard.apply(Revived(A))
     info = shard.info(A)
     assert info is not None
@@ -98,7 +98,7 @@ def test_job_keeps_arguments_and_enqueue_time_through_retries() -> None:
 
 
 @pytest.mark.parametrize(
-    "entry", [DeadLettered(A, FAILED, 5), Done([A], [SUCCEEDED], 5), Unassigned([A]), RetryAt(A, FAILED, 9, True)]
+    "entry", [MarkedFailed(A, FAILED, 5), Done([A], [SUCCEEDED], 5), Unassigned([A]), RetryAt(A, FAILED, 9, True)]
 )
 def test_shard_stays_consistent_after_a_log_entry_refers_to_an_unknown_job(entry: Entry) -> None:
     shard = new_shard()
@@ -141,7 +141,7 @@ def test_shard_updates_its_size_and_job_counts_when_jobs_change_state() -> None:
         shard.jobs.count(JobState.ASSIGNED),
         shard.jobs.count(JobState.RUNNING),
     ) == (0, 1, 1)
-    shard.apply(DeadLettered(A, FAILED, 3))
+    shard.apply(MarkedFailed(A, FAILED, 3))
     assert (len(shard), shard.jobs.bytes, shard.jobs.count(JobState.DEAD)) == (2, 8, 1)
     shard.apply(Revived(A))
     assert (len(shard), shard.jobs.bytes, shard.jobs.count(JobState.DEAD)) == (3, 13, 0)
@@ -386,12 +386,12 @@ def test_id_of_a_finished_job_is_remembered_even_without_a_stored_result() -> No
     assert A not in shard.results
 
 
-def test_oldest_dead_letter_is_evicted_and_reported() -> None:
+def test_oldest_failed_job_is_evicted_and_reported() -> None:
     shard = new_shard(dead_max_count=2)
     shard.apply(put(A, B, C))
     shard.apply(Assigned([A, B, C], ME))
     for job in (B, A, C):
-        shard.apply(DeadLettered(job, FAILED, 1))
+        shard.apply(MarkedFailed(job, FAILED, 1))
     assert list(shard.dead) == [A, C]
     evicted = [finished.evicted and finished.evicted.job for finished in shard.endings.finished]
     assert evicted == [None, None, B]
@@ -403,8 +403,8 @@ def test_custom_id_is_remembered_through_a_failure_and_a_retry() -> None:
     shard.apply(put(B))
     assert shard.jobs.keyed == {A}
     shard.apply(Assigned([A, B], ME))
-    shard.apply(DeadLettered(A, FAILED, 10))
-    shard.apply(DeadLettered(B, FAILED, 10))
+    shard.apply(MarkedFailed(A, FAILED, 10))
+    shard.apply(MarkedFailed(B, FAILED, 10))
     for job in (A, B):
         shard.results.drop(job)  # drop the outcome so that only the keyed id remains
     assert (shard.jobs.keyed, A in shard.results, B in shard.results) == (set(), True, False)
@@ -457,7 +457,7 @@ def test_broadcast_records_the_outcome_of_each_child() -> None:
     local_child, remote_child = start_broadcast(shard)
     shard.apply(Assigned([local_child], ME))
     shard.apply(Assigned([remote_child], OTHER))
-    shard.apply(DeadLettered(remote_child, FAILED, 5))
+    shard.apply(MarkedFailed(remote_child, FAILED, 5))
     shard.apply(Done([local_child], [SUCCEEDED], 5))
     assert shard.broadcasts[A].pending == {}
     shard.apply(Done([A], [FAILED], 5))
@@ -483,7 +483,7 @@ def test_retrying_a_failed_broadcast_child_creates_a_standalone_job_on_the_same_
     shard = new_shard()
     local_child, _ = start_broadcast(shard)
     shard.apply(Assigned([local_child], ME))
-    shard.apply(DeadLettered(local_child, FAILED, 5))
+    shard.apply(MarkedFailed(local_child, FAILED, 5))
     shard.apply(Revived(local_child))
     info = shard.info(local_child)
     assert info is not None
@@ -496,7 +496,7 @@ def test_repeated_broadcast_replaces_the_failed_child_job_of_the_earlier_broadca
     shard = new_shard()
     (child,) = start_broadcast(shard, members=(ME,))
     shard.apply(Assigned([child], ME))
-    shard.apply(DeadLettered(child, FAILED, 5))
+    shard.apply(MarkedFailed(child, FAILED, 5))
     shard.apply(Done([A], [FAILED], 5))
     assert start_broadcast(shard, members=(ME,)) == [child]
     assert (shard.jobs.state(child), shard.jobs.count(JobState.DEAD)) == (JobState.READY, 0)
@@ -532,7 +532,7 @@ def test_finishing_a_scheduled_run_sets_the_next_due_time() -> None:
     assert not shard.schedules["tick"].is_waiting
     shard.apply(Due([OCCURRENCE]))
     shard.apply(Assigned([OCCURRENCE], ME))
-    shard.apply(DeadLettered(OCCURRENCE, FAILED, 1600))
+    shard.apply(MarkedFailed(OCCURRENCE, FAILED, 1600))
     schedule = shard.schedules["tick"]
     assert (schedule.is_waiting, schedule.due_at_ms, shard.occurrences) == (True, 1701, {})
     assert shard.endings.finished[-1].number == 8
@@ -568,7 +568,7 @@ def test_child_job_of_a_periodic_broadcast_has_the_run_number_of_its_parent() ->
     assert info is not None
     assert info.number == 8
     shard.apply(Assigned([child], ME))
-    shard.apply(DeadLettered(child, FAILED, 1005))
+    shard.apply(MarkedFailed(child, FAILED, 1005))
     shard.apply(Done([job], [FAILED], 1005))
     assert [finished.number for finished in shard.endings.finished] == [8, 8]
     assert (shard.schedules["clean"].is_waiting, shard.schedules["clean"].due_at_ms) == (True, 1100)

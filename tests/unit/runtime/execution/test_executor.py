@@ -128,7 +128,7 @@ def test_job_can_raise_an_exception_to_be_retried_postponed_or_discarded(
 
 
 @pytest.mark.parametrize("run_in", [-1, float("nan"), float("inf"), 1e300, True, "5", None, timedelta(days=9999)])
-def test_job_that_requests_an_invalid_delay_becomes_a_dead_letter(run_in: Any) -> None:
+def test_job_that_requests_an_invalid_delay_becomes_a_failed_job(run_in: Any) -> None:
     finished = outcome_of(raising(Snooze(run_in=run_in)), retries=5)
     assert (finished.disposition, finished.outcome.status) == (Disposition.DEAD, Status.FAILED)
     assert finished.outcome.failure is not None
@@ -212,7 +212,7 @@ def test_job_with_oversized_result_still_succeeds() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x01", b"\x90"])
-def test_job_with_undecodable_arguments_becomes_a_dead_letter(data: bytes) -> None:
+def test_job_with_undecodable_arguments_becomes_a_failed_job(data: bytes) -> None:
     async def scenario() -> None:
         async with Harness(task("echo", echo, retries=5)) as harness:
             finished = await harness.run("echo", data=data)
@@ -221,7 +221,7 @@ def test_job_with_undecodable_arguments_becomes_a_dead_letter(data: bytes) -> No
     asyncio.run(scenario())
 
 
-def test_job_of_a_removed_task_becomes_a_dead_letter() -> None:
+def test_job_of_a_removed_task_becomes_a_failed_job() -> None:
     async def scenario() -> None:
         async with Harness(workers=1) as harness:
             finished = await harness.run("gone")

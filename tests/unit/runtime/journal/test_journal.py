@@ -45,11 +45,11 @@ from zhero.core.schema.constraints import RateLimiterState
 from zhero.core.schema.effects import Persist
 from zhero.core.schema.entries import (
     Assigned,
-    DeadLettered,
-    DeadLetterRemoved,
     Done,
     Due,
     Entry,
+    FailedJobRemoved,
+    MarkedFailed,
     Moved,
     Put,
     RetryAt,
@@ -225,10 +225,10 @@ def test_latest_job_state_wins_across_many_restarts(tmp_path: Path) -> None:
         [put(1, 40)],
         [Assigned(jobs[:9], INCARNATION), put(50, 20, due_at_ms=NOW_MS + 50)],
         [Done(jobs[:5], [SUCCEEDED] * 5, NOW_MS + 3), RetryAt(jobs[5], Outcome(Status.FAILED), NOW_MS + 500, True)],
-        [Due([JobId(50), JobId(51)]), DeadLettered(jobs[6], Outcome(Status.FAILED), NOW_MS)],
+        [Due([JobId(50), JobId(51)]), MarkedFailed(jobs[6], Outcome(Status.FAILED), NOW_MS)],
         [put(1, 3, keyed=True), Moved(jobs[20:25])],
         [Assigned(jobs[:2], INCARNATION), Done(jobs[:1], [SUCCEEDED], NOW_MS + 4)],
-        [DeadLetterRemoved(jobs[6]), put(7, 1)],
+        [FailedJobRemoved(jobs[6]), put(7, 1)],
         [Assigned([jobs[6]], INCARNATION), Done([jobs[6]], [SUCCEEDED], NOW_MS + 5), put(21, 5)],
     ]
     primary = JournaledPrimary()
@@ -330,7 +330,7 @@ def test_reused_journal_segment_does_not_keep_its_old_contents(tmp_path: Path) -
 OLD = sorted((Path(__file__).parents[2] / "golden").glob("journal_*.sqlite"))
 """One journal of each earlier version, written by a node of that version and never modified.
 
-Each has five ready jobs of the task "add", one job with a caller-chosen id, one delayed by a minute, a dead letter of
+Each has five ready jobs of the task "add", one job with a caller-chosen id, one delayed by a minute, a failed job of
 "bad", a result of 42, and the hourly schedule of "tick". No table is empty: some data is compacted, and some is in the
 log. zhero 0.2.0 wrote the journal of version 3, by migrating that of version 2.
 """
