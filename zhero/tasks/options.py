@@ -93,6 +93,7 @@ class Option(NamedTuple):
     field: str = ""
 
 
+# The options of zhero 0.2.0. A task class may use any other name for itself, so add new options to `OPTIONS`.
 _RESERVED_OPTIONS = {
     "name": Option(parsers.name, TaskSpec, "name"),
     "description": Option(parsers.text, ParsedOptions, "description"),
@@ -125,7 +126,6 @@ _RESERVED_OPTIONS = {
     "version": Option(parsers.version, TaskSpec, "version"),
     "unique": Option(unique.parse_unique, TaskSpec, "unique"),
 }
-"""The options of zhero 0.2.0. A task class may use any other name for itself, so add new options below."""
 
 OPTIONS = {
     **_RESERVED_OPTIONS,
