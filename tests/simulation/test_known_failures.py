@@ -107,6 +107,24 @@ def test_fifo_job_waits_for_an_earlier_job_in_the_journal_of_a_killed_owner() ->
     script.expect(not script.runs_of(second), "P3: a job started while an earlier job was waiting for a retry", second)
 
 
+@known_failure("P3: a job started while an earlier job was waiting", reason="the founder does not wait for the merge")
+def test_fifo_job_waits_for_the_recovered_queue_of_a_member_after_a_full_restart() -> None:
+    serial = SimTask(TaskSpec("serial", limits=(LimitSpec("serial()", 1, in_order=True),)), run_ms=(500, 500))
+    script = Script("a", "b", "c", "d", tasks=[serial])
+    script.form_cluster("a", "b", "c", "d")
+    script.enqueue("a", serial)
+    earlier = script.enqueue("a", serial)
+    script.kill("a", "b", "c", "d")
+
+    script.start("c")  # It has no replica of the delayed queue, and its wait for b and d ends before that of a.
+    script.wait(seconds=6)
+    script.start("a")
+    later = script.new_job("c")
+    script.send("c", Enqueue("serial", [(later, NO_PARAMS)]))
+    script.wait_until(lambda: script.runs_of(later))
+    script.expect(script.has_succeeded(earlier), "P3: a job started while an earlier job was waiting", later)
+
+
 # --- an old journal returns -------------------------------------------------------------------------------------------
 
 
