@@ -54,6 +54,7 @@ from .settings import resolve as settings
 from .settings.process_kind import wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
 from .settings.units import parse_duration
+from .settings.uwsgi import uwsgi_stop_warning
 from .tasks import parsers
 from .tasks.decorator import task
 from .tasks.draft import Draft
@@ -381,6 +382,8 @@ class Node(Hub):
         exposure = "" if config.secret_file is None else permissions_warning(config.secret_file)
         if exposure:
             LOG.warning("! %s: run `chmod 600` on the file if this host has other users", exposure)
+        if warning := uwsgi_stop_warning():
+            LOG.warning("! %s", warning)
         cluster = config.as_cluster()
         data_directory = self._data_directory = self._open_data_dir()
         if data_directory is not None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import shlex
 import shutil
 import signal
 import socket
@@ -12,7 +13,7 @@ import pytest
 
 from tests.support.django_project import PACKAGE
 from tests.support.waiting import until_sync
-from tests.support.web_server import TIMEOUT_S, environment
+from tests.support.web_server import TIMEOUT_S, UWSGI_GRACEFUL_STOP, environment
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +37,7 @@ FILES = {
     "@application.cli.command()\ndef go():\n    node.enqueue_sync(mark)\n",
 }
 GUNICORN = "gunicorn -w 2 -b 127.0.0.1:{port} "
-UWSGI = "uwsgi --http-socket 127.0.0.1:{port} --master --processes 2 --enable-threads --die-on-term -H {prefix} "
+UWSGI = "uwsgi --http-socket 127.0.0.1:{port} --master --processes 2 --enable-threads --die-on-term -H {prefix} {stop} "
 SERVERS = [
     GUNICORN + "wsgi",
     GUNICORN + "--preload wsgi",
@@ -58,7 +59,8 @@ def test_web_workers_run_tasks_before_they_receive_any_request(project, command)
     with (project / "settings.py").open("a") as file:
         file.write('WSGI_APPLICATION = "wsgi.application"\nTASKS["default"]["OPTIONS"] = {}\n')
     with socket.create_server(("127.0.0.1", 0)) as free:
-        program, *arguments = command.format(port=free.getsockname()[1], prefix=sys.prefix).split()
+        port = free.getsockname()[1]
+    program, *arguments = shlex.split(command.format(port=port, prefix=sys.prefix, stop=UWSGI_GRACEFUL_STOP))
     path = shutil.which(program, path=os.path.dirname(sys.executable))
     if path is None:
         pytest.skip(f"{program} is not installed")

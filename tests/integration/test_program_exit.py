@@ -1,6 +1,8 @@
 """Jobs that run while their process exits can still use thread pools and process pools."""
 
+import contextlib
 import os
+import shlex
 import signal
 import socket
 import subprocess
@@ -10,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.waiting import until_sync
+from tests.support.web_server import UWSGI_GRACEFUL_STOP
 
 pytestmark = pytest.mark.slow
 
@@ -33,6 +36,8 @@ def upload() -> None:
 node = zhero.Node(tasks=[upload], drain_timeout=20)
 
 def application(environ, start_response):
+    pathlib.Path("in-request").touch()
+    time.sleep(1)
     start_response("200 OK", [])
     return []
 
@@ -53,11 +58,14 @@ PROGRAMS = {
     "t.Thread(target=lambda: (t.main_thread().join(), app.start())).start()",
     "multiprocessing child": "import app, multiprocessing as m; p = m.Process(target=app.start); p.start(); p.join()",
 }
+UWSGI = "uwsgi --http-socket {socket} --master --enable-threads --lazy-apps --die-on-term --module wsgi"
 SERVERS = {
-    "gunicorn": "--bind unix:{folder}/socket wsgi",
-    "granian": "--interface wsgi --uds {folder}/socket wsgi:application",
-    "uwsgi": "--http-socket {folder}/socket --master --enable-threads --lazy-apps --die-on-term --module wsgi",
+    "gunicorn": "gunicorn --bind unix:{socket} wsgi",
+    "granian": "granian --interface wsgi --uds {socket} wsgi:application",
+    "uwsgi": f"{UWSGI} {UWSGI_GRACEFUL_STOP}",
+    "uwsgi with threads": f"{UWSGI} {UWSGI_GRACEFUL_STOP} --threads 2",
 }
+UWSGI_WARNING = "! uWSGI does not stop gracefully"
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
@@ -69,34 +77,44 @@ def test_job_can_use_executor_pools_after_the_script_has_ended(name, tmp_path):
     assert (tmp_path / "finished").read_text() == "[1, 2, 3, 4]"
 
 
-def replies(path):
-    """Return whether a web server answers a request on this Unix socket."""
-    with socket.socket(socket.AF_UNIX) as connection:
-        if connection.connect_ex(str(path)):
-            return False
-        connection.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-        return connection.recv(100).startswith(b"HTTP/1.1 200")
-
-
-@pytest.mark.parametrize("name", SERVERS)
-def test_job_can_use_executor_pools_while_the_web_server_stops(name, tmp_path):
+@contextlib.contextmanager
+def serving_a_request(command, folder):
+    """Start a web server, and yield its process while the worker runs a job and handles a request."""
+    address = str(folder / "socket")
+    name, *arguments = shlex.split(command.format(socket=address))
     program = Path(sys.executable).with_name(name)
     if not program.exists():
         pytest.skip(f"{name} is not installed")
-    (tmp_path / "app.py").write_text(APP)
-    (tmp_path / "wsgi.py").write_text("from app import *\nstart()\n")
-    command = [program, *SERVERS[name].format(folder=tmp_path).split()]
-    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.DEVNULL, start_new_session=True) as server:
+    (folder / "app.py").write_text(APP)
+    (folder / "wsgi.py").write_text("from app import *\nstart()\n")
+    with (
+        subprocess.Popen([program, *arguments], cwd=folder, stdin=subprocess.DEVNULL, start_new_session=True) as server,
+        socket.socket(socket.AF_UNIX) as connection,
+    ):
         try:
-            until_sync((tmp_path / "started").exists)
-            # A worker installs its signal handlers after it has loaded the application, and before it replies.
-            until_sync(lambda: replies(tmp_path / "socket"))
-            server.terminate()
-            server.wait(30)
+            until_sync(lambda: connection.connect_ex(address) == 0)
+            connection.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+            # A worker starts the job and installs its signal handlers before it accepts a request.
+            until_sync((folder / "in-request").exists)
+            yield server
         finally:
             if server.poll() is None:
                 os.killpg(server.pid, signal.SIGKILL)
+
+
+@pytest.mark.parametrize("name", SERVERS)
+def test_job_can_use_executor_pools_while_the_web_server_stops(name, tmp_path, capfd):
+    with serving_a_request(SERVERS[name], tmp_path) as server:
+        server.terminate()
+        server.wait(30)
     assert (tmp_path / "finished").read_text() == "[1, 2, 3, 4]"
+    assert UWSGI_WARNING not in capfd.readouterr().err
+
+
+def test_node_warns_if_uwsgi_would_kill_its_jobs_on_sigterm(tmp_path, capfd):
+    with serving_a_request(UWSGI, tmp_path):
+        (warning,) = [line for line in capfd.readouterr().err.splitlines() if UWSGI_WARNING in line]
+    assert UWSGI_GRACEFUL_STOP in warning
 
 
 def test_job_runs_in_a_child_process_after_the_working_directory_is_deleted(tmp_path):

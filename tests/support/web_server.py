@@ -15,6 +15,7 @@ from typing import Any
 
 from tests.support.waiting import until_sync
 
+UWSGI_GRACEFUL_STOP = '--hook-master-start "unix_signal:15 gracefully_kill_them_all"'
 TIMEOUT_S = 60
 LISTENING_LINE = re.compile(r"http://127\.0\.0\.1:(\d+)")
 """The pattern of the line that a server logs when it is listening."""

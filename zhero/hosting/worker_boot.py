@@ -20,6 +20,7 @@ from types import FrameType
 from typing import Any
 
 from ..settings.process_kind import is_reloader
+from ..settings.uwsgi import uwsgi_module
 
 LOADERS = (
     "gunicorn.workers.base.load_wsgi",
@@ -32,7 +33,7 @@ POLL_S = 0.02
 
 def defer_to_workers(start: Callable[[], None]) -> bool:
     """Return whether this is a web server's master process. If so, make each worker that it forks call `start`."""
-    uwsgi = _uwsgi()
+    uwsgi = uwsgi_module()
     if uwsgi is not None and uwsgi.worker_id() == 0:
         _after_uwsgi_fork(uwsgi, start)
         return True
@@ -55,12 +56,6 @@ def after_loading(start: Callable[[], None]) -> None:
     if loader is not None:
         arguments = (threading.get_ident(), loader, start)
         threading.Thread(target=_start_after_return, args=arguments, name="zhero-boot", daemon=True).start()
-
-
-def _uwsgi() -> Any:
-    """Return the `uwsgi` module if this process runs under the uWSGI server, and otherwise None."""
-    module = sys.modules.get("uwsgi")
-    return module if hasattr(module, "worker_id") else None
 
 
 def _after_uwsgi_fork(uwsgi: Any, start: Callable[[], None]) -> None:
@@ -95,7 +90,7 @@ def _stack() -> list[FrameType]:
 def _loader_frame() -> FrameType | None:
     """Return the stack frame of the web server's function that is currently loading the application, or None."""
     stack = _stack()
-    uwsgi = _uwsgi()
+    uwsgi = uwsgi_module()
     if uwsgi is not None:
         return stack[-1]  # uWSGI loads it from C
     frames = {f"{frame.f_globals.get('__name__')}.{frame.f_code.co_name}": frame for frame in stack}
