@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.channel import channel_of
 from zhero.client import Client
@@ -548,9 +549,10 @@ def test_client_repeats_the_handshake_when_its_node_restarts_at_the_same_endpoin
     own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client_channel, "HELLO_INTERVAL_S", 0.05)
+    bind = f"tcp://127.0.0.1:{free_port()}"
 
     async def work() -> None:
-        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+        async with manual_node(own_runtime_dir, bind) as node, Client(CLUSTER) as client:
             job = await client.enqueue("add")
             waiting = asyncio.ensure_future(job.result())
             await until(lambda: len(node.received) >= 3)

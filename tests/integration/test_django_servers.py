@@ -5,13 +5,13 @@ import os
 import shlex
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 
 import pytest
 
 from tests.support.django_project import PACKAGE
+from tests.support.ports import free_port
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, UWSGI_GRACEFUL_STOP, environment
 
@@ -58,9 +58,7 @@ def test_web_workers_run_tasks_before_they_receive_any_request(project, command)
         (project / name).write_text(text)
     with (project / "settings.py").open("a") as file:
         file.write('WSGI_APPLICATION = "wsgi.application"\nTASKS["default"]["OPTIONS"] = {}\n')
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    program, *arguments = shlex.split(command.format(port=port, prefix=sys.prefix, stop=UWSGI_GRACEFUL_STOP))
+    program, *arguments = shlex.split(command.format(port=free_port(), prefix=sys.prefix, stop=UWSGI_GRACEFUL_STOP))
     path = shutil.which(program, path=os.path.dirname(sys.executable))
     if path is None:
         pytest.skip(f"{program} is not installed")

@@ -6,13 +6,14 @@ import asyncio
 import os
 import socket
 import sys
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import zhero
+from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.web.messages import Request
 from zhero.web.metrics import render_metrics
@@ -56,18 +57,9 @@ class Pods:
         return [(0, 0, 0, "", (address, port)) for address in self.addresses]
 
 
-def free_range() -> int:
-    for port in range(23_000, 24_000, PORT_COUNT):
-        with suppress(OSError), ExitStack() as stack:
-            for offset in range(PORT_COUNT):
-                stack.enter_context(socket.create_server(("127.0.0.2", port + offset)))
-            return port
-    raise AssertionError("no range is free")
-
-
 @pytest.fixture
 def pods(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pods:
-    pods = Pods(tmp_path, free_range())
+    pods = Pods(tmp_path, free_port())
     monkeypatch.setattr(socket, "getaddrinfo", pods.getaddrinfo)
     return pods
 

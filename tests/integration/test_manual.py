@@ -16,7 +16,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -26,6 +25,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -115,8 +116,7 @@ def test_program_prints_the_documented_output(name: str, tmp_path: Path) -> None
 @pytest.mark.parametrize("name", SESSIONS)
 def test_shell_commands_work_as_documented(name: str, tmp_path: Path) -> None:
     section = SESSIONS[name]
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
+    port = str(free_port())
     shell = Shell(tmp_path, port)
     if not section.files.keys().isdisjoint(DJANGO_FILES):
         shell.run("django-admin startproject shop .", "")

@@ -18,6 +18,7 @@ from typing import Any, get_args
 import pytest
 
 import zhero
+from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.cluster.directory import Directory, NodeEntry
 from zhero.cluster.seeds import REFRESH_INTERVAL_S
@@ -141,19 +142,6 @@ def send_command(process: subprocess.Popen[bytes], command: str) -> None:
     process.stdin.flush()
 
 
-def two_free_ports() -> int:
-    """Return a free port whose successor is free too."""
-    while True:
-        with socket.socket() as first, socket.socket() as second:
-            first.bind(("127.0.0.1", 0))
-            port: int = first.getsockname()[1]
-            try:
-                second.bind(("127.0.0.1", port + 1))
-            except (OSError, OverflowError):
-                continue
-            return port
-
-
 # --- discovery --------------------------------------------------------------------------------------------------------
 
 
@@ -205,7 +193,7 @@ def test_only_nodes_with_same_cluster_name_join() -> None:
 def test_node_joins_a_seed_even_if_the_seed_starts_later(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         monkeypatch.setenv("ZHERO_SECRET", "one passphrase for all")
-        port = two_free_ports()
+        port = free_port()
         late = {"runtime_dir": tmp_path / "elsewhere"}  # prevents local discovery
         third = {"runtime_dir": tmp_path / "a third", "join": ["tcp://127.0.0.1:1", f"tcp://127.0.0.1:{port}"]}
         async with (
@@ -223,7 +211,7 @@ def test_nodes_form_a_cluster_even_if_several_are_configured_with_the_same_port(
     """Two web servers with three workers each read the same settings, and a late worker still joins."""
 
     async def main() -> None:
-        port = two_free_ports()
+        port = free_port()
         hosts = [f"tcp://127.0.0.{number}:{port}" for number in (1, 2)]
         shared: dict[str, Any] = {**QUICK, "join": hosts, "secret": "a passphrase for all of them"}
 
@@ -290,7 +278,7 @@ def test_nodes_form_a_cluster_although_a_registered_local_process_does_not_respo
 
 def test_members_connect_to_advertised_endpoint() -> None:
     async def main() -> None:
-        port = two_free_ports()
+        port = free_port()
         where = {"bind": f"tcp://127.0.0.1:{port}", "advertise": f"tcp://localhost:{port}"}
         async with zhero.Node([], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK, **where) as two:
             await wait_joined(one, two)
@@ -302,7 +290,7 @@ def test_members_connect_to_advertised_endpoint() -> None:
 
 def test_unavailable_heartbeat_port_raises_clear_error() -> None:
     async def main() -> None:
-        port = two_free_ports()
+        port = free_port()
         with socket.socket() as other:
             other.bind(("127.0.0.1", port + 1))
             other.listen()
@@ -379,7 +367,7 @@ def test_last_node_declares_a_killed_peer_dead_when_the_connection_is_refused() 
 
 def test_node_restarted_on_the_same_port_is_a_new_member() -> None:
     async def main() -> None:
-        port = two_free_ports()
+        port = free_port()
         bind = f"tcp://127.0.0.1:{port}"
         async with zhero.Node([], name="one", **QUICK) as one, zhero.Node([], name="two", **QUICK) as two:
             ids: list[str] = []
@@ -613,7 +601,7 @@ def test_killing_a_peer_fifty_times_leaks_no_descriptors_or_threads() -> None:
     """Every second restart happens before the death is detected, so the new process replaces the old member."""
 
     async def main() -> None:
-        settings = {**QUICK, "name": "other", "bind": f"tcp://127.0.0.1:{two_free_ports()}"}
+        settings = {**QUICK, "name": "other", "bind": f"tcp://127.0.0.1:{free_port()}"}
         async with (
             zhero.Node([], name="one", **QUICK) as one,
             restarter(settings) as restart,

@@ -19,6 +19,7 @@ from zmq.auth.thread import ThreadAuthenticator
 from zmq.utils.monitor import recv_monitor_message
 
 import zhero
+from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import KEY_FILE, Keyring, generate, keys_of
@@ -73,18 +74,6 @@ def address_of_node(target: zhero.Node) -> tuple[str, int]:
     return parse_endpoint(endpoint_of(target)) or ("", 0)
 
 
-def free_port_pair() -> int:
-    """Return a free port whose successor, which heartbeats use, is free too."""
-    while True:
-        with socket.create_server(("127.0.0.1", 0)) as lower:
-            port: int = lower.getsockname()[1]
-            try:
-                socket.create_server(("127.0.0.1", port + 1)).close()
-            except OSError:
-                continue
-            return port
-
-
 @pytest.fixture
 def outsider() -> Iterator[zmq.Context[zmq.Socket[bytes]]]:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
@@ -127,7 +116,7 @@ def test_unauthenticated_peer_is_denied_and_receives_no_messages(
     how: str, reason: str, own_runtime_dir: Path, outsider: zmq.Context[zmq.Socket[bytes]]
 ) -> None:
     async def work() -> None:
-        port = free_port_pair()
+        port = free_port()
         async with node(bind=f"tcp://127.0.0.1:{port}") as one:
             valid_secret = (own_runtime_dir / KEY_FILE).read_text().strip()
             protect = {

@@ -6,13 +6,13 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.support.ports import free_port
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment
 
@@ -70,11 +70,6 @@ MIDDLEWARE = [
 # Probes and metrics must work while the database is down.
 DATABASES["default"] |= {"NAME": "missing/db.sqlite3", "ATOMIC_REQUESTS": True}
 """
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return listener.getsockname()[1]
 
 
 def request(port, path, method="GET", *, token=None, headers=None, body=None):

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 import zmq
 
+from tests.support.ports import free_port
 from zhero.cluster.addresses import (
     PublicEndpoints,
     _address_of_interface,
@@ -30,13 +31,6 @@ from zhero.core.schema.members import ProbeResult
 from zhero.runtime.network.sockets import bind, new_context, new_socket
 
 TIMEOUT_S = 10.0
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
 
 
 def fake_getaddrinfo(known: dict[str, list[str]]) -> Callable[..., Awaitable[list[object]]]:

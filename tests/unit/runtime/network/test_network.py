@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.support.network import open_network
+from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.cluster.cluster import Cluster
 from zhero.cluster.directory import parse_endpoint
@@ -40,18 +41,6 @@ def test_node_with_seed_addresses_and_a_secret_needs_no_runtime_directory() -> N
                     pass
 
     asyncio.run(main())
-
-
-def free_port() -> int:
-    """Return a free port whose successor is free too. Both are below those that outgoing connections get."""
-    for port in range(21_000, 22_000, 2):
-        with (
-            suppress(OSError),
-            socket.create_server(("127.0.0.1", port)),
-            socket.create_server(("127.0.0.1", port + 1)),
-        ):
-            return port
-    raise AssertionError("no two adjacent ports are free")
 
 
 def test_another_local_node_takes_over_the_shared_port_when_the_listening_node_stops() -> None:

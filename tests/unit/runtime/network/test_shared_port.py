@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import AsyncExitStack, ExitStack, suppress
+from contextlib import AsyncExitStack
 
 import pytest
 
 from tests.support.network import OpenNetwork, open_network
+from tests.support.ports import free_port
 from zhero.runtime.network.shared_port import spare_endpoints
 
 PORT_COUNT = 8
@@ -16,13 +17,7 @@ PORT_COUNT = 8
 
 @pytest.fixture
 def first() -> int:
-    """Return the first port of a free range, below the ports that outgoing connections get."""
-    for port in range(22_000, 23_000, PORT_COUNT):
-        with suppress(OSError), ExitStack() as stack:
-            for offset in range(PORT_COUNT):
-                stack.enter_context(socket.create_server(("127.0.0.1", port + offset)))
-            return port
-    raise AssertionError("no range is free")
+    return free_port()
 
 
 def ports(*nodes: OpenNetwork) -> list[int]:

@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 import zmq
 
+from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.cluster.directory import parse_endpoint
 from zhero.cluster.secrets import PLAIN, Keyring, generate, keys_of
@@ -558,14 +559,12 @@ def test_two_incarnations_at_the_same_endpoint_are_disconnected_independently() 
 def test_last_disconnection_is_reported_when_a_peer_disconnects_repeatedly() -> None:
     async def main(keep: Callable[[Any], Any]) -> None:
         one = keep(Endpoint(1))
-        inbox, port = ANY_PORT.replace(":0", ":1"), 0
+        inbox, heartbeat_endpoint = ANY_PORT.replace(":0", ":1"), f"tcp://127.0.0.1:{free_port()}"
         losses = 5
         for number in range(losses):
             raw = RawSocket(zmq.PUB)
             try:
-                raw.socket.bind(f"tcp://127.0.0.1:{port}")
-                heartbeat_endpoint = raw.socket.getsockopt_string(zmq.LAST_ENDPOINT)
-                _, port = parse_endpoint(heartbeat_endpoint) or ("", 0)
+                raw.socket.bind(heartbeat_endpoint)
                 one.transport.connect(MemberInfo(incarnation(2), "flaps", inbox, 1, "0", heartbeat_endpoint))
                 received_count = len(one.received)
 
