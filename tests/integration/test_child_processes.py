@@ -20,7 +20,7 @@ from tests.support.processes import is_gone
 from tests.support.waiting import PATIENCE_S, until
 from zhero.runtime.execution.children import launcher, pool
 
-pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="child processes are POSIX only")]
 linux = pytest.mark.skipif(sys.platform != "linux", reason="children are forked only on Linux")
 
 TASKS = [task for task in vars(tasks).values() if isinstance(task, zhero.Task) and task.name != "unknown_to_the_node"]

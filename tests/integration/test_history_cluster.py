@@ -16,7 +16,7 @@ import pytest
 
 import zhero
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 TIMEOUT_S = 30
 OTHER_NODE = """
@@ -98,7 +98,6 @@ async def other_process(data_dir: str) -> AsyncGenerator[subprocess.Popen[str]]:
             process.kill()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("storage", ["shared", "own", "pod", "none"])
 async def test_history_and_counters_survive_rolling_restarts(storage: str) -> None:
     def settings(name: str) -> dict[str, Any]:

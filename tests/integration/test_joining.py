@@ -19,6 +19,8 @@ from zhero.web.messages import Request
 from zhero.web.metrics import render_metrics
 from zhero.web.site import Dashboard
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 20
 NEVER_S = 3600
 PORT_COUNT = 8
