@@ -61,7 +61,8 @@ class Handoffs:
     def _offer(self, log: ShardLog, successor: Incarnation | None, now_ms: int) -> None:
         context = self._context
         self._unsent.pop(log, None)
-        if successor is None or successor not in context.members:  # Only a member would reply.
+        # Only another member would reply. A faulty peer can name this node as its own successor.
+        if successor is None or successor not in context.members or successor == context.members.local.incarnation:
             log.become(Role.VERIFYING)
             return
         self._successors[log.name] = successor

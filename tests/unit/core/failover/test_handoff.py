@@ -19,7 +19,7 @@ from zhero.core.schema.events import JobFinished, PeerDied, PeerSuspected, Rejoi
 from zhero.core.schema.gossip import SyncMembers
 from zhero.core.schema.ids import JobId, NodeId, child_job_id
 from zhero.core.schema.members import Incarnation
-from zhero.core.schema.messages import Frame, HandoffChunk, HandoffRefused, Message
+from zhero.core.schema.messages import Frame, HandoffChunk, HandoffRefused, Message, ShardMoved
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
     NOTIFICATION_REF,
@@ -1012,3 +1012,15 @@ def test_node_that_only_recovers_journals_receives_no_jobs_from_a_leaving_node(i
     primary.define(T)
     assert primary.outcomes(jobs, 90_000) == {"succeeded": 5}
     assert cluster.repeated_jobs(jobs) == set()
+
+
+def test_node_does_not_hand_a_shard_off_to_itself() -> None:
+    cluster = form_cluster("a", "b")
+    a, b = cluster.peers.values()
+    assert a.engine.shards.delayed is not None
+    false_move = ShardMoved(a.engine.shards.own.id, a.engine.shards.delayed.id)
+    a.do(partial(a.engine.receive, Frame(b.incarnation, a.incarnation, [false_move])))
+    job = cluster.new_id()
+    assert a.ask_and_wait(Enqueue("t", [(job, NO_PARAMS)]), 5_000) == Accepted([job])
+    cluster.run(1_000)
+    assert len(cluster.runs_of([job])) == 1
