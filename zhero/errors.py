@@ -85,7 +85,8 @@ class ClusterError(ZheroError):
 class NotReached(ClusterError):
     """No node replied to a request.
 
-    Either no node is running, no node listens at the given address, or the requested job is moving to another node.
+    Either no node is running, no node listens at the given address, or the requested job may be on a member that has
+    not replied or may be moving to another node. Unlike `JobNotFound`, this error leaves open whether the job exists.
     """
 
 

@@ -45,7 +45,10 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
         "majority side",
     ),
     Refusal.LEAVING: (NotRunning, "{}"),
-    Refusal.NOT_PRIMARY: (NotReached, "job {} is moving to another node and is not lost; try again shortly"),
+    Refusal.NOT_PRIMARY: (
+        NotReached,
+        "cannot look up job {} now: a member has not replied, or jobs are moving to another node; try again shortly",
+    ),
 }
 
 

@@ -6,5 +6,6 @@
 - `admission.py` checks new jobs against the limits and appends them to a shard.
 - `routing.py` forwards a call to the job's primary, or to the owner.
 - `gather.py` sends a query to all members. Each member builds its answer with `inspection.py`.
+- `absence.py` decides for both when a job may be reported as unknown.
 - `tasks.py` reacts to changes in the tasks that the members can run.
 """

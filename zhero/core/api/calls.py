@@ -38,6 +38,7 @@ from ..schema.requests import (
 )
 from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.timestamps import earliest
+from .absence import is_unserved
 from .admission import Admission
 from .cluster_calls import ClusterCalls
 from .context import Context
@@ -239,7 +240,7 @@ class Calls:
     def _has_job(self, job: JobId) -> bool:
         """Return whether the job or its result is in a local shard, or in one that is moving to or from this node."""
         has_result = any(log.shard.results.outcome(job) is not None for log in self._shards)
-        is_moving = self._context.placement.is_moving(job) or self.transfers.has_just_moved(job)
+        is_moving = is_unserved(self._context, job) or self.transfers.has_just_moved(job)
         return has_result or is_moving or self._shards.find_job(job) is not None
 
     def abandon(self, caller: Caller) -> None:

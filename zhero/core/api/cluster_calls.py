@@ -58,7 +58,7 @@ class ClusterCalls:
         self._member_list = context.members
         self._inspection = inspection
         self._routing = routing
-        self.gather = Gather(context)
+        self.gather = Gather(context, routing.absence, inspection.find)
         self.pages = PagedAnswers()
         self._replies = replies
         self._task_tables = task_tables
@@ -80,8 +80,9 @@ class ClusterCalls:
                 self._list(caller, call, now_ms)
             return
         own = self._own_answers[type(call)](call, now_ms)
-        if self._member_list.others or isinstance(call, ReadExport):
+        if self._member_list.others or isinstance(call, ReadExport | FindJob):
             self.gather.start(caller, call, own, now_ms)
+            self._send_complete(now_ms)
         else:
             self._replies.send(caller, own)
 
@@ -176,6 +177,9 @@ class ClusterCalls:
     def process_pending(self, now_ms: int) -> None:
         """Answer the cluster-wide queries that are complete or have timed out."""
         self.gather.process_pending(now_ms)
+        self._send_complete(now_ms)
+
+    def _send_complete(self, now_ms: int) -> None:
         for caller, answer in self.gather.take_complete():
             self._send_merged(caller, answer, now_ms)
 
@@ -192,7 +196,7 @@ class ClusterCalls:
             return
         pages = paginate(answer.jobs, self._context.limits.answer_max_bytes)
         self.pages.send(
-            ((JobList(page, answer.total, answer.unreachable), more) for page, more in pages),
+            ((JobList(page, answer.total, answer.unreachable, answer.stack), more) for page, more in pages),
             lambda page, more, now_ms: self._context.outbox.reply(caller, page, more=more),
             now_ms,
             receiver=caller,

@@ -3,12 +3,16 @@
 Each member reports the jobs of the shards for which it is the primary. A query is complete when every member has
 answered or left, or after the timeout `Profile.answer_ms`. The merged answer names the members that did not reply.
 
+A `FindJob` query that finds nothing is repeated until `absence.py` decides that the job does not exist. If the timeout
+comes first, the answer is `NOT_PRIMARY`.
+
 At most `QUERIES_MAX_COUNT` queries can be in progress. A further query is not sent to the other members: it gets only
 this node's answer, which lists the other members as unreachable.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
@@ -31,12 +35,14 @@ from ..schema.requests import (
     ListJobs,
     PeerRequest,
     PeerResponse,
+    Refusal,
     Refused,
     ScheduleInfo,
     Stats,
 )
 from ..schema.timestamps import earliest
 from ..schema.values import JobInfo, JobState
+from .absence import HAS_FINISHED, RETRY_MS, Absence, Lookup, Verdict
 from .context import Context
 
 EXPORT_QUERIES = (BeginExport, CheckExport, ReadExport)
@@ -57,6 +63,8 @@ class _Query:
     unreachable: list[str] = field(default_factory=list[str])
     jobs: dict[JobId, JobInfo] = field(default_factory=dict[JobId, JobInfo])
     total: int = 0
+    lookup: Lookup = field(default_factory=Lookup)  # Used only for `FindJob`, like `retry_at_ms`.
+    retry_at_ms: int | None = None
 
     def add(self, answer: Answer, more: bool) -> None:
         """Add one member's answer to this query's results. `more` is true if the answer has further pages."""
@@ -79,10 +87,16 @@ class _Query:
 
 
 class Gather:
-    """Sends queries, such as job listings and counts, to all members, and merges their answers."""
+    """Sends queries, such as job listings and counts, to all members, and merges their answers.
 
-    def __init__(self, context: Context) -> None:
+    Args:
+        find: Returns this node's own answer for a further round of a job lookup.
+    """
+
+    def __init__(self, context: Context, absence: Absence, find: Callable[[FindJob, int], Answer]) -> None:
         self._context = context
+        self._absence = absence
+        self._find = find
         self._member_list = context.members
         self._ref = 0
         self._queries: dict[int, _Query] = {}
@@ -98,10 +112,10 @@ class Gather:
         Returns:
             The request id of the query, or 0 if it is already complete.
         """
-        others, timeout_ms = self._recipients(call), self._context.profile.answer_ms
+        timeout_ms = self._context.profile.answer_ms
         if isinstance(call, AskHistory) and call.member is not None:
             timeout_ms *= 2  # A request to one member is a search, which can take longer than a reply from memory.
-        query = _Query(caller, call, now_ms + timeout_ms, others.copy(), [])
+        query = _Query(caller, call, now_ms + timeout_ms, {}, [])
         query.add(own, more)
         if more:
             local = self._member_list.local
@@ -110,11 +124,22 @@ class Gather:
             # A repeated query replaces the earlier one, but keeps its deadline. In seed 7000368, answers from before a
             # job was accepted were returned for a query made after it.
             query.until_ms = min(query.until_ms, self._queries.pop(ref).until_ms)
-        if not query.awaiting or self._is_full(call):
-            query.unreachable += query.awaiting.values()
-            self._finish(query)
-            return 0
+        return self._send(query, now_ms)
+
+    def _send(self, query: _Query, now_ms: int) -> int:
+        """Send one round of a query under a new request id, and return that id, or 0 if nothing was sent."""
+        call, others = query.call, self._recipients(query.call)
+        if isinstance(call, FindJob):
+            self._absence.begin_round(query.lookup, call, now_ms)
+            skipped = [member for member in self._member_list.others if self._absence.can_skip(member, call)]
+            query.unreachable += [others.pop(member.incarnation) for member in skipped]
+        query.awaiting.update(others)
         self._ref += 1
+        if self._is_full(call):
+            query.until_ms = now_ms
+        if not query.awaiting or now_ms >= query.until_ms:
+            self._end_round(self._ref, query, now_ms)
+            return 0
         self._queries[self._ref] = query
         size = 100 + len(call.request) if isinstance(call, AskHistory) else 64
         for incarnation in filter(self._member_list.__contains__, others):
@@ -174,17 +199,41 @@ class Gather:
                 # A member that has left has handed off its jobs, and an export starts again to find them.
                 if not (isinstance(query.call, EXPORT_QUERIES) and self._has_left(incarnation)):
                     query.unreachable.append(name)
-            if not query.awaiting or now_ms >= query.until_ms:
-                del self._queries[ref]
-                query.unreachable += query.awaiting.values()
-                self._finish(query)
+            if query.retry_at_ms is not None:
+                if now_ms >= query.retry_at_ms:
+                    self._repeat(self._queries.pop(ref), now_ms)
+            elif not query.awaiting or now_ms >= query.until_ms:
+                self._end_round(ref, self._queries.pop(ref), now_ms)
 
     def _has_left(self, incarnation: Incarnation) -> bool:
         departed = self._member_list.departed.get(incarnation)
         return departed is not None and departed.state is MemberState.LEFT
 
-    def _finish(self, query: _Query) -> None:
-        self._complete.append((query.caller, _merge_answers(query)))
+    def _end_round(self, ref: int, query: _Query, now_ms: int) -> None:
+        """Complete a query, unless it is a job lookup that needs another round."""
+        call = query.call
+        query.unreachable += query.awaiting.values()
+        if not isinstance(call, FindJob) or any(isinstance(answer, JobList) for answer in query.answers):
+            self._complete.append((query.caller, _merge_answers(query)))
+            return
+        query.lookup.is_incomplete = bool(query.awaiting) or not all(
+            isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_JOB for answer in query.answers
+        )
+        verdict = Verdict.ABSENT if HAS_FINISHED in query.answers else self._absence.judge(query.lookup, now_ms)
+        if verdict is Verdict.CONFIRM:
+            self._repeat(query, now_ms)
+        elif verdict is Verdict.UNSURE and now_ms + RETRY_MS < query.until_ms:
+            query.retry_at_ms = now_ms + RETRY_MS
+            self._queries[ref] = query
+        else:
+            reason = Refusal.UNKNOWN_JOB if verdict is Verdict.ABSENT else Refusal.NOT_PRIMARY
+            note = f" (no reply from {', '.join(sorted(set(query.unreachable)))})" if query.unreachable else ""
+            self._complete.append((query.caller, Refused(reason, (call.key or f"{call.job:032x}") + note)))
+
+    def _repeat(self, query: _Query, now_ms: int) -> None:
+        assert isinstance(query.call, FindJob)
+        query.answers, query.retry_at_ms = [self._find(query.call, now_ms)], None
+        self._send(query, now_ms)
 
     def take_complete(self) -> list[tuple[Caller, Answer]]:
         """Remove and return the merged answers of completed queries, each with its caller."""
@@ -192,7 +241,7 @@ class Gather:
         return complete
 
     def deadline_ms(self) -> int | None:
-        return earliest(*[query.until_ms for query in self._queries.values()])
+        return earliest(*[query.retry_at_ms or query.until_ms for query in self._queries.values()])
 
 
 def _merge_answers(query: _Query) -> Answer:
@@ -201,16 +250,11 @@ def _merge_answers(query: _Query) -> Answer:
         return query.merged_list(query.call)
     if isinstance(query.call, FindJob):
         listing = [answer for answer in answers if isinstance(answer, JobList)]
-        if listing and query.call.key:
+        unreachable = sorted(set(unreachable))  # Several rounds can name a member.
+        if query.call.key:
             return _merge_found(listing, unreachable)
-        if listing:
-            found = next((item for item in listing if item.jobs), listing[0])
-            return replace(
-                found, unreachable=unreachable, stack=next((item.stack for item in listing if item.stack), "")
-            )
-        refused = next(answer for answer in answers if isinstance(answer, Refused))
-        note = f" ({', '.join(unreachable)} did not answer)" if unreachable else ""
-        return Refused(refused.reason, refused.detail + note)
+        found = next((item for item in listing if item.jobs), listing[0])
+        return replace(found, unreachable=unreachable, stack=next((item.stack for item in listing if item.stack), ""))
     if isinstance(query.call, BeginExport | CheckExport):
         states = [answer for answer in answers if isinstance(answer, ExportState)]
         return ExportState([snapshot for state in states for snapshot in state.snapshots], unreachable)

@@ -20,6 +20,7 @@ from ..dispatch.limit_pauses import redact_filter
 from ..dispatch.waiters import COUNTERS
 from ..jobs.shard import Shard
 from ..replication.log import BackupState
+from ..replication.roles import Role
 from ..schema.events import QueueUnserved
 from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.members import Incarnation
@@ -43,6 +44,7 @@ from ..schema.requests import (
 )
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import QUEUE_BY_STATE, JobInfo, JobState, Outcome, Queue, WorkKey
+from .absence import HAS_FINISHED, is_unserved, unserved_copies
 from .admission import Admission
 from .context import Context
 from .history_port import ClusterCounters
@@ -92,9 +94,16 @@ class Inspection:
         info = self._context.scheduler.next_occurrence(call.job) or self._find(call.job)
         stack = self.stack_of(call.job) if call.stack else ""
         if info is None and not stack:
-            return Refused(Refusal.UNKNOWN_JOB, f"{call.job:032x}")
+            if self._has_finished(call.job):
+                return HAS_FINISHED
+            reason = Refusal.NOT_PRIMARY if is_unserved(self._context, call.job) else Refusal.UNKNOWN_JOB
+            return Refused(reason, f"{call.job:032x}")
         jobs = [] if info is None else [info]  # The job may run on this node but have another primary.
         return JobList(jobs, len(jobs), stack=stack)
+
+    def _has_finished(self, job: JobId) -> bool:
+        shards = [log.shard for log in self._shards if log.role is Role.SERVING]
+        return any(shard.results.outcome(shard.resolve(job)) or job in shard.steps.completed for shard in shards)
 
     def _find(self, job: JobId) -> JobInfo | None:
         explain = WaitExplainer(self._member_list, self._shards).explain
@@ -111,11 +120,10 @@ class Inspection:
         A finished job is returned with the state `JobState.ABSENT`.
         """
         found: dict[JobId, JobInfo] = {}
-        shards = [log.shard for log in self._shards]
-        for task in {
-            *self._member_list.specs,
-            *[header.task for shard in shards for header in shard.jobs.headers.from_number(0)],
-        }:
+        shards, unserved = [log.shard for log in self._shards], unserved_copies(self._context)
+        tasks = {header.task for shard in shards + unserved for header in shard.jobs.headers.from_number(0)}
+        is_moving = any(shard.dynamic_schedules.active_rows(key) for shard in unserved)
+        for task in tasks.union(self._member_list.specs):
             job = keyed_id(task, key)
             info = self._find(job)
             finished_in = next((shard for shard in shards if job in shard.results), None) if info is None else None
@@ -123,11 +131,14 @@ class Inspection:
                 info = _finished_info(job, task, key, finished_in)
             if info is not None:
                 found[job] = info
+            is_moving = is_moving or any(job in shard or job in shard.results for shard in unserved)
         for shard in self._all_shards():
             for row in shard.dynamic_schedules.active_rows(key):
                 if (info := shard.info(row)) is not None:
                     found[row] = info
-        return JobList(list(found.values()), len(found)) if found else Refused(Refusal.UNKNOWN_JOB, key)
+        if found:
+            return JobList(list(found.values()), len(found))
+        return Refused(Refusal.NOT_PRIMARY if is_moving else Refusal.UNKNOWN_JOB, key)
 
     def list_pages(self, call: ListJobs) -> Pages:
         """Return the pages of a job listing, which shows either unfinished jobs or failed jobs."""

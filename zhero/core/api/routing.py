@@ -4,8 +4,7 @@ A call about the delayed shard goes to the owner. A call about a job goes to all
 member is the job's primary. The primary answers the call, and the other members reply "unknown job". If the responsible
 member dies or hands its shard off, the call is sent again with a new request id.
 
-If all members reply "unknown job", the caller normally gets that answer at once. But shortly after a member has joined
-or left, the job might be moving to a new primary. The call is then repeated for a few seconds.
+If no member answers for the job, the call is repeated until `absence.py` decides that the job does not exist.
 
 Each waiting caller has one pending request.
 """
@@ -16,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
+from ..membership.lifecycle import Stage
 from ..schema.effects import Caller, PeerCaller
 from ..schema.exports import StageRestore
 from ..schema.ids import JobId, parse_job_id
@@ -40,20 +40,10 @@ from ..schema.requests import (
     Refused,
     SaveCheckpoint,
 )
+from .absence import RETRY_MS, UNSURE_MS, Absence, Lookup, Verdict
 from .context import Context
 from .flows import has_at_most_once_job
 
-UNSURE_MS = 6_000
-"""The period after the loss of a member during which calls that fail with "unknown job" are retried.
-
-During this period, the job might be moving to a new primary.
-"""
-RETRY_MS = 250
-JOIN_GRACE_MS = 1_000
-"""How long after a member joins a node keeps retrying result requests that fail with "unknown job".
-
-Members often start together, so the member that has the job might join a moment later.
-"""
 FIRST_REF = 1 << 48
 """The first request id for forwarded calls. Lower ids are used by the cluster-wide queries in `gather.py`."""
 _TRY_ELSEWHERE = (Refusal.UNKNOWN_JOB, Refusal.NOT_PRIMARY, Refusal.LEAVING)
@@ -69,7 +59,7 @@ class _PendingRequest:
 
     Attributes:
         awaiting: The members that have not answered yet.
-        sent_at_ms: When the call was last sent.
+        lookup: The rounds in which all members were asked for the job, or None before the first one.
         retry_at_ms: When to send the call again if there is no answer by then.
         unsure_since_ms: When this node began to suspect that the requested job is moving to a new primary, or None.
         may_run: True if a member received the call and never answered. That member might have executed the call.
@@ -82,7 +72,7 @@ class _PendingRequest:
     to_owner: bool
     since_ms: int
     awaiting: list[Incarnation] = field(default_factory=list[Incarnation])
-    sent_at_ms: int = 0
+    lookup: Lookup | None = None
     retry_at_ms: int | None = None
     unsure_since_ms: int | None = None
     may_run: bool = False
@@ -137,9 +127,7 @@ class Routing:
         self._reply = reply
         self._ref = FIRST_REF
         self._requests: dict[int, _PendingRequest] = {}
-        self._gone_at_ms: int | None = None
-        self._joined_at_ms: int | None = None
-        self._moved_at_ms = -1
+        self.absence = Absence(context)
         self._local_attempt: _PendingRequest | None = None
 
     def route(self, caller: Caller, call: Call, now_ms: int, *, to_owner: bool) -> None:
@@ -153,7 +141,7 @@ class Routing:
         self._send(_PendingRequest(caller, call, to_owner, now_ms), now_ms)
 
     def _send(self, request: _PendingRequest, now_ms: int) -> None:
-        request.sent_at_ms, request.retry_at_ms = now_ms, None
+        request.retry_at_ms = None
         call = request.call
         # A repeated enqueue keeps its original due time.
         if isinstance(call, Enqueue) and call.delay_ms and now_ms > request.since_ms:
@@ -176,6 +164,8 @@ class Routing:
             request.awaiting = [primary]
         else:
             request.awaiting = [member.incarnation for member in self._member_list.others]
+            request.lookup = request.lookup or Lookup()
+            self.absence.begin_round(request.lookup, call, now_ms)
         for incarnation in request.awaiting:
             member = self._member_list.get(incarnation)
             assert member is not None
@@ -250,6 +240,8 @@ class Routing:
                     self._outbox.send_reliable(incarnation, AbandonRequest(message.ref))
             return True
         request.awaiting.remove(sender)
+        if request.lookup is not None and answer.reason is not Refusal.UNKNOWN_JOB:
+            request.lookup.is_incomplete = True
         if answer.reason is Refusal.NOT_PRIMARY:  # The member has the job, but its primary is not decided yet.
             self._mark_unsure(request, now_ms, now_ms)
         elif request.unsure_since_ms is not None:
@@ -272,32 +264,38 @@ class Routing:
         if request.is_direct:  # The job may have moved, so ask all members.
             request.retry_at_ms = now_ms + RETRY_MS
             return
-        if request.to_owner:
-            if now_ms - request.since_ms < self._context.limits.accept_timeout_ms:
-                request.retry_at_ms = now_ms + RETRY_MS
-                return
+        if request.lookup is not None:
+            self._end_round(ref, request, request.lookup, now_ms)
+        elif now_ms - request.since_ms < self._context.limits.accept_timeout_ms:
+            request.retry_at_ms = now_ms + RETRY_MS
+        else:
             problem = "the owner of the delayed queue is unknown or does not respond"
             refused = IN_DOUBT if self._could_run_twice(request) else Refused(Refusal.NOT_ACCEPTED, problem)
-        else:
-            has_recent_departure = self._gone_at_ms is not None and now_ms - self._gone_at_ms < UNSURE_MS
-            if request.unsure_since_ms is None and has_recent_departure:
+            self._requests.pop(ref, None)
+            self._reply(request.caller, refused)
+
+    def _end_round(self, ref: int, request: _PendingRequest, lookup: Lookup, now_ms: int) -> None:
+        """Repeat or refuse a call about a job, after no member has answered for the job."""
+        job = JobId(getattr(request.call, "job", 0))
+        lookup.is_incomplete |= self._has_job(job)
+        verdict = self.absence.judge(lookup, now_ms)
+        if verdict is Verdict.UNSURE:
+            if request.unsure_since_ms is None:
                 request.unsure_since_ms = now_ms
-            # Compare with the time of sending: an answer to a request that was sent too early may be outdated.
-            has_recent_join = self._joined_at_ms is not None and request.sent_at_ms - self._joined_at_ms < JOIN_GRACE_MS
-            is_unsure = request.unsure_since_ms is not None and request.sent_at_ms - request.unsure_since_ms < UNSURE_MS
-            job = JobId(getattr(request.call, "job", 0))
-            # A successor may have answered before it got the job, and the source after it had given the job away.
-            is_unsure = is_unsure or self._moved_at_ms >= request.sent_at_ms
-            if is_unsure or (has_recent_join and isinstance(request.call, AwaitResult)) or self._has_job(job):
+            # If all nodes stop, the missing shard does not return, and the call would only delay the shutdown.
+            may_return = self._member_list.lifecycle.stage is Stage.RUNNING or self._context.placement.is_moving(job)
+            if may_return or now_ms - request.unsure_since_ms < UNSURE_MS:
                 request.retry_at_ms = now_ms + RETRY_MS
                 return
-            if isinstance(request.call, CancelJob):
-                self._requests.pop(ref, None)
-                self._reply(request.caller, ActionResult(False))
-                return
-            refused = Refused(Refusal.UNKNOWN_JOB, f"{job:032x}")
         self._requests.pop(ref, None)
-        self._reply(request.caller, refused)
+        if verdict is Verdict.CONFIRM:
+            self._send(request, now_ms)
+        elif verdict is Verdict.UNSURE:
+            self._reply(request.caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
+        elif isinstance(request.call, CancelJob):
+            self._reply(request.caller, ActionResult(False))
+        else:
+            self._reply(request.caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 
     def abandon(self, caller: Caller) -> None:
         """Drop the pending requests of a caller that no longer waits."""
@@ -318,19 +316,15 @@ class Routing:
     # --- membership changes -------------------------------------------------------------------------------------------
 
     def handle_member_added(self, now_ms: int) -> None:
-        """Record the time at which a member joined.
-
-        For the next `JOIN_GRACE_MS`, requests for a job's result are retried if they fail with "unknown job".
-        """
-        self._joined_at_ms = now_ms
+        self.absence.handle_member_added(now_ms)
 
     def handle_shard_moved(self, now_ms: int) -> None:
         """Record that a shard has moved between two members, so that the open requests may have missed their jobs."""
-        self._moved_at_ms = now_ms
+        self.absence.handle_change()
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
         """Stop waiting for a departed member's answers, and drop the requests that it made."""
-        self._gone_at_ms = now_ms
+        self.absence.handle_member_removed(incarnation, now_ms)
         for ref, request in list(self._requests.items()):
             if isinstance(request.caller, PeerCaller) and request.caller.incarnation == incarnation:
                 del self._requests[ref]
@@ -349,15 +343,12 @@ class Routing:
         return any(not isinstance(request.call, AwaitResult) for request in self._requests.values())
 
     def expect_returning_member(self, now_ms: int) -> None:
-        """For the next `UNSURE_MS` milliseconds, retry forwarded calls that fail with "unknown job".
-
-        Call this method when a member is returning after a restart or a stall. Its jobs cannot be found until it is
-        back.
-        """
-        self._gone_at_ms = now_ms
+        """Make lookups wait for the peers that this node had before its restart."""
+        self.absence.expect_former_peers(now_ms)
 
     def resend_to_new_owner(self, now_ms: int) -> None:
         """Send the unanswered calls about the delayed shard to the new owner."""
+        self.absence.handle_change()
         for ref, request in list(self._requests.items()):
             asked = self._member_list.get(request.awaiting[0]) if request.awaiting else None
             # A responsive previous owner will still answer, so its requests are not repeated.
@@ -369,7 +360,7 @@ class Routing:
 
     def reset_after_rejoin(self, now_ms: int) -> None:
         """Schedule all forwarded calls to be sent again, after this node has rejoined the cluster."""
-        self._gone_at_ms = now_ms
+        self.absence.handle_member_added(now_ms)
         # Rejoining resets this node's connections, so the answers to the earlier requests will never arrive.
         for request in self._requests.values():
             for incarnation in list(request.awaiting):

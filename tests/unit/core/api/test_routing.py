@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
-from zhero.core.api.routing import UNSURE_MS
+from zhero.core.api.absence import UNSURE_MS
 from zhero.core.failover.owner import VERIFY_AFTER_PAUSE_MS
 from zhero.core.limits import PROFILES, Limits
 from zhero.core.replication.roles import Role

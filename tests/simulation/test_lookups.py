@@ -1,0 +1,237 @@
+"""A job is reported as unknown only if no member can have it, and then promptly (P7)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from tests.support.scripts import Script
+from zhero.core.limits import Limits
+from zhero.core.schema.ids import NO_JOB, JobId, keyed_id
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    Answer,
+    AwaitResult,
+    Call,
+    CancelJob,
+    DiscardFailedJob,
+    Enqueue,
+    FindJob,
+    JobList,
+    JobResult,
+    Leave,
+    Refusal,
+    Refused,
+    RetryFailedJob,
+)
+from zhero.core.schema.values import TaskSpec
+from zhero.sim.processes.callers import SimLocalCaller
+from zhero.sim.tasks import SimTask
+
+QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
+NEVER = JobId(12345)
+UNKNOWN_CALLS = (FindJob(NEVER), FindJob(NO_JOB, "never"), AwaitResult(NEVER), RetryFailedJob(NEVER))
+
+
+@pytest.fixture(autouse=True)
+def patient_callers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the simulated callers from abandoning some of their waits for a result."""
+    monkeypatch.setattr(SimLocalCaller, "_abandon", lambda self, ref: None)
+
+
+def is_refused(answer: Answer | None, reason: Refusal) -> bool:
+    return isinstance(answer, Refused) and answer.reason is reason
+
+
+def cluster(names: str = "abc", *, backups: int = 1, journals: bool = True) -> Script:
+    script = Script(*names, tasks=[QUICK], limits=Limits(backups=backups), journals=journals)
+    script.form_cluster(*names)
+    script.wait(seconds=1)
+    return script
+
+
+def enqueue_with_id(script: Script, name: str, key: str) -> JobId:
+    job = keyed_id("quick", key)
+    answer = script.call(name, Enqueue("quick", [(job, NO_PARAMS)], keyed=True, key=key))
+    script.require(answer == Accepted([job]), "the job is accepted")
+    return job
+
+
+def remove_workers(script: Script) -> None:
+    for node in script.simulation.live_nodes:
+        script.set_workers(node.address, 0)
+    script.wait(seconds=1)
+
+
+def store_jobs(script: Script, name: str) -> list[Call]:
+    """Store waiting and finished jobs in a node's shard and in the delayed shard. Return calls that must find them."""
+    finished = [script.enqueue(name, QUICK), enqueue_with_id(script, name, "finished")]
+    script.wait_until(lambda: all(map(script.has_succeeded, finished)))
+    remove_workers(script)
+    waiting = [script.enqueue(name, QUICK), enqueue_with_id(script, name, "waiting")]
+    return [
+        *[AwaitResult(job) for job in finished],
+        *[call(job) for job in waiting for call in (FindJob, RetryFailedJob, DiscardFailedJob)],
+        *[FindJob(NO_JOB, key) for key in ("finished", "waiting")],
+    ]
+
+
+def poll(script: Script, names: str, calls: list[Call], *, seconds: float) -> Callable[[], None]:
+    """Repeat the calls at growing intervals. Return a function that checks the replies."""
+    replies: list[tuple[Call, Callable[[], Answer | None]]] = []
+    until_s, pause_s = script.now_s + seconds, 0.004
+    while script.now_s < until_s:
+        replies += [(call, script.send(name, call)) for name in names for call in calls]
+        script.wait(seconds=min(pause_s, until_s - script.now_s + 0.001))
+        pause_s *= 3
+
+    def check() -> None:
+        for call, reply in replies:
+            script.expect(not is_refused(script.wait_until(reply), Refusal.UNKNOWN_JOB), f"P7: {call} found nothing")
+        script.wait_until_healthy()
+        for call in calls:
+            script.expect(not isinstance(script.call(names[0], call), Refused), f"P6: {call} is still refused")
+
+    return check
+
+
+def expect_prompt_refusals(script: Script, names: str, *, seconds: float) -> None:
+    replies = [(name, call, script.send(name, call)) for name in names for call in UNKNOWN_CALLS]
+    script.wait(seconds=seconds)
+    for name, call, reply in replies:
+        script.expect(is_refused(reply(), Refusal.UNKNOWN_JOB), f"P7: {call} on {name} got {reply()}")
+
+
+@pytest.mark.parametrize(("victim", "others"), [("a", "bc"), ("b", "ac")])
+def test_jobs_are_found_after_a_kill(victim: str, others: str) -> None:
+    script = cluster()
+    calls = store_jobs(script, victim)
+    script.kill(victim)
+    poll(script, others, calls, seconds=1.5)()
+    expect_prompt_refusals(script, others, seconds=0.1)
+
+
+def test_lookup_and_cancellation_wait_for_the_next_owner() -> None:
+    script = cluster()
+    kept, unwanted = [script.enqueue("c", QUICK, delay_s=3_600) for _ in range(2)]
+    script.kill("a")
+    found, cancelled = script.send("c", FindJob(kept)), script.send("c", CancelJob(unwanted))
+    script.expect(isinstance(script.wait_until(found), JobList), "P7: an accepted job was not found", kept)
+    script.expect(script.wait_until(cancelled) == ActionResult(True), "P7: a job was not cancelled", unwanted)
+
+
+def test_lookups_wait_for_a_killed_node_without_a_backup() -> None:
+    script = cluster(backups=0)
+    calls = store_jobs(script, "b")
+    script.kill("b")
+    check = poll(script, "c", calls, seconds=3)
+    script.start("b")
+    check()
+
+
+def test_lost_shard_does_not_leave_lookups_waiting() -> None:
+    script = cluster(backups=0, journals=False)
+    script.kill("b")
+    script.wait(seconds=8)
+    expect_prompt_refusals(script, "ac", seconds=0.1)
+
+
+@pytest.mark.parametrize(("leaver", "others"), [("a", "bc"), ("b", "ac")])
+def test_jobs_are_found_during_a_handoff(leaver: str, others: str) -> None:
+    script = cluster()
+    calls = store_jobs(script, leaver)
+    script.send(leaver, Leave(10_000))
+    poll(script, others, calls, seconds=1)()
+
+
+@pytest.mark.parametrize("call", [FindJob, CancelJob])
+def test_job_that_moves_between_two_replies_is_found(call: Callable[[JobId], Call]) -> None:
+    script = cluster("abcd")
+    remove_workers(script)
+    job, source = script.enqueue("b", QUICK), script.node("b").engine
+    (successor,) = [name for name in "acd" if script.node(name).incarnation in source.shards.own.backups]
+    its_backups = script.node(successor).engine.shards.own.backups
+    caller = next(name for name in "acd" if name != successor and script.node(name).incarnation not in its_backups)
+
+    script.cut(caller, "b", one_way=True)
+    reply = script.send(caller, call(job))
+    script.wait(seconds=0.02)  # The successor replies that it does not have the job.
+    script.cut(successor, caller, one_way=True)  # The caller does not learn of the move.
+    script.send("b", Leave(10_000))
+    script.wait_until(lambda: job not in source.shards.own.shard)
+    script.require(reply() is None, "the lookup waits for the source")
+    script.simulation.routes.heal(caller, "b")
+    script.wait(seconds=0.5)
+    script.heal_network()
+
+    answer = script.wait_until(reply)
+    script.expect(isinstance(answer, JobList) or answer == ActionResult(True), f"P7: the reply is {answer}", job)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", "abc")
+@pytest.mark.parametrize("is_graceful", [False, True])
+def test_jobs_are_found_during_a_full_restart(first: str, is_graceful: bool) -> None:
+    script = cluster()
+    calls = store_jobs(script, "b")
+    if is_graceful:
+        for name in "abc":
+            script.send(name, Leave(10_000))
+        script.wait_until(lambda: not script.simulation.live_nodes)
+    else:
+        script.kill(*"abc")
+
+    checks = []
+    for name in first + "abc".replace(first, ""):
+        script.start(name)
+        checks.append(poll(script, name, calls, seconds=1))
+    for check in checks:
+        check()
+    expect_prompt_refusals(script, "abc", seconds=0.5)
+
+
+@pytest.mark.parametrize("blocked", "ab")
+def test_jobs_of_a_blocked_member_are_not_unknown(blocked: str) -> None:
+    script = cluster()
+    calls = store_jobs(script, blocked)
+    script.block_loop(blocked, seconds=9)
+    poll(script, "c", calls, seconds=10)()
+
+
+def test_result_in_the_replica_of_a_blocked_backup_is_awaited() -> None:
+    script = cluster()
+    job = script.enqueue("b", QUICK)
+    script.call("b", AwaitResult(job))
+    backups = script.node("b").engine.shards.own.backups
+    backup, caller = "ac" if script.node("a").incarnation in backups else "ca"
+    script.block_loop(backup, seconds=9)
+    script.kill("b")
+    script.wait(seconds=8)
+    script.expect(isinstance(script.call(caller, AwaitResult(job)), JobResult), "P7: a result was not found", job)
+
+
+def test_blocked_member_leaves_only_the_jobs_in_doubt_that_it_may_have() -> None:
+    script = cluster()
+    finished = script.enqueue("a", QUICK)
+    script.call("a", AwaitResult(finished))
+    script.block_loop("b", seconds=20)
+    script.wait(seconds=3)
+    assert script.call("c", FindJob(NEVER)) == Refused(Refusal.NOT_PRIMARY, f"{NEVER:032x} (no reply from b)")
+    assert is_refused(script.call("c", FindJob(finished)), Refusal.UNKNOWN_JOB)
+    assert is_refused(script.call("c", FindJob(NO_JOB, "never")), Refusal.UNKNOWN_JOB)
+
+
+@pytest.mark.parametrize(("names", "journals"), [("a", True), ("ab", True), ("abc", True), ("abc", False)])
+def test_unknown_job_is_refused_promptly_during_a_reload(names: str, journals: bool) -> None:
+    script = cluster(names, journals=journals)
+    store_jobs(script, names[-1])
+    expect_prompt_refusals(script, names, seconds=0.1)
+    for name in names:
+        script.stop(name)
+        expect_prompt_refusals(script, names.replace(name, ""), seconds=0.5)
+        script.start(name)
+        script.wait_until(lambda: all(node.engine.has_joined for node in script.simulation.live_nodes))
+        expect_prompt_refusals(script, names, seconds=1.5)
