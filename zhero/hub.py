@@ -6,7 +6,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from os import PathLike
@@ -54,7 +55,7 @@ from .tasks.job_options import JobKeywords
 from .tasks.schedules import Plan
 from .tasks.task import Task
 from .tasks.template import HubBase, template_for
-from .tasks.times import time_left_ms
+from .tasks.times import time_left_ms, timeout_s
 from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView, to_cluster_view, to_stats_view
 
@@ -139,10 +140,16 @@ class Hub(HubBase):
             JobFailed: The job finished without a result.
             JobNotFound: The job is unknown, or its result has expired (`result_ttl`).
             TimeoutError: The job did not finish in time. It is not cancelled.
+            NotReached: The cluster could not look up a custom id in time.
         """
-        return await jobs.with_job_id(
-            self._channel, job_id, lambda job: Job[Any](self._channel, f"job {job_id}", job).result(timeout)
-        )
+        limit_s, started_at_s = timeout_s(timeout), time.monotonic()
+
+        def wait(job: JobId) -> Awaitable[Any]:
+            # A slow lookup counts towards the timeout, in whole seconds so that the error shows a round number.
+            left_s = None if limit_s is None else max(0, limit_s - int(time.monotonic() - started_at_s))
+            return Job[Any](self._channel, f"job {job_id}", job).result(left_s)
+
+        return await jobs.with_job_id(self._channel, job_id, wait, limit_s)
 
     async def all_jobs(
         self,
@@ -244,17 +251,21 @@ class Hub(HubBase):
     async def job(self, job_id: str) -> JobView:
         """Return a snapshot of a job, with its attempts. A finished job comes from the history.
 
+        If the history lacks a job whose result is still stored, the snapshot has only the id, the state and the error.
+        Its `name` is then empty.
+
         Args:
             job_id: The id of the job.
 
         Raises:
-            JobNotFound: The job is unknown, or has finished and is no longer in the history.
+            JobNotFound: The job is unknown, or is no longer in the history and its result has expired.
+            NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
+        channel = self._channel
         try:
-            view = await self.queued_job(job_id)
-        except JobNotFound as error:
-            return (await jobs.find_finished(self._channel, job_id, error))[0]
-        return await history_queries.with_attempts(self._channel.ask, view)
+            return await jobs.with_job_id(channel, job_id, lambda job: jobs.view_of(channel, job, JobView(job_id, "")))
+        except JobNotFound as error:  # The history can keep a custom id for longer than `id_ttl`.
+            return (await jobs.find_finished(channel, job_id, error))[0]
 
     async def run_again(self, job_id: str, **options: Unpack[JobKeywords]) -> Job[Any]:
         """Enqueue a new job with the task, the arguments and the queue of a finished job from the history.
@@ -290,6 +301,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: The job is unknown, or has finished and is not a failed job.
+            NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
         return await jobs.with_job_id(self._channel, job_id, partial(jobs.queued_view, self._channel))
 
@@ -320,6 +332,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: The job is unknown, or does not belong to a workflow.
+            NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
         return await load_workflow(lambda call: self._channel.request(call, JobList), self.history, self.job, job_id)
 
@@ -335,6 +348,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: The job is unknown or has finished.
+            NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
         channel = self._channel
         found = await jobs.with_job_id(channel, job_id, lambda job: channel.request(FindJob(job, stack=True), JobList))
@@ -372,6 +386,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: The job is unknown.
+            NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
         return await self._change_job(job_id, CancelJob)
 
@@ -389,6 +404,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: The job is unknown.
+            NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
         return await self._change_job(job_id, RetryFailedJob)
 
@@ -403,6 +419,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: The job is unknown.
+            NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
         return await self._change_job(job_id, DiscardFailedJob)
 

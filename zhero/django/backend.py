@@ -12,9 +12,9 @@ from typing import Any, TypeVar, cast
 
 from ..channel import channel_of, require_no_event_loop
 from ..concurrency.blocking import running_loop
-from ..core.schema.ids import NO_JOB, format_job_id, parse_job_id
+from ..core.schema.ids import format_job_id, parse_job_id
 from ..core.schema.queues import DEFAULT_QUEUE
-from ..core.schema.requests import FindJob, JobList
+from ..core.schema.requests import FindJob
 from ..diagnostics.logger import LOG
 from ..errors import (
     ConfigError,
@@ -29,6 +29,7 @@ from ..errors import (
 )
 from ..hub import Hub
 from ..producer.producer import Producer
+from ..queries.jobs import find
 from ..settings.process_kind import is_test
 from ..tasks.enqueue import prepare, submit
 from ..tasks.options import OPTIONS
@@ -448,9 +449,9 @@ async def _look_up(hub: Hub, job_id: str) -> tuple[JobView | None, Any]:
 
 
 async def _headers_of(hub: Hub, job: JobView) -> dict[str, str] | None:
-    answer = await channel_of(hub).ask(FindJob(parse_job_id(job.id) or NO_JOB))
-    if isinstance(answer, JobList) and answer.jobs:
-        return dict(answer.jobs[0].carried)
+    job_id = parse_job_id(job.id)
+    if job_id is not None and (found := await find(channel_of(hub), FindJob(job_id))):
+        return dict(found[0].carried)
     return None  # The job has just finished, or it has a caller-supplied id.
 
 

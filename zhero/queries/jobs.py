@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TypeVar, cast
 
-from ..channel import Channel
+from ..channel import Channel, error_for
 from ..core.limits import NUMBER_MAX
 from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
 from ..core.schema.members import Incarnation
-from ..core.schema.requests import ActionResult, Call, ClusterStatus, FindJob, GetStatus, JobList, ListJobs
+from ..core.schema.requests import (
+    ActionResult,
+    AwaitResult,
+    Call,
+    ClusterStatus,
+    FindJob,
+    GetStatus,
+    JobList,
+    JobResult,
+    ListJobs,
+    Refusal,
+    Refused,
+)
 from ..core.schema.search import STATES_BY_STAGE
 from ..core.schema.values import JobInfo, SortKey
 from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history import queries as history_queries
-from ..views.models import JobView, JobViews, to_job_view
+from ..views.models import JobView, JobViews, as_finished, to_job_view
 from .failures import apply_to_all, has_error
 
 R = TypeVar("R")
@@ -25,6 +38,63 @@ PAGE_COUNT = 1_000
 """The default page size of a job list, which applies if the caller passes `after` but no `limit`."""
 VIEWS_PER_ITERATION = 100
 """The number of `JobView` objects that a job listing builds before it lets other coroutines run."""
+STORED_OUTCOME_WAIT_S = 5.0
+"""How long a lookup waits for the stored outcome of a job that is neither queued nor in the history."""
+REPEAT_S = 0.1
+"""The pause before a lookup is repeated that the cluster could not answer."""
+
+
+async def find(channel: Channel, call: FindJob, wait_s: float | None = 0) -> list[JobInfo]:
+    """Return the jobs that a lookup finds. An empty list means that no member has such a job.
+
+    Args:
+        wait_s: How long to repeat the lookup while the cluster cannot answer it, or None for no limit.
+
+    Raises:
+        NotReached: It is unknown whether the job exists.
+    """
+    started_at_s = time.monotonic()
+    while not isinstance(answer := await channel.ask(call), JobList):
+        reason = answer.reason if isinstance(answer, Refused) else None
+        if reason is Refusal.UNKNOWN_JOB:
+            return []
+        if reason is not Refusal.NOT_PRIMARY or (wait_s is not None and time.monotonic() - started_at_s >= wait_s):
+            raise error_for(answer)
+        await asyncio.sleep(REPEAT_S)
+    return answer.jobs
+
+
+async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
+    """Return a snapshot of a job in any state. If only its outcome is stored, the other fields come from `known`."""
+    try:
+        view = await queued_view(channel, job)
+    except JobNotFound:
+        found = await _find_in_history(channel, job)
+    else:
+        return await history_queries.with_attempts(channel.ask, view)
+    if (finished := found.finished_view()) is not None:
+        return finished
+    # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
+    try:
+        async with asyncio.timeout(STORED_OUTCOME_WAIT_S):
+            outcome = (await channel.request(AwaitResult(job), JobResult)).outcome
+    except TimeoutError:
+        raise error_for(Refused(Refusal.NOT_PRIMARY, known.id)) from None
+    except JobNotFound:
+        _require_all_histories(found, known.id)
+        raise
+    return as_finished(known, outcome.status_name, outcome.failure)
+
+
+async def _find_in_history(channel: Channel, job: JobId | None, key: str = "") -> history_queries.Found:
+    found = await history_queries.find(channel.ask, job, key)
+    # A member that has left during the query has handed its history over, and is not asked again.
+    return await history_queries.find(channel.ask, job, key) if found.silent and not found.rows else found
+
+
+def _require_all_histories(found: history_queries.Found, job_id: str) -> None:
+    if found.silent:
+        raise NotReached(f"cannot look up job {job_id} now: no history from {', '.join(found.silent)}") from None
 
 
 async def queued_view(channel: Channel, job: JobId, names: dict[Incarnation, str] | None = None) -> JobView:
@@ -48,10 +118,12 @@ async def request_action(channel: Channel, call: Call) -> bool:
     return (await channel.request(call, ActionResult)).done
 
 
-async def with_job_id(channel: Channel, job_id: str, operation: Callable[[JobId], Awaitable[R]]) -> R:
+async def with_job_id(
+    channel: Channel, job_id: str, operation: Callable[[JobId], Awaitable[R]], wait_s: float | None = 0
+) -> R:
     """Convert the text `job_id` to an internal job id, call `operation` with that id, and return its result.
 
-    `job_id` can be an id that zhero generated, or an id that the application chose.
+    `job_id` can be an id that zhero generated, or an id that the application chose. `find` describes `wait_s`.
     """
     _check_job_id(job_id)
     job = parse_job_id(job_id)
@@ -66,7 +138,7 @@ async def with_job_id(channel: Channel, job_id: str, operation: Callable[[JobId]
                 return result
     # An id that the application chose can look like a generated id (32 hexadecimal digits). So if `operation` found
     # no job or returned False above, also try `job_id` as a chosen id.
-    keyed_job = await _find_by_key(channel, job_id)
+    keyed_job = await _find_by_key(channel, job_id, wait_s)
     if keyed_job is not None:
         try:
             return await operation(keyed_job)
@@ -80,29 +152,28 @@ async def with_job_id(channel: Channel, job_id: str, operation: Callable[[JobId]
     return cast("R", False)
 
 
-async def _find_by_key(channel: Channel, key: str) -> JobId | None:
+async def _find_by_key(channel: Channel, key: str, wait_s: float | None = 0) -> JobId | None:
     """Return the internal id of the job whose application-chosen id is `key`, or None if no job has that id."""
-    answer = await channel.ask(FindJob(NO_JOB, key))
-    if not isinstance(answer, JobList):
-        return None
-    if len(answer.jobs) > 1:
-        candidates = ", ".join(f"{format_job_id(info.job)} ({info.task})" for info in answer.jobs)
+    jobs = await find(channel, FindJob(NO_JOB, key), wait_s)
+    if len(jobs) > 1:
+        candidates = ", ".join(f"{format_job_id(info.job)} ({info.task})" for info in jobs)
         raise ParamsInvalid(
             f"jobs of several tasks have the id {key!r}; use one of these generated ids instead: {candidates}"
         )
-    return answer.jobs[0].job if answer.jobs else None
+    return jobs[0].job if jobs else None
 
 
 async def find_finished(channel: Channel, job_id: str, not_found: JobNotFound) -> tuple[JobView, str | None]:
     """Return a job from the history and the queue that was chosen for it, or raise `not_found`."""
     _check_job_id(job_id)
-    found = await history_queries.find(channel.ask, parse_job_id(job_id), job_id)
+    found = await _find_in_history(channel, parse_job_id(job_id), job_id)
     # The history does not have a custom id that is very long or contains a sensitive value.
     if not found.rows and (job := await _find_by_key(channel, job_id)) is not None:
-        found = await history_queries.find(channel.ask, job)
+        found = await _find_in_history(channel, job)
     view = found.finished_view()
     if view is None:
-        raise JobNotFound(f"{not_found} (no history from {', '.join(found.silent)})") if found.silent else not_found
+        _require_all_histories(found, job_id)
+        raise not_found
     return view, found.own_queue()
 
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 from ..core.schema.requests import ListJobs
-from ..errors import JobNotFound, ParamsInvalid
+from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history.views import HistoryPage
 from ..views.models import JobView, JobViews
 from .jobs import check_text
@@ -57,8 +57,12 @@ async def search_jobs(
         cursor = None
     if not jobs and after is None and more is None:
         # A job that the history has not recorded is still known by its id, for `result_ttl`.
-        with suppress(JobNotFound, ParamsInvalid):
-            jobs.append(await find(text.strip()))
+        try:
+            with suppress(JobNotFound, ParamsInvalid):
+                jobs.append(await find(text.strip()))
+        except NotReached:
+            if not silent:  # Otherwise the page shows that it is incomplete.
+                raise
     return _as_page(jobs, silent, more)
 
 

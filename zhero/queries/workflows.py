@@ -121,6 +121,8 @@ async def load_workflow(
     root = await find(job_id)
     if root.name != WORKFLOW_TASK and root.parent is not None:
         root = await find(root.parent)
+    if not root.name:
+        raise JobNotFound(f"job {job_id!r} has finished and is not in the history, so its steps are not known")
     if root.name != WORKFLOW_TASK:
         raise JobNotFound(f"job {job_id!r} is neither a workflow nor a step of one")
 

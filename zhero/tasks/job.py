@@ -18,8 +18,7 @@ from ..core.schema.requests import Accepted, ActionResult, Answer, AwaitResult, 
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotAccepted, NotReached, TaskInvalid
-from ..history import queries as history_queries
-from ..queries.jobs import queued_view
+from ..queries.jobs import queued_view, view_of
 from ..runtime.execution.context import RUNNING
 from ..views.models import JobView, as_finished
 from ..views.outcomes import Outcomes, error_from_outcome, to_outcomes
@@ -33,8 +32,6 @@ ResultLoader = Callable[[Any], Any]
 
 FOLLOW_POLL_S = 0.3
 """The interval at which `Job.follow` polls the job."""
-STORED_OUTCOME_WAIT_S = 1.0
-"""How long `Job.view` waits for the stored outcome of a job that is neither queued nor in the history."""
 
 
 class Job(Generic[R_co]):
@@ -151,19 +148,10 @@ class Job(Generic[R_co]):
 
         Raises:
             JobNotFound: The job has finished, is no longer in the history, and its result has expired (`result_ttl`).
+            NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        try:
-            view = await self._queued_view()
-        except JobNotFound:
-            if (finished := (await history_queries.find(self._channel.ask, self._id)).finished_view()) is not None:
-                return finished
-            # The history has dropped the job, or its worker runs a release without a history.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(STORED_OUTCOME_WAIT_S):
-                    outcome = (await self._request_outcome()).outcome
-                return as_finished(JobView(self.id, self.task), outcome.status_name, outcome.failure)
-            raise
-        return await history_queries.with_attempts(self._channel.ask, view)
+        await self._wait_submitted()
+        return await view_of(self._channel, self._id, JobView(self.id, self.task))
 
     async def _queued_view(self, names: dict[Incarnation, str] | None = None) -> JobView:
         await self._wait_submitted()

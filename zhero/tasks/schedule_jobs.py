@@ -15,13 +15,14 @@ from ..channel import Channel, channel_of
 from ..codec.schedules import decode_request, encode_record, run_key
 from ..core.jobs import schedule_rules as rules
 from ..core.schema.ids import NO_JOB, JobId
-from ..core.schema.requests import ChangeSchedule, FindJob, JobList, Refusal, Refused
+from ..core.schema.requests import ChangeSchedule, FindJob, Refusal, Refused
 from ..core.schema.schedule_records import ScheduleRecord
 from ..core.schema.scheduled_runs import SCHEDULED_RUN_HEADER, ScheduledRun
 from ..core.schema.values import JobState, Run
 from ..cron.expressions import next_occurrence_ms, split_zone
 from ..diagnostics.logger import LOG
 from ..errors import Discard, NoMajority, NotAccepted, QueueFull, Snooze, TaskNotFound
+from ..queries.jobs import find
 from ..views.refusals import error_from_refusal
 from .enqueue import Prepared, submit
 from .job_options import JobOptions
@@ -88,9 +89,9 @@ async def _replace_row(channel: Channel, row: JobId, record: ScheduleRecord) -> 
 
 
 async def _is_unfinished(channel: Channel, key: str) -> bool:
-    answer = await channel.ask(FindJob(NO_JOB, key))
+    jobs = await find(channel, FindJob(NO_JOB, key), wait_s=None)
     finished_states = (JobState.ABSENT, JobState.DEAD)
-    return isinstance(answer, JobList) and any(info.state not in finished_states for info in answer.jobs)
+    return any(info.state not in finished_states for info in jobs)
 
 
 class _AddRunTimes(Middleware):

@@ -15,7 +15,8 @@ from ..core.schema.schedule_records import ScheduleRecord, ScheduleRequest
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobInfo, JobState
 from ..cron.expressions import next_occurrence_ms
-from ..errors import NotAccepted
+from ..errors import NotAccepted, NotReached
+from ..queries.jobs import find
 
 RETRY_S = 0.05
 """How long a request waits before it is repeated, while its schedule is moving to the owner."""
@@ -35,22 +36,22 @@ async def send_request(channel: Channel, request: ScheduleRequest, required_task
         answer = await channel.ask(request_call(request, next(channel.ids), required_task))
         if isinstance(answer, JobList) and answer.jobs:
             return _merge_rows(channel, answer.jobs)
-        rows = await _find_rows(channel, name)
         if not isinstance(answer, JobList):
-            return _require_unchanged(channel, request, rows, answer)
-        if not rows:
+            return await _require_unchanged(channel, request, answer)
+        if not await _find_rows(channel, name):
             return None
         # The schedule is on its way to the owner, or has just arrived.
         await asyncio.sleep(RETRY_S if attempt else 0)
     raise NotAccepted(f"the schedule {name!r} is moving to another node: repeat the call")
 
 
-def _require_unchanged(
-    channel: Channel, request: ScheduleRequest, rows: list[JobInfo], refusal: Answer
-) -> ScheduleRecord:
+async def _require_unchanged(channel: Channel, request: ScheduleRequest, refusal: Answer) -> ScheduleRecord:
     """Return the stored record if a refused request would not have changed it, and raise the refusal otherwise."""
     # A process that calls `plan` at startup must not fail because the cluster cannot accept changes at that moment.
-    stored = _merge_rows(channel, rows)
+    try:
+        stored = _merge_rows(channel, await _find_rows(channel, request.record.name))
+    except NotReached:
+        raise error_for(refusal) from None
     is_temporary = isinstance(refusal, Refused) and refusal.reason in (Refusal.NO_MAJORITY, Refusal.LEAVING)
     if stored is None or not is_temporary:
         raise error_for(refusal)
@@ -77,8 +78,7 @@ async def list_records(channel: Channel) -> list[tuple[ScheduleRecord, set[str]]
 
 async def _find_rows(channel: Channel, name: str) -> list[JobInfo]:
     """Ask all members for the rows of a schedule."""
-    answer = await channel.ask(FindJob(NO_JOB, name))
-    jobs = answer.jobs if isinstance(answer, JobList) else []
+    jobs = await find(channel, FindJob(NO_JOB, name))
     return [info for info in jobs if info.task == SCHEDULE_TASK and info.state not in (JobState.ABSENT, JobState.DEAD)]
 
 
