@@ -285,6 +285,8 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
             raise HTTPException(504, "the job has not finished yet") from None
         except JobNotFound:
             raise HTTPException(404, "no such job") from None
+        except NotReached:
+            raise HTTPException(503, "the job cannot be looked up now") from None
         except JobFailed as error:
             raise HTTPException(500, str(error)) from None
 
@@ -296,6 +298,8 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
             return {"id": job_id, "cancelled": await node.cancel(job_id)}
         except JobNotFound:
             raise HTTPException(404, "no such job") from None
+        except NotReached:
+            raise HTTPException(503, "the job cannot be looked up now") from None
 
     routes.add_api_route("/{job_id}", tell, methods=["GET"])
     routes.add_api_route("/{job_id}/result", wait, methods=["GET"])
@@ -311,11 +315,15 @@ async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
         return {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}
     except JobNotFound:  # the job has finished, or never existed
         pass
+    except NotReached:
+        raise HTTPException(503, "the job cannot be looked up now") from None
     try:
         await node.result(job_id, RESULT_TIMEOUT_S)
     except JobFailed:
         return {"id": job_id, "state": "failed"}
-    except (JobNotFound, TimeoutError):
+    except (NotReached, TimeoutError):
+        raise HTTPException(503, "the job cannot be looked up now") from None
+    except JobNotFound:
         raise HTTPException(404, "no such job") from None
     return {"id": job_id, "state": "succeeded"}
 
@@ -325,8 +333,10 @@ async def _stream_states(node: nodes.Node, job_id: str) -> AsyncIterator[str]:
     while previous.get("state") not in ("succeeded", "failed"):
         try:
             current = await _state(node, job_id)
-        except HTTPException:
-            return
+        except HTTPException as error:
+            if error.status_code == 404:
+                return
+            current = previous
         if current != previous:
             yield f"data: {json.dumps(current)}\n\n"
             previous = current

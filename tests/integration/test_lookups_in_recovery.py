@@ -44,3 +44,14 @@ async def test_job_lookups_wait_until_all_local_journals_have_been_recovered(tmp
     assert (result, cancelled) == (2, True)
     assert (view.params, named.params) == ({"x": 2}, {"x": 3})
     assert isinstance(unknown, zhero.JobNotFound)
+
+
+async def test_job_is_not_unknown_if_the_recovery_takes_too_long(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
+    monkeypatch.setattr("zhero.runtime.lookups.RECOVERY_WAIT_S", 0.1)
+    monkeypatch.setattr("zhero.runtime.lookups.HeldLookups._may_be_incomplete", lambda self: True)
+    async with zhero.Node([double], data_dir="auto") as node, zhero.Client() as client:
+        for call in (node.job, node.cancel, client.result):
+            with pytest.raises(zhero.NotReached):
+                await call("f" * 32)

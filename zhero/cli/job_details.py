@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from ..client import Client
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.logger import printable
-from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut
+from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobTimedOut
 from ..views.models import AttemptView, JobView
 from .job_text import format_progress, format_reason, format_value, return_value, shorten, state_label
 from .output import format_duration, format_time, printable_lines, report_if_failed, show_fields, show_json
@@ -33,9 +33,8 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
         return report_if_failed(
             bool(stack), f"no stack trace for job {args.id}: it is not running, or it blocks its node's event loop"
         )
-    try:
-        view = await client.job(args.id)
-    except JobNotFound:
+    view = await client.job(args.id)
+    if not view.name:
         await _show_outcome(client, args)
         return True
     if args.json:

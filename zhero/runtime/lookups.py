@@ -14,7 +14,7 @@ from functools import partial
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.effects import Send
-from ..core.schema.messages import Frame
+from ..core.schema.messages import Frame, Message
 from ..core.schema.requests import (
     AbandonRequest,
     ActionResult,
@@ -34,13 +34,13 @@ from ..core.schema.requests import (
 
 LOOKUPS = (AwaitResult, FindJob, CancelJob, RetryFailedJob, DiscardFailedJob)
 RECOVERY_WAIT_S = 15.0
-"""Maximum time for which a lookup is repeated. After that, the caller gets the answer "unknown job"."""
+"""Maximum time for which a lookup is repeated. After that, the caller gets `NotReached`."""
 REPEAT_S = 0.2
 
 
 @dataclass(slots=True)
 class _Lookup:
-    """A lookup that is being repeated. `is_last_try` is set once the recovery has finished or taken too long."""
+    """A lookup that is being repeated. `is_last_try` is set once the recovery has finished."""
 
     call: Call
     repeat: Callable[[], None]
@@ -85,27 +85,32 @@ class HeldLookups:
 
     def without_held_answers(self, send: Send) -> Send:
         frame = send.frame
-        remaining = [
-            message
-            for message in frame.messages
-            if not (isinstance(message, ClientResponse) and self.holds((frame.to, message.ref), message.answer))
-        ]
+        remaining: list[Message] = []
+        for message in frame.messages:
+            if not isinstance(message, ClientResponse):
+                remaining.append(message)
+            elif (answer := self.filter((frame.to, message.ref), message.answer)) is not None:
+                remaining.append(replace(message, answer=answer))
         return replace(send, frame=replace(frame, messages=remaining))
 
-    def holds(self, caller: Hashable, answer: Answer) -> bool:
-        """Return True if the answer to a job lookup must be withheld from the caller.
+    def filter(self, caller: Hashable, answer: Answer) -> Answer | None:
+        """Return the answer that the caller gets, or None if it must be withheld.
 
         An answer is withheld if the job was not found but could be in a journal that is being recovered. In that case,
         this method schedules a retry of the lookup.
         """
         lookup = self.pending.get(caller)
         if lookup is None:
-            return False
+            return answer
         if lookup.is_last_try or not _found_nothing(lookup.call, answer):
             del self.pending[caller]
-            return False
+            return answer
+        if time.monotonic() >= lookup.until_s:
+            del self.pending[caller]
+            job = getattr(lookup.call, "key", "") or f"{getattr(lookup.call, 'job', 0):032x}"
+            return Refused(Refusal.NOT_PRIMARY, job)
         asyncio.get_running_loop().call_later(REPEAT_S, self._repeat, caller, lookup)
-        return True
+        return None
 
     def forget(self, caller: Hashable) -> None:
         """Stop repeating a lookup whose caller has stopped waiting."""
@@ -116,14 +121,14 @@ class HeldLookups:
 
     def _repeat(self, caller: Hashable, lookup: _Lookup) -> None:
         if self.pending.get(caller) is lookup:
-            lookup.is_last_try = not self._may_be_incomplete() or time.monotonic() >= lookup.until_s
+            lookup.is_last_try = not self._may_be_incomplete()
             lookup.repeat()
 
 
 def _found_nothing(call: Call, answer: Answer) -> bool:
     match answer:
         case Refused():
-            return answer.reason is Refusal.UNKNOWN_JOB
+            return answer.reason in (Refusal.UNKNOWN_JOB, Refusal.NOT_PRIMARY)
         case JobList():
             return not answer.jobs
         case ActionResult():  # this is also how the engine answers the cancellation of an unknown job

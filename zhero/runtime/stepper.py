@@ -256,8 +256,10 @@ class Stepper:
                 case Send():
                     self._network.execute(self.lookups.without_held_answers(effect) if self.lookups.pending else effect)
                 case Reply():
-                    if self.lookups.pending and self.lookups.holds(effect.ref, effect.answer):
-                        continue
+                    if self.lookups.pending:
+                        if (answer := self.lookups.filter(effect.ref, effect.answer)) is None:
+                            continue
+                        effect.answer = answer
                     self.callers.on_reply(effect)
                     if type(effect.answer) is LeaveResult:
                         self.executor.pools.clear()  # now, because the caller of `leave` resumes only later

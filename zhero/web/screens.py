@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any, cast
 
 from ..core.schema.search import Stage
-from ..errors import JobFailed, JobNotFound, ParamsInvalid
+from ..errors import JobFailed, NotReached, ParamsInvalid
 from ..hub import Hub
 from ..views.models import JobView, JobViews
 from . import cluster_screens, task_screens
@@ -129,9 +129,8 @@ def _row(view: JobView) -> dict[str, Any]:
 async def job(hub: Hub, query: Query) -> dict[str, Any]:
     """Return the details of one job. For a finished job, return the result or error if it is still stored."""
     job_id = query.get("id", "")
-    try:
-        view = await hub.job(job_id)
-    except JobNotFound:
+    view = await hub.job(job_id)
+    if not view.name:  # Only the outcome is stored.
         return {"job": {"id": job_id, **await _finished_job_fields(hub, job_id)}}
     return {"job": {**truncate(view, DETAIL_MAX_LENGTH), "id": job_id}}
 
@@ -147,7 +146,7 @@ async def _finished_job_fields(hub: Hub, job_id: str) -> dict[str, Any]:
     except JobFailed as error:
         return {"state": "failed", "error": truncate(str(error), DETAIL_MAX_LENGTH)}
     except TimeoutError:
-        raise JobNotFound(f"job {job_id!r} is in no queue, and no node reported its outcome") from None
+        raise NotReached(f"job {job_id!r} is in no queue, and no node reported its outcome") from None
     return {"state": "succeeded", "result": truncate(result, DETAIL_MAX_LENGTH)}
 
 

@@ -381,7 +381,10 @@ def test_unreachable_members_are_reported_on_stderr(command: str, options: list[
 def test_command_that_had_no_effect_reports_this_on_stderr(
     command: str, target: str, call: Call, had_effect: bool, capsys: Capture
 ) -> None:
-    succeeded, client = run_command(lambda call: ActionResult(had_effect), command, target)
+    unknown = Refused(Refusal.UNKNOWN_JOB, target)
+    succeeded, client = run_command(
+        lambda call: unknown if type(call) is FindJob else ActionResult(had_effect), command, target
+    )
     assert succeeded is had_effect
     assert client.calls[0] == call
     captured = capsys.readouterr()
