@@ -18,7 +18,7 @@ from collections.abc import Callable
 from ...errors import Bug
 from ..jobs.copy_on_write import Snapshot
 from ..jobs.snapshot import export_results
-from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, SPARE_CAPACITY_PERCENT, Limits
+from ..limits import FULL_PERCENT, LINK_FRAME_BYTES, Limits
 from ..membership.lifecycle import Stage
 from ..membership.majority import Majority
 from ..membership.member_list import Member, MemberList
@@ -85,7 +85,7 @@ class Replicator:
         self._outbox = outbox
         self._link_has_capacity = link_has_capacity
         self._orphaned_count = orphaned_count
-        self._ranking = BackupRanking(member_list, link_has_capacity)
+        self._ranking = BackupRanking(member_list, limits, link_has_capacity)
         self._reported_degraded = 0
         self._degraded_since_ms: int | None = None
         self._chosen_at_ms = 0
@@ -214,9 +214,7 @@ class Replicator:
         if not full or len(log.backups) - len(full) >= min(self._wanted_count(log), log.peer_count):
             return ""  # a replacement has already been added
         can_replace = any(
-            member.incarnation not in log.backups
-            and member.full_percent <= SPARE_CAPACITY_PERCENT
-            and not member.is_leaving
+            member.incarnation not in log.backups and self._ranking.has_room(log, member) and not member.is_leaving
             for member in self._member_list.peers
         )
         return "" if can_replace else self._member_list.name_of(full[0])

@@ -21,7 +21,7 @@ from enum import IntEnum
 from hashlib import blake2b
 
 from ..lazy_dataclass import dataclass
-from ..limits import FULL_PERCENT, SPARE_CAPACITY_PERCENT
+from ..limits import FULL_PERCENT, SPARE_CAPACITY_PERCENT, Limits
 from ..membership.member_list import Member, MemberList
 from ..schema.members import Incarnation, MemberState
 from .log import ShardLog
@@ -91,8 +91,11 @@ class BackupRanking:
         review_at_ms: The next time at which an avoided member may be chosen again, or None.
     """
 
-    def __init__(self, member_list: MemberList, link_has_capacity: Callable[[Incarnation], bool]) -> None:
+    def __init__(
+        self, member_list: MemberList, limits: Limits, link_has_capacity: Callable[[Incarnation], bool]
+    ) -> None:
         self._member_list = member_list
+        self._limits = limits
         self._link_has_capacity = link_has_capacity
         self._slow_acks: dict[Incarnation, tuple[int, int]] = {}  # member -> the delay, and when to forget it
         self._avoided: dict[Incarnation, tuple[int, int]] = {}  # member -> since when, and until when
@@ -160,8 +163,34 @@ class BackupRanking:
         return choice
 
     def _can_store(self, log: ShardLog, member: Member, choice: BackupChoice) -> bool:
-        limit = FULL_PERCENT if member.incarnation in log.backups else SPARE_CAPACITY_PERCENT
-        return member.full_percent <= limit and not self._is_unresponsive(log, member, choice)
+        return self.has_room(log, member) and not self._is_unresponsive(log, member, choice)
+
+    def has_room(self, log: ShardLog, member: Member) -> bool:
+        """Return whether a member can store a replica of the shard without being full."""
+        if member.incarnation in log.backups:
+            return member.full_percent <= FULL_PERCENT
+        # The replica counts too, or else it could fill each member in turn and never stop moving. Members do not
+        # publish their limits, so this assumes that they are equal.
+        added_percent = max(
+            100 * (len(log.shard) + self._arriving_count(log, member)) / self._limits.jobs_max,
+            100 * log.shard.live_bytes / self._limits.jobs_max_bytes,
+        )
+        return member.full_percent <= min(SPARE_CAPACITY_PERCENT, FULL_PERCENT - added_percent)
+
+    def _arriving_count(self, log: ShardLog, candidate: Member) -> int:
+        """Count the jobs of the smaller shards that may move to `candidate` from a full backup of this shard."""
+        # All primaries see a full backup at the same time. Without an order, their replicas would move together.
+        members, node = self._member_list.members, candidate.incarnation.node
+        full = {key.node for key in log.backups if key in members and members[key].full_percent > FULL_PERCENT}
+        if not full:
+            return 0
+        return sum(
+            other.jobs
+            for primary in members.values()
+            for other in primary.shards
+            if primary is not candidate and node not in other.backups and not full.isdisjoint(other.backups)
+            if other.shard_id != log.id and (other.jobs, other.shard_id) < (len(log.shard), log.id)
+        )
 
     def _best(self, log: ShardLog, candidates: list[Member], copies: list[Member], choice: BackupChoice) -> Member:
         # A member cannot outrank a healthy backup that has the same placement. Most members are skipped in this way.
@@ -189,7 +218,7 @@ class BackupRanking:
         is_new = member.incarnation not in log.backups
         is_full = member.full_percent > FULL_PERCENT
         # An almost full member would soon have to be replaced itself, so it replaces only an unresponsive backup.
-        lacks_room = is_new and member.full_percent > SPARE_CAPACITY_PERCENT and len(log.backups) >= len(copies)
+        lacks_room = is_new and len(log.backups) >= len(copies) and not self.has_room(log, member)
         if lacks_room and any(self._member_list.members[other].full_percent > FULL_PERCENT for other in log.backups):
             is_full = True
         return (
