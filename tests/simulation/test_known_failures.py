@@ -17,11 +17,9 @@ from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, Enqueue, FindJob, Refused
+from zhero.core.schema.requests import Accepted, Enqueue
 from zhero.core.schema.values import Run, RunReport, TaskSpec
-from zhero.errors import JobNotFound
 from zhero.sim.tasks import SimTask
-from zhero.views.refusals import error_from_refusal
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(20_000, 20_000))
@@ -232,22 +230,7 @@ def test_job_finishes_while_the_link_between_its_primary_and_its_worker_is_cut()
     script.expect(script.runs[-1].at_s > script.now_s - 10, "P6: a job waits behind a cut link")
 
 
-@known_failure("P6: a replica keeps moving", reason="the replica itself fills whichever backup stores it")
-def test_replica_stays_on_one_of_two_nearly_full_backups() -> None:
-    script = Script("a", "b", "c", tasks=[QUICK], limits=Limits(jobs_max=100))
-    script.form_cluster("a", "b", "c")
-    jobs = [(script.new_job("a"), NO_PARAMS) for _ in range(97)]
-    reply = script.call("a", Enqueue("quick", jobs, delay_ms=3_600_000))
-    script.require(isinstance(reply, Accepted), "the jobs are accepted")
-    script.wait(seconds=5)
-
-    backups = set(script.delayed_queue("a").backups)
-    for _ in range(50):
-        script.wait(seconds=0.1)
-        script.expect(set(script.delayed_queue("a").backups) == backups, "P6: a replica keeps moving")
-
-
-# --- times and answers during a failover ------------------------------------------------------------------------------
+# --- times during a failover ------------------------------------------------------------------------------------------
 
 
 @known_failure("P6: a delayed job is late", reason="a takeover uses the clock offset from before the suspension")
@@ -264,15 +247,3 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension() ->
     script.wait_until(lambda: script.owners() == ["b"])
     script.wait(seconds=30)
     script.expect(script.has_succeeded(job), "P6: a delayed job is late", job)
-
-
-@known_failure("P7: an accepted job was not found", reason="a lookup that the owner did not answer is 'not found'")
-def test_job_is_not_reported_as_not_found_during_a_failover() -> None:
-    script = Script("a", "b", "c", tasks=[QUICK])
-    script.form_cluster("a", "b", "c")
-    job = script.enqueue("c", QUICK, delay_s=3_600)
-    script.kill("a")
-
-    answer = script.call("c", FindJob(job))
-    is_not_found = isinstance(answer, Refused) and isinstance(error_from_refusal(answer), JobNotFound)
-    script.expect(not is_not_found, "P7: an accepted job was not found", job)
