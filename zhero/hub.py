@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Collection, Iterable, Mapping
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from os import PathLike
@@ -20,7 +20,6 @@ from .core.schema.ids import JobId
 from .core.schema.queues import QUEUE_PAUSE_PREFIX
 from .core.schema.requests import (
     ActionResult,
-    Call,
     CancelJob,
     ClusterStatus,
     CountJobs,
@@ -351,7 +350,7 @@ class Hub(HubBase):
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
         channel = self._channel
-        found = await jobs.with_job_id(channel, job_id, lambda job: channel.request(FindJob(job, stack=True), JobList))
+        found = await jobs.with_job_id(channel, job_id, lambda job: jobs.look_up(channel, FindJob(job, stack=True)))
         return found.stack
 
     async def queue_length(self, queue: Queue | str) -> QueueLength:
@@ -388,7 +387,7 @@ class Hub(HubBase):
             JobNotFound: The job is unknown.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        return await self._change_job(job_id, CancelJob)
+        return await jobs.change_job(self._channel, job_id, CancelJob)
 
     async def retry(self, job_id: str) -> bool:
         """Run a permanently failed job again, with its full number of retries.
@@ -406,7 +405,7 @@ class Hub(HubBase):
             JobNotFound: The job is unknown.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        return await self._change_job(job_id, RetryFailedJob)
+        return await jobs.change_job(self._channel, job_id, RetryFailedJob)
 
     async def discard(self, job_id: str) -> bool:
         """Delete a permanently failed job, or cancel a job whose state is "doubtful".
@@ -421,11 +420,7 @@ class Hub(HubBase):
             JobNotFound: The job is unknown.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        return await self._change_job(job_id, DiscardFailedJob)
-
-    async def _change_job(self, job_id: str, change: Callable[[JobId], Call]) -> bool:
-        channel = self._channel
-        return await jobs.with_job_id(channel, job_id, lambda job: jobs.request_action(channel, change(job)))
+        return await jobs.change_job(self._channel, job_id, DiscardFailedJob)
 
     # --- history ------------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Lookups through the public API find every job that exists, also while a real process is killed."""
+"""Lookups through the public API find every job that exists, also while a real process is killed or blocked."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,9 @@ import asyncio, sys, zhero
 async def main():
     async with zhero.Node([]):
         print(flush=True)
-        await asyncio.to_thread(sys.stdin.read)
+        while await asyncio.to_thread(sys.stdin.readline):
+            print(flush=True)
+            sys.stdin.readline()  # One line blocks the event loop, and the next line releases it.
 
 asyncio.run(main())
 """
@@ -30,16 +32,61 @@ async def pause(seconds: float = 0) -> float:
     return seconds
 
 
+@zhero.task
+async def decline() -> bool:
+    return False
+
+
+async def start_member(stack):
+    command = [sys.executable, "-c", MEMBER]
+    member = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    stack.push_async_callback(member.wait)
+    stack.callback(member.stdin.close)
+    await member.stdout.readline()
+    return member
+
+
+@contextlib.asynccontextmanager
+async def blocked(member):
+    member.stdin.write(b"\n")
+    await member.stdout.readline()
+    try:
+        yield
+    finally:
+        member.stdin.write(b"\n")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("through_client", [False, True])
+async def test_blocked_owner_causes_no_lookup_error(through_client):
+    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
+        owner = await start_member(stack)
+        node = await stack.enter_async_context(zhero.Node([decline, pause]))
+        await until(lambda: len(node.members()) == 2)
+        endpoint = next(member.endpoint for member in node.members() if member.pid != owner.pid)
+        hub = await stack.enter_async_context(zhero.Client(join=[endpoint])) if through_client else node
+        finished = await node.enqueue(decline)
+        await finished.result()
+        running = await node.enqueue(pause, {"seconds": 3600})
+        stack.push_async_callback(running.cancel)
+
+        async with blocked(owner):
+            unknown = asyncio.gather(
+                *[call(job_id) for call in (hub.job, hub.stack) for job_id in ("order-18", "f" * 32)],
+                asyncio.to_thread(hub.cancel_sync, "order-18"),
+                return_exceptions=True,
+            )
+            calls = [hub.cancel(finished.id), hub.result(finished.id), hub.retry(running.id), hub.discard(running.id)]
+            assert await asyncio.gather(*calls) == [False] * 4
+        assert {type(error) for error in await unknown} == {zhero.JobNotFound}
+
+
 @pytest.mark.slow
 async def test_no_job_is_unknown_while_the_owner_is_killed():
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
         members = {}
         for _ in range(2):
-            command = [sys.executable, "-c", MEMBER]
-            member = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-            stack.push_async_callback(member.wait)
-            stack.callback(member.stdin.close)
-            await member.stdout.readline()
+            member = await start_member(stack)
             members[member.pid] = member
         node = await stack.enter_async_context(zhero.Node([pause]))
         await until(lambda: len(node.members()) == 3)
@@ -69,6 +116,15 @@ async def test_job_without_a_history_entry_is_found_by_its_result(key):
         await job.result()
         view = await node.job(job.id)
         assert (view.id, view.state) == (job.id, "succeeded")
+
+
+async def test_custom_id_can_be_the_generated_id_of_a_finished_job():
+    async with zhero.Node([decline, pause]) as node:
+        first = await node.enqueue(decline)
+        await first.result()
+        await node.enqueue(pause, run_in=3600, id=first.id)
+        assert await node.cancel(first.id)
+        assert await node.result(first.id) is False
 
 
 async def test_client_gets_the_stack_from_a_cluster():

@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 import zhero
+from zhero.queries.jobs import look_up
 
 pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
@@ -50,8 +51,12 @@ async def test_job_is_not_unknown_if_the_recovery_takes_too_long(tmp_path, monke
     monkeypatch.chdir(tmp_path)
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
     monkeypatch.setattr("zhero.runtime.lookups.RECOVERY_WAIT_S", 0.1)
+    monkeypatch.setattr("zhero.queries.jobs.look_up", lambda channel, call, *_: look_up(channel, call, 0))
     monkeypatch.setattr("zhero.runtime.lookups.HeldLookups._may_be_incomplete", lambda self: True)
     async with zhero.Node([double], data_dir="auto") as node, zhero.Client() as client:
         for call in (node.job, node.cancel, client.result):
             with pytest.raises(zhero.NotReached):
                 await call("f" * 32)
+        finished = await node.enqueue(double, {"x": 1})
+        await finished.result()
+        assert (await finished.cancel(), await node.cancel(finished.id)) == (False, False)

@@ -12,6 +12,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from contextvars import copy_context
 from functools import partial
@@ -32,8 +33,16 @@ async def result_of(future: concurrent.futures.Future[T]) -> T:
     return future.result() if running_loop() is None else await asyncio.wrap_future(future)
 
 
+async def sleep(seconds: float) -> None:
+    """Wait like `asyncio.sleep`. Inside `run_without_loop`, block this thread instead."""
+    if running_loop() is None:
+        time.sleep(seconds)  # there is no event loop to block
+    else:
+        await asyncio.sleep(seconds)
+
+
 def run_without_loop(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that waits only in `result_of` and `asyncio.sleep(0)`, and return its result.
+    """Run a coroutine that waits only in `result_of`, `sleep` and `asyncio.sleep(0)`, and return its result.
 
     Creating an event loop would cost more than an enqueue. Like a task, the coroutine gets a copy of the context.
     """

@@ -6,9 +6,10 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TypeVar, cast
+from typing import TypeVar
 
 from ..channel import Channel, error_for
+from ..concurrency.blocking import sleep
 from ..core.limits import NUMBER_MAX
 from ..core.schema.ids import NO_JOB, JobId, format_job_id, parse_job_id
 from ..core.schema.members import Incarnation
@@ -38,30 +39,38 @@ PAGE_COUNT = 1_000
 """The default page size of a job list, which applies if the caller passes `after` but no `limit`."""
 VIEWS_PER_ITERATION = 100
 """The number of `JobView` objects that a job listing builds before it lets other coroutines run."""
-STORED_OUTCOME_WAIT_S = 5.0
-"""How long a lookup waits for the stored outcome of a job that is neither queued nor in the history."""
+LOOKUP_WAIT_S = 15.0
+"""How long a lookup waits while the cluster cannot tell whether the job exists, for example during a deploy."""
 REPEAT_S = 0.1
 """The pause before a lookup is repeated that the cluster could not answer."""
 
 
-async def find(channel: Channel, call: FindJob, wait_s: float | None = 0) -> list[JobInfo]:
-    """Return the jobs that a lookup finds. An empty list means that no member has such a job.
+async def look_up(channel: Channel, call: FindJob, wait_s: float | None = LOOKUP_WAIT_S) -> JobList:
+    """Send a lookup, and repeat it while the cluster cannot tell whether the job exists.
 
     Args:
-        wait_s: How long to repeat the lookup while the cluster cannot answer it, or None for no limit.
+        wait_s: How long to repeat the lookup, or None for no limit.
 
     Raises:
-        NotReached: It is unknown whether the job exists.
+        JobNotFound: No member has such a job.
+        NotReached: It is still unknown whether the job exists.
     """
     started_at_s = time.monotonic()
+    # A node replies within `Profile.answer_ms` even if it is undecided, so that its clients do not time out.
     while not isinstance(answer := await channel.ask(call), JobList):
-        reason = answer.reason if isinstance(answer, Refused) else None
-        if reason is Refusal.UNKNOWN_JOB:
-            return []
-        if reason is not Refusal.NOT_PRIMARY or (wait_s is not None and time.monotonic() - started_at_s >= wait_s):
+        is_undecided = isinstance(answer, Refused) and answer.reason is Refusal.NOT_PRIMARY
+        if not is_undecided or (wait_s is not None and time.monotonic() - started_at_s >= wait_s):
             raise error_for(answer)
-        await asyncio.sleep(REPEAT_S)
-    return answer.jobs
+        await sleep(REPEAT_S)
+    return answer
+
+
+async def find(channel: Channel, call: FindJob, wait_s: float | None = LOOKUP_WAIT_S) -> list[JobInfo]:
+    """Return the jobs that `look_up` finds, or an empty list if no member has such a job."""
+    try:
+        return (await look_up(channel, call, wait_s)).jobs
+    except JobNotFound:
+        return []
 
 
 async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
@@ -76,7 +85,7 @@ async def view_of(channel: Channel, job: JobId, known: JobView) -> JobView:
         return finished
     # The history is off or has dropped the job, or the worker was killed before it wrote the entry.
     try:
-        async with asyncio.timeout(STORED_OUTCOME_WAIT_S):
+        async with asyncio.timeout(LOOKUP_WAIT_S):
             outcome = (await channel.request(AwaitResult(job), JobResult)).outcome
     except TimeoutError:
         raise error_for(Refused(Refusal.NOT_PRIMARY, known.id)) from None
@@ -102,7 +111,7 @@ async def queued_view(channel: Channel, job: JobId, names: dict[Incarnation, str
 
     A caller that polls passes the same `names` each time, so that the members are asked for their names only once.
     """
-    info, names = (await channel.request(FindJob(job), JobList)).jobs[0], {} if names is None else names
+    info, names = (await look_up(channel, FindJob(job))).jobs[0], {} if names is None else names
     if info.node is not None and info.node not in names:
         names.update(await _member_names(channel))
     return to_job_view(info, names)
@@ -119,40 +128,50 @@ async def request_action(channel: Channel, call: Call) -> bool:
 
 
 async def with_job_id(
-    channel: Channel, job_id: str, operation: Callable[[JobId], Awaitable[R]], wait_s: float | None = 0
+    channel: Channel, job_id: str, operation: Callable[[JobId], Awaitable[R]], wait_s: float | None = LOOKUP_WAIT_S
 ) -> R:
     """Convert the text `job_id` to an internal job id, call `operation` with that id, and return its result.
 
-    `job_id` can be an id that zhero generated, or an id that the application chose. `find` describes `wait_s`.
+    `job_id` can be an id that zhero generated, or an id that the application chose. `look_up` describes `wait_s`.
     """
     _check_job_id(job_id)
-    job = parse_job_id(job_id)
-    not_found: JobNotFound | None = None
-    if job is not None:
+    not_found = JobNotFound(
+        f"job {job_id!r} is not known: either it never existed, or it finished more than `id_ttl` ago. "
+        "Pass an id that you chose, or a generated id of 32 hexadecimal digits"
+    )
+    if (job := parse_job_id(job_id)) is not None:
         try:
-            result = await operation(job)
+            return await operation(job)
         except JobNotFound as error:
-            not_found = error
-        else:
-            if result is not False:
-                return result
-    # An id that the application chose can look like a generated id (32 hexadecimal digits). So if `operation` found
-    # no job or returned False above, also try `job_id` as a chosen id.
-    keyed_job = await _find_by_key(channel, job_id, wait_s)
-    if keyed_job is not None:
-        try:
-            return await operation(keyed_job)
-        except JobNotFound as error:
-            raise JobNotFound(str(error).replace(format_job_id(keyed_job), repr(job_id))) from None
-    if job is None or not_found is not None:
-        raise not_found or JobNotFound(
-            f"job {job_id!r} is not known: either it never existed, or it finished more than `id_ttl` ago. "
-            "Pass an id that you chose, or a generated id of 32 hexadecimal digits"
-        )
-    return cast("R", False)
+            not_found = error  # A custom id can look like a generated id.
+    if (keyed_job := await _find_by_key(channel, job_id, wait_s)) is None:
+        raise not_found
+    try:
+        return await operation(keyed_job)
+    except JobNotFound as error:
+        raise JobNotFound(str(error).replace(format_job_id(keyed_job), repr(job_id))) from None
 
 
-async def _find_by_key(channel: Channel, key: str, wait_s: float | None = 0) -> JobId | None:
+async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> bool:
+    """Cancel, retry or discard the job with a generated or custom id, and return whether the call had an effect."""
+
+    async def apply(job: JobId) -> bool:
+        result = await channel.request(change(job), ActionResult)
+        if result.done or job != parse_job_id(job_id):
+            return result.done
+        # The call had no effect, but another job can have the same digits as its custom id.
+        try:
+            keyed_job = await _find_by_key(channel, job_id, LOOKUP_WAIT_S if result.is_unknown_job else 0)
+        except NotReached:
+            if result.is_unknown_job:
+                raise
+            return False  # The job with this generated id exists, and its primary has answered for it.
+        return keyed_job is not None and await request_action(channel, change(keyed_job))
+
+    return await with_job_id(channel, job_id, apply)
+
+
+async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP_WAIT_S) -> JobId | None:
     """Return the internal id of the job whose application-chosen id is `key`, or None if no job has that id."""
     jobs = await find(channel, FindJob(NO_JOB, key), wait_s)
     if len(jobs) > 1:

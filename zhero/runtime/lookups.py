@@ -102,7 +102,7 @@ class HeldLookups:
         lookup = self.pending.get(caller)
         if lookup is None:
             return answer
-        if lookup.is_last_try or not _found_nothing(lookup.call, answer):
+        if lookup.is_last_try or not _found_nothing(answer):
             del self.pending[caller]
             return answer
         if time.monotonic() >= lookup.until_s:
@@ -125,13 +125,13 @@ class HeldLookups:
             lookup.repeat()
 
 
-def _found_nothing(call: Call, answer: Answer) -> bool:
+def _found_nothing(answer: Answer) -> bool:
     match answer:
         case Refused():
             return answer.reason in (Refusal.UNKNOWN_JOB, Refusal.NOT_PRIMARY)
         case JobList():
             return not answer.jobs
-        case ActionResult():  # this is also how the engine answers the cancellation of an unknown job
-            return isinstance(call, CancelJob) and not answer.done
+        case ActionResult():
+            return answer.is_unknown_job
         case _:
             return False

@@ -16,7 +16,7 @@ from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobInfo, JobState
 from ..cron.expressions import next_occurrence_ms
 from ..errors import NotAccepted, NotReached
-from ..queries.jobs import find
+from ..queries.jobs import LOOKUP_WAIT_S, find
 
 RETRY_S = 0.05
 """How long a request waits before it is repeated, while its schedule is moving to the owner."""
@@ -49,7 +49,7 @@ async def _require_unchanged(channel: Channel, request: ScheduleRequest, refusal
     """Return the stored record if a refused request would not have changed it, and raise the refusal otherwise."""
     # A process that calls `plan` at startup must not fail because the cluster cannot accept changes at that moment.
     try:
-        stored = _merge_rows(channel, await _find_rows(channel, request.record.name))
+        stored = _merge_rows(channel, await _find_rows(channel, request.record.name, wait_s=0))
     except NotReached:
         raise error_for(refusal) from None
     is_temporary = isinstance(refusal, Refused) and refusal.reason in (Refusal.NO_MAJORITY, Refusal.LEAVING)
@@ -76,9 +76,9 @@ async def list_records(channel: Channel) -> list[tuple[ScheduleRecord, set[str]]
     return records
 
 
-async def _find_rows(channel: Channel, name: str) -> list[JobInfo]:
+async def _find_rows(channel: Channel, name: str, wait_s: float = LOOKUP_WAIT_S) -> list[JobInfo]:
     """Ask all members for the rows of a schedule."""
-    jobs = await find(channel, FindJob(NO_JOB, name))
+    jobs = await find(channel, FindJob(NO_JOB, name), wait_s)
     return [info for info in jobs if info.task == SCHEDULE_TASK and info.state not in (JobState.ABSENT, JobState.DEAD)]
 
 

@@ -453,7 +453,7 @@ def test_replies_to_requests_from_one_frame_are_sent_in_one_frame() -> None:
         Welcome(ME, Limits().payload_max_bytes, node.now_ms),
         ClientResponse(0, Accepted([A])),
         ClientResponse(2, JobCounts({"global": 1, "local": 0, "delayed": 0, "processing": 0}, [], {"default": 1})),
-        ClientResponse(3, ActionResult(False)),
+        ClientResponse(3, ActionResult(False, is_unknown_job=True)),
     ]
     node.finished(A)
     assert node.messages == [ClientResponse(1, JobResult(A, SUCCESS))]

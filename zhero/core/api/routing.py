@@ -293,7 +293,7 @@ class Routing:
         elif verdict is Verdict.UNSURE:
             self._reply(request.caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
         elif isinstance(request.call, CancelJob):
-            self._reply(request.caller, ActionResult(False))
+            self._reply(request.caller, ActionResult(False, is_unknown_job=True))
         else:
             self._reply(request.caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 

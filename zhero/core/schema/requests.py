@@ -405,10 +405,12 @@ class ActionResult:
     Attributes:
         done: The call had its effect.
         unreachable: The members that did not reply, and may not know of the change yet.
+        is_unknown_job: No member has the job that `CancelJob` names. zhero 0.3.0 never sets this field.
     """
 
     done: bool
     unreachable: list[str] = field(default_factory=list[str])
+    is_unknown_job: bool = False
 
 
 @dataclass(slots=True)

@@ -254,7 +254,7 @@ def test_calls_about_an_unknown_job_are_refused_promptly_in_a_stable_cluster(nam
     job = JobId(12345)
     for call in (AwaitResult(job), RetryFailedJob(job), DiscardFailedJob(job)):
         assert peer.ask_and_wait(call, 50) == Refused(Refusal.UNKNOWN_JOB, f"{job:032x}")
-    assert peer.ask_and_wait(CancelJob(job), 50) == ActionResult(False)
+    assert peer.ask_and_wait(CancelJob(job), 50) == ActionResult(False, is_unknown_job=True)
 
 
 def test_job_is_not_reported_unknown_during_a_failover() -> None:

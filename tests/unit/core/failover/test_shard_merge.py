@@ -294,4 +294,4 @@ def test_suspended_owner_does_not_confirm_the_cancellation_of_a_job_that_has_suc
     cluster.run(100)
     prepared(cluster.restart(backup.name, old.name))
     cluster.until(lambda: ref in old.replies, 30_000)
-    assert old.replies[ref] == ActionResult(False)
+    assert old.replies[ref] == ActionResult(False, is_unknown_job=True)  # The task keeps no results.
