@@ -236,8 +236,10 @@ MESSAGES_MAX_COUNT = 10_000
 """The maximum number of messages in one frame."""
 CLIENTS_MAX_COUNT = 1_024
 """How many client connections a node remembers for its replies. The least recently active client is forgotten first."""
-DRAIN_TURN_MAX_MS = 5
-"""The longest time that the runtime spends reading incoming frames before it yields to the event loop."""
+DRAIN_TURN_MS = 5
+"""How long the runtime reads incoming frames before it yields to the event loop, unless it has fallen behind."""
+DRAIN_TURN_MAX_MS = 50
+"""The limit to which that time grows while a backlog of frames lasts."""
 BLOCKED_WARN_MS = 1_000
 """How long the event loop must be blocked before the node logs a warning with the name of the blocking job."""
 

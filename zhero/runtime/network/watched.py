@@ -17,7 +17,7 @@ from contextlib import contextmanager
 
 import zmq
 
-from ...core.limits import DRAIN_TURN_MAX_MS
+from ...core.limits import DRAIN_TURN_MAX_MS, DRAIN_TURN_MS
 from .inflow import Inflow
 
 Socket = zmq.Socket[bytes]
@@ -25,6 +25,9 @@ Socket = zmq.Socket[bytes]
 # Plain integers: an operation on an enum flag costs as much as reading a small frame.
 _POLLIN = int(zmq.POLLIN)
 _FIRST_PART = int(zmq.SNDMORE | zmq.NOBLOCK)
+
+_BACKLOG_SHARE = 0.1
+"""The length of a turn of reading, as a fraction of the time for which the socket has not been empty."""
 
 
 class WatchedSocket:
@@ -53,6 +56,7 @@ class WatchedSocket:
         self._is_reading = False
         self._delay: asyncio.TimerHandle | None = None  # the descriptor is not watched during the delay
         self._more: bool | None = None  # cached result of `has_more` for the current message
+        self._backlog_since_s: float | None = None  # None if the last turn has emptied the socket
 
     def start(self) -> None:
         """Start reading on the running loop."""
@@ -99,7 +103,7 @@ class WatchedSocket:
             self._delay.cancel()
             self._delay = None
             self._loop.add_reader(self._descriptor, self._drain_after_delay)
-        until = time.monotonic() + DRAIN_TURN_MAX_MS / 1000
+        until = self._begin_turn()
         while self._is_reading:
             self._more = None
             try:
@@ -115,8 +119,20 @@ class WatchedSocket:
             if time.monotonic() >= until:
                 self._schedule()
                 return
+        self._backlog_since_s = None
         if self._inflow is not None:
             self._inflow.drain_count += 1
+
+    def _begin_turn(self) -> float:
+        """Return the time at which `drain` must yield to the event loop."""
+        now_s = time.monotonic()
+        if self._backlog_since_s is None:
+            self._backlog_since_s = now_s
+            return now_s + DRAIN_TURN_MS / 1000
+        # The engine runs a step after each turn. A process that gets little CPU time reads only a few messages in a
+        # short turn, so it would spend its time on steps and never catch up.
+        turn_ms = (now_s - self._backlog_since_s) * 1000 * _BACKLOG_SHARE
+        return now_s + min(max(turn_ms, DRAIN_TURN_MS), DRAIN_TURN_MAX_MS) / 1000
 
     def has_more(self) -> bool:
         """Return whether another message is waiting after the message that is being handled."""

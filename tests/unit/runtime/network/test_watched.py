@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import select
+from types import SimpleNamespace
 
 import pytest
 import zmq
@@ -76,3 +77,27 @@ def test_reading_continues_after_a_handler_raises():
 
     asyncio.run(scenario())
     assert [type(error) for error in errors] == [ValueError]
+
+
+def test_turns_grow_only_while_a_backlog_lasts(monkeypatch):
+    received = []
+    clock = SimpleNamespace(monotonic=lambda: 0.003 * len(received))  # Each message takes 3 ms.
+    monkeypatch.setattr("zhero.runtime.network.watched.time", clock)
+
+    def messages_per_turn(watched, sender):
+        for _ in range(400):
+            sender.send(b"hello")
+        counts = []
+        while sum(counts) < 400:
+            before = len(received)
+            watched.drain()
+            counts.append(len(received) - before)
+        return counts
+
+    async def scenario():
+        with connected(received.append) as (watched, sender):
+            for _ in range(2):
+                counts = messages_per_turn(watched, sender)
+                assert (counts[:8], max(counts)) == ([2] * 8, 17)
+
+    asyncio.run(scenario())
