@@ -6,6 +6,9 @@ from ..rig.pods import ipv6_unavailable
 from ..rig.waiting import wait_for
 from .scenario import NEW_LIMITS, manifest, roll, scenario, web
 
+HISTORY_DRAIN_S = 15
+"""The history moves only until `drain_timeout`. On a busy machine, it needs more than the rig's short drain."""
+
 
 def split(cluster):
     """Start web instances that run no jobs, and separate workers."""
@@ -19,7 +22,7 @@ def steady(cluster):
     time.sleep(3)
 
 
-@scenario("rolling", web(3), keeps_history=True)
+@scenario("rolling", web(3), keeps_history=True, drain_s=HISTORY_DRAIN_S)
 @scenario("rolling-latency", web(3), platforms=("pods",), round_trip_ms=30)
 @scenario("rolling-ipv6", web(3), platforms=("pods",), server="uvicorn", ipv6=True, unavailable=ipv6_unavailable)
 def rolling(cluster):
@@ -42,7 +45,7 @@ def rolling_surge(cluster):
     roll(cluster, surge=3, unavailable=0)
 
 
-@scenario("blue-green", web(2), server="uvicorn", keeps_history=True)
+@scenario("blue-green", web(2), server="uvicorn", keeps_history=True, drain_s=HISTORY_DRAIN_S)
 def blue_green(cluster):
     """A second set of instances starts, then all old ones stop at once."""
     old = cluster.live()
