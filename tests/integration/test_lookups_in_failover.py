@@ -37,6 +37,11 @@ async def decline() -> bool:
     return False
 
 
+@zhero.task(backups=0)
+async def unreplicated() -> None:
+    pass
+
+
 async def start_member(stack):
     command = [sys.executable, "-c", MEMBER]
     member = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
@@ -61,7 +66,7 @@ async def blocked(member):
 async def test_blocked_owner_causes_no_lookup_error(through_client):
     async with contextlib.AsyncExitStack() as stack, asyncio.timeout(60):
         owner = await start_member(stack)
-        node = await stack.enter_async_context(zhero.Node([decline, pause]))
+        node = await stack.enter_async_context(zhero.Node([decline, pause, unreplicated]))
         await until(lambda: len(node.members()) == 2)
         endpoint = next(member.endpoint for member in node.members() if member.pid != owner.pid)
         hub = await stack.enter_async_context(zhero.Client(join=[endpoint])) if through_client else node
@@ -71,6 +76,7 @@ async def test_blocked_owner_causes_no_lookup_error(through_client):
         stack.push_async_callback(running.cancel)
 
         async with blocked(owner):
+            await node.enqueue(unreplicated)  # The owner is the only backup, and cannot acknowledge this log entry.
             unknown = asyncio.gather(
                 *[call(job_id) for call in (hub.job, hub.stack) for job_id in ("order-18", "f" * 32)],
                 asyncio.to_thread(hub.cancel_sync, "order-18"),

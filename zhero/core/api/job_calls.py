@@ -112,11 +112,13 @@ class JobCalls:
                 return
         is_next_occurrence = self._context.scheduler.next_occurrence(call.job) is not None
         holder = next((log for log in self._shards if call.job in log.shard.results), None)
-        if holder is not None and not holder.is_committed(self._context.limits.backups):
+        backups = self._context.limits.backups
+        # Later entries do not change a committed result, and a blocked backup can delay them until `stuck_after`.
+        if holder is not None and holder.commit_index(backups) < holder.shard.results.index_of(call.job):
             # Register the caller, so that it is redirected if the shard moves before the commit.
             self._waiters.wait(caller, call.job, cancel=False)
             resume = partial(self._waiters.resume_await, caller, call.job, is_next_occurrence=is_next_occurrence)
-            holder.add_commit_waiter(self._context.limits.backups, resume)
+            holder.when_committed(backups, resume)
             return
         self._waiters.handle_await(caller, call.job, is_next_occurrence=is_next_occurrence)
 

@@ -34,6 +34,7 @@ class Endings:
         unique: UniqueJobs,
         steps: StepIndex,
         schedule_table: ScheduleTable,
+        results: ResultStore,
         limits: Limits,
     ) -> None:
         self._jobs = jobs
@@ -43,7 +44,7 @@ class Endings:
         self._steps = steps
         self._schedule_table = schedule_table
         self._limits = limits
-        self.results = ResultStore(limits)
+        self.results = results
         self.finished: list[FinishedJob | FinishedBatch] = []  # since the engine last read this list
         # The failed jobs that can be evicted, oldest first; at most `dead_max_count`. The steps of a workflow are not
         # included, because they are evicted only together with their workflow.

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import islice, repeat
 from operator import is_
 
@@ -53,14 +53,16 @@ class _ResultGroup:
 
     Attributes:
         evicted_count: How many jobs at the start of `jobs` have been evicted from the result store.
+        index: The index of the log entry that stored the outcomes.
         results: The encoded return value of each job that is still stored. None if every job returned `outcome.result`.
     """
 
     # Thousands of jobs can finish in one loop iteration. Sharing a group avoids one garbage-collected object per job.
-    __slots__ = ("evicted_count", "expires_at_ms", "jobs", "outcome", "results", "ttl_ms")
+    __slots__ = ("evicted_count", "expires_at_ms", "index", "jobs", "outcome", "results", "ttl_ms")
 
-    def __init__(self, expires_at_ms: int, jobs: list[JobId], outcome: Outcome, ttl_ms: int) -> None:
+    def __init__(self, expires_at_ms: int, jobs: list[JobId], outcome: Outcome, ttl_ms: int, index: int) -> None:
         self.expires_at_ms = expires_at_ms
+        self.index = index
         self.jobs = jobs
         self.outcome = outcome
         self.ttl_ms = ttl_ms
@@ -72,10 +74,15 @@ class _ResultGroup:
 
 
 class ResultStore:
-    """Stores the outcomes and ids of finished jobs until they expire."""
+    """Stores the outcomes and ids of finished jobs until they expire.
 
-    def __init__(self, limits: Limits) -> None:
+    Args:
+        last_index: Returns the index of the shard's last log entry, including an entry that is being applied.
+    """
+
+    def __init__(self, limits: Limits, last_index: Callable[[], int]) -> None:
         self._limits = limits
+        self._last_index = last_index
         self._groups: dict[JobId, _ResultGroup] = {}
         self._child_outcomes: dict[JobId, dict[Incarnation, Outcome]] = {}  # only for broadcast jobs
         self._unique_windows: dict[JobId, UniqueWindow] = {}  # only for unique jobs
@@ -110,6 +117,12 @@ class ResultStore:
         group = self._groups.get(job)
         return None if group is None else group.outcome_of(job)
 
+    def index_of(self, job: JobId) -> int:
+        """Return the index up to which the log must be committed before a caller may learn how `job` has finished."""
+        group = self._groups.get(job)
+        # A custom id or a tombstone has no index, so any entry may have stored it.
+        return self._last_index() if group is None else group.index
+
     def child_outcomes(self, job: JobId) -> dict[Incarnation, Outcome] | None:
         """Return the per-member outcomes of a finished broadcast job, or None if `job` is not such a job."""
         return self._child_outcomes.get(job)
@@ -130,7 +143,7 @@ class ResultStore:
         `jobs` must not contain duplicates. The store keeps a reference to the `jobs` list and does not copy it.
         """
         first = outcomes[0]
-        group = _ResultGroup(at_ms + ttl_ms, jobs, first, ttl_ms)
+        group = _ResultGroup(at_ms + ttl_ms, jobs, first, ttl_ms, self._last_index())
         is_large = first is not SUCCEEDED and first.size > SMALL_OUTCOME_BYTES
         if len(outcomes) > 1 and (is_large or not all(map(is_, outcomes, repeat(first)))):
             results = {

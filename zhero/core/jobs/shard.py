@@ -59,6 +59,7 @@ from .job_info import describe
 from .lineage import Lineage
 from .queue import JobQueue
 from .restores import RestoreTable
+from .result_store import ResultStore
 from .schedule_index import ScheduleIndex
 from .schedules import ScheduleTable
 from .steps import StepIndex
@@ -72,7 +73,8 @@ class Shard:
     Attributes:
         jobs: Stores the jobs by id.
         queue: Orders the waiting jobs.
-        endings: Finishes jobs, and keeps their results.
+        results: Stores the outcomes of finished jobs.
+        endings: Finishes jobs.
     """
 
     def __init__(
@@ -92,11 +94,12 @@ class Shard:
         self.dynamic_schedules = ScheduleIndex(self.jobs.stored_records)
         self.restores = RestoreTable(self.jobs.stored_records)
         self.queue = JobQueue(self, can_dispatch=can_dispatch)
+        self.results = ResultStore(limits, lambda: self.last_index)
         self.endings = Endings(
-            self.jobs, self.queue, self.lineage, self.unique, self.steps, self.schedule_table, limits
+            self.jobs, self.queue, self.lineage, self.unique, self.steps, self.schedule_table, self.results, limits
         )
         # Short names for the members of the parts that code outside the core reads too.
-        self.dead, self.broadcasts, self.results = self.jobs.dead, self.jobs.broadcasts, self.endings.results
+        self.dead, self.broadcasts = self.jobs.dead, self.jobs.broadcasts
         self.schedules, self.occurrences = self.schedule_table.by_task, self.schedule_table.occurrences
         self.live, self.record_of, self.is_transferring = self.jobs.live, self.jobs.record_of, self.jobs.is_transferring
         self._checked_state: tuple[int, ...] = ()  # summary of the state at the last `check`

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import form_cluster
 from tests.support.pods import backups_of
-from zhero.core.schema.requests import AwaitResult, JobResult, Leave
+from zhero.core.schema.requests import AwaitResult, CancelJob, JobResult, Leave
 
 
 def test_result_is_found_if_the_successor_is_asked_before_the_handoff_and_the_source_after_it() -> None:
@@ -40,13 +40,12 @@ def test_result_is_found_if_its_shard_is_handed_off_while_the_request_waits_for_
     cluster = form_cluster("a", "b", "c", disks=True)
     source = cluster.peers["b"]
     caller = source if is_local else cluster.peers["c"]
-    (job,) = source.put("t")
-    cluster.run(1_000)
     source.run_duration_ms = 20_000  # This job keeps the source in the cluster after its handoff.
     source.put("all")
     cluster.run(1_000)
     source.write_duration_ms = 200
-    source.put("t")  # The commit of this entry waits for the journal.
+    (job,) = source.put("t")
+    source.ask(CancelJob(job))  # The commit of this outcome waits for the journal.
     ref = caller.ask(AwaitResult(job))
     cluster.run(5)
     assert ref not in caller.replies

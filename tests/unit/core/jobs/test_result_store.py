@@ -21,7 +21,7 @@ A, B, C, D = (JobId(number) for number in range(1, 5))
 
 @pytest.fixture
 def store() -> ResultStore:
-    return ResultStore(Limits(results_max_count=3, ids_max_count=2, id_ttl_ms=1000))
+    return ResultStore(Limits(results_max_count=3, ids_max_count=2, id_ttl_ms=1000), lambda: 0)
 
 
 def test_outcome_expires_after_its_ttl(store: ResultStore) -> None:
@@ -149,7 +149,7 @@ def test_job_ids_received_in_a_takeover_expire_after_a_fixed_time(store: ResultS
 
 
 def test_store_keeps_a_limited_number_of_job_ids_from_merged_shards() -> None:
-    store = ResultStore(Limits(jobs_max=2, results_max_count=0, ids_max_count=0))
+    store = ResultStore(Limits(jobs_max=2, results_max_count=0, ids_max_count=0), lambda: 0)
     for job in (A, B, C, B, D):
         store.mark_imported([job])
         store.expire(job)
@@ -158,7 +158,7 @@ def test_store_keeps_a_limited_number_of_job_ids_from_merged_shards() -> None:
 
 @pytest.mark.parametrize("has_children", [False, True])
 def test_exporting_jobs_together_or_separately_gives_the_same_data(has_children: bool) -> None:
-    store = ResultStore(Limits())
+    store = ResultStore(Limits(), lambda: 0)
     jobs = [JobId(number) for number in range(1, 13)]
     store.add_all(jobs[:3], [SUCCEEDED] * 3, 100, 50)
     store.add_all(jobs[3:6], [Outcome(Status.SUCCEEDED, bytes([number])) for number in range(3)], 101, 60)
