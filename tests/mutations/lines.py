@@ -287,7 +287,7 @@ LINES: dict[str, LineMutation] = {
     ),
     # --- P9: older state never overrides newer state ---
     "the gate admits a superseded primary": LineMutation(
-        "P9", "failover.gate", "if shard_id not in moves.destinations or", "if True or", "late"
+        "P9", "failover.fencing", "if shard_id not in moves.destinations or", "if True or", "late"
     ),
     "a merge forgets which jobs have finished": LineMutation(
         "P9",

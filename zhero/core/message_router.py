@@ -98,7 +98,7 @@ class MessageRouter:
             **{kind: partial(self._handle_cluster_message, handler) for kind, handler in cluster_handlers.items()},
         }
         for kind in get_args(PrimaryMessage):
-            handlers[kind] = partial(context.placement.gate.deliver, handlers[kind])
+            handlers[kind] = partial(context.placement.fencing.deliver, handlers[kind])
         return handlers
 
     def _handle_cluster_message(self, handler: _Handler, sender: Incarnation, message: Message, now_ms: int) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from ..core.failover.forgotten import NO_PRIMARY
+from ..core.failover.hold import NO_PRIMARY
 from ..core.schema.constraints import TAKE_TASK_PREFIX
 from ..core.schema.exports import RESTORE_TASK
 from ..core.schema.ids import JobId

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Literal, cast
 from zlib import crc32
 
-from ..core.failover.forgotten import NO_PRIMARY
+from ..core.failover.hold import NO_PRIMARY
 from ..core.schema.exports import RestorePart
 from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.members import Incarnation

@@ -18,7 +18,7 @@ from ..codec.restores import decode_part
 from ..codec.schedules import decode_request
 from ..codec.search import ParamsSearch
 from ..codec.values import decode
-from ..core.failover.forgotten import NO_PRIMARY
+from ..core.failover.hold import NO_PRIMARY
 from ..core.failover.shard_merge import ShardMerge
 from ..core.jobs.lineage import has_had
 from ..core.jobs.shard import Shard

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zhero.core.failover.forgotten import NO_PRIMARY
+from zhero.core.failover.hold import NO_PRIMARY
 from zhero.core.schema.constraints import LimitSpec, UniqueKey
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation

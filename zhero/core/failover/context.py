@@ -54,7 +54,7 @@ class FailoverContext:
         shards += [
             replica.shard
             for shard_id, replica in self.replicas
-            if replica.role is not BackupRole.SUPERSEDED and shard_id.primary.node != asker
+            if replica.role is not BackupRole.FROZEN and shard_id.primary.node != asker
         ]
         logs = [(log, shard.lineage.known[log]) for shard in shards for log in query.logs if log in shard.lineage.known]
         return logs, [job for job in query.jobs if any(job in shard or shard.is_gone(job) for shard in shards)]

@@ -31,7 +31,7 @@ from ..schema.timestamps import earliest
 from .context import FailoverContext
 from .duplicates import Duplicates
 from .durable_owner import DurableOwner
-from .gate import FencingGate
+from .fencing import FencingGate
 from .handoff import Handoffs
 from .in_doubt import InDoubtJobs
 from .isolation import Isolation
@@ -76,7 +76,7 @@ class Placement:
         self._shards = context.shards
         self._moves = context.moves
         self.skips_graceful_leavers = False
-        self.gate = FencingGate(context)
+        self.fencing = FencingGate(context)
         self.ownership = Ownership(
             *(context.members, context.shards, context.majority, context.limits, context.outbox),
             context.moves.destinations,

@@ -25,8 +25,8 @@ from ..schema.members import Incarnation, ShardId
 from ..schema.messages import QueryAssignments, ShardMoved
 from ..schema.records import Chunk
 from .context import FailoverContext
-from .forgotten import hold_at_most_once_jobs, hold_jobs
 from .handoff import Handoffs
+from .hold import hold_at_most_once_jobs, hold_jobs
 from .isolation import Isolation
 from .owner import Ownership
 from .recovery_query import RecoveryQueries, RecoveryQuery

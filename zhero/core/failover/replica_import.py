@@ -26,7 +26,7 @@ from ..schema.records import Chunk
 from ..schema.validation import misbehavior_event
 from ..schema.values import JobState
 from .context import FailoverContext
-from .forgotten import with_held_jobs
+from .hold import with_held_jobs
 from .in_doubt import jobs_in_doubt
 from .owner import Ownership
 from .recovery_query import RecoveryQuery

@@ -25,8 +25,8 @@ from ..schema.records import Chunk, ScheduleState
 from ..schema.values import JobState
 from ..schema.versions import NO_VERSION
 from .context import FailoverContext
-from .forgotten import NO_PRIMARY
 from .handoff import Handoffs
+from .hold import NO_PRIMARY
 from .owner import Ownership
 from .reconcile import merge
 from .recovery_query import RecoveryQueries, RecoveryQuery, barrier_id
@@ -49,7 +49,7 @@ class Salvage:
         self._ownership = ownership
 
     def _superseded(self) -> list[tuple[ShardId, Replica]]:
-        return [item for item in self._context.replicas if item[1].role is BackupRole.SUPERSEDED]
+        return [item for item in self._context.replicas if item[1].role is BackupRole.FROZEN]
 
     @property
     def is_idle(self) -> bool:
@@ -91,7 +91,7 @@ class Salvage:
     ) -> None:
         if self._context.replicas.get(shard_id) is not replica or query.awaiting or not self._can_import(shard_id):
             return  # `process_pending` asks again.
-        if replica.role is not BackupRole.SUPERSEDED:
+        if replica.role is not BackupRole.FROZEN:
             return  # The primary has died meanwhile, and the takeover decides first.
         query.add_known(*self._context.known_to(QueryAssignments(0, shard_id, 0, logs, asked)))
         # A member that has forgotten logs cannot show that it had the jobs of an unknown log, but it probably had.

@@ -138,7 +138,7 @@ class Takeover:
         replica = self._replicas.get(shard_id)
         if replica is None:  # The snapshot is incomplete.
             self._replicas.drop(shard_id)
-        elif replica.role in (BackupRole.FOLLOWING, BackupRole.RECOVERED, BackupRole.SUPERSEDED):
+        elif replica.role in (BackupRole.FOLLOWING, BackupRole.RECOVERED, BackupRole.FROZEN):
             if replica.role is not BackupRole.FOLLOWING:  # The journal does not list the other backups.
                 replica.backups = [member.incarnation for member in self._members.others]
                 replica.may_be_outdated = True
@@ -161,7 +161,7 @@ class Takeover:
         if attempt.is_superseding:
             attempt.replica.become(BackupRole.FOLLOWING)
         elif self._replicas.get(shard_id) is attempt.replica:
-            attempt.replica.become(BackupRole.SUPERSEDED)
+            attempt.replica.become(BackupRole.FROZEN)
 
     def drop(self, shard_id: ShardId, now_ms: int, *, is_contained: bool = False) -> None:
         """Give up the replica of a shard, because another node is now the shard's primary.
@@ -176,7 +176,7 @@ class Takeover:
         if replica is None or is_contained or replica.role in (BackupRole.FOLLOWING, BackupRole.OFFERED):
             self._replicas.drop(shard_id)
         else:
-            replica.become(BackupRole.SUPERSEDED)
+            replica.become(BackupRole.FROZEN)
         self._attempts.pop(shard_id, None)
         self._queries.cancel(shard_id)
 
@@ -188,7 +188,7 @@ class Takeover:
         if replica is None or replica.role is not BackupRole.FOLLOWING or primary is None or primary.is_lagging:
             self.drop(shard_id, now_ms)
         elif into.primary == shard_id.primary:  # It continues under a new term, and has forgotten its earlier backups.
-            replica.become(BackupRole.SUPERSEDED)
+            replica.become(BackupRole.FROZEN)
 
     def return_replica(self, shard_id: ShardId, primary: Incarnation, now_ms: int) -> None:
         """Send a replica back to its restarted primary, whose journal has fewer entries. Send it only once."""
@@ -228,12 +228,12 @@ class Takeover:
             attempt.become(BackupRole.ELECTING, now_ms)
             attempt.sent_to, attempt.replica.may_be_outdated = None, True
         for shard_id, replica in list(self._replicas):
-            if shard_id.primary not in self._members or replica.role in (BackupRole.RECOVERED, BackupRole.SUPERSEDED):
+            if shard_id.primary not in self._members or replica.role in (BackupRole.RECOVERED, BackupRole.FROZEN):
                 continue
             if (
                 replica.role is BackupRole.FOLLOWING
             ):  # It is the only copy if the primary dies before it replicates again.
-                replica.become(BackupRole.SUPERSEDED)
+                replica.become(BackupRole.FROZEN)
             else:
                 self._replicas.drop(shard_id)
 

@@ -96,12 +96,12 @@ class Replica:
     @property
     def is_orphaned(self) -> bool:
         """Whether the primary is gone or blocked, so that a takeover is expected or in progress."""
-        return self.role not in (BackupRole.LOADING, BackupRole.FOLLOWING, BackupRole.OFFERED, BackupRole.SUPERSEDED)
+        return self.role not in (BackupRole.LOADING, BackupRole.FOLLOWING, BackupRole.OFFERED, BackupRole.FROZEN)
 
     @property
     def is_candidate(self) -> bool:
         """Whether the replica is a complete copy from which the shard could be continued."""
-        return self.role not in (BackupRole.LOADING, BackupRole.IMPORTING, BackupRole.SUPERSEDED)
+        return self.role not in (BackupRole.LOADING, BackupRole.IMPORTING, BackupRole.FROZEN)
 
 
 @dataclass(slots=True)

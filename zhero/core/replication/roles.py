@@ -36,7 +36,7 @@ class BackupRole(Enum):
     RETURNING = "returning"  # The primary has restarted or rejoined, and is about to resume the shard.
     IMPORTING = "importing"  # The replica is being merged into a local shard.
     OFFERED = "offered"  # The primary is handing the shard off to this node, which uses its replica as the copy.
-    SUPERSEDED = "superseded"  # Another node has continued the shard, but may lack some of these jobs.
+    FROZEN = "frozen"  # Another node has continued the shard, but may lack some of these jobs.
 
 
 P, B = Role, BackupRole
@@ -50,16 +50,16 @@ TRANSITIONS: dict[Role | BackupRole, tuple[Role | BackupRole, ...]] = {
     P.RETIRED: (),
     # A replica can be dropped in every role.
     B.LOADING: (B.FOLLOWING,),
-    B.FOLLOWING: (B.ELECTING, B.OFFERED, B.SUPERSEDED),
-    B.RECOVERED: (B.ELECTING, B.SUPERSEDED),
-    B.ELECTING: (B.DEFERRING, B.QUERYING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
-    B.DEFERRING: (B.ELECTING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
-    B.QUERYING: (B.ELECTING, B.DEFERRING, B.WAITING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
-    B.WAITING: (B.ELECTING, B.IMPORTING, B.RETURNING, B.FOLLOWING, B.SUPERSEDED),
-    B.RETURNING: (B.ELECTING, B.FOLLOWING, B.SUPERSEDED),
+    B.FOLLOWING: (B.ELECTING, B.OFFERED, B.FROZEN),
+    B.RECOVERED: (B.ELECTING, B.FROZEN),
+    B.ELECTING: (B.DEFERRING, B.QUERYING, B.RETURNING, B.FOLLOWING, B.FROZEN),
+    B.DEFERRING: (B.ELECTING, B.RETURNING, B.FOLLOWING, B.FROZEN),
+    B.QUERYING: (B.ELECTING, B.DEFERRING, B.WAITING, B.RETURNING, B.FOLLOWING, B.FROZEN),
+    B.WAITING: (B.ELECTING, B.IMPORTING, B.RETURNING, B.FOLLOWING, B.FROZEN),
+    B.RETURNING: (B.ELECTING, B.FOLLOWING, B.FROZEN),
     B.IMPORTING: (),
     B.OFFERED: (B.FOLLOWING, B.IMPORTING),
-    B.SUPERSEDED: (B.ELECTING,),  # The node that seemed to continue the shard was its primary, and has died.
+    B.FROZEN: (B.ELECTING,),  # The node that seemed to continue the shard was its primary, and has died.
 }
 """For each role, the roles that may follow it."""
 
