@@ -55,7 +55,7 @@ django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
 cli
 __init__ __main__
 demo
-sim.coverage sim.tasks
+sim.coverage sim.tasks sim.bounds
 sim.trace
 sim.model sim.environment
 sim.scenario
@@ -65,6 +65,7 @@ sim.processes
 sim.checkers
 sim.faults
 sim.simulation
+sim.profiles
 sim.failed sim.runner
 sim.__main__
 """

@@ -40,7 +40,29 @@ class LineMutation:
 
 
 LINES: dict[str, LineMutation] = {
+    # --- the rules of failover ---
+    "join: a frozen replica is never merged": LineMutation(
+        "P6", "failover.join", "self._imports.join(shard_id, replica, query, now_ms)", "pass", "small"
+    ),
+    "gate: a conflicting copy is ignored": LineMutation(
+        "P9", "failover.gate", "        if current.required:", "        if False:", "small"
+    ),
+    "drop: a frozen replica is deleted at once": LineMutation(
+        "P1", "failover.join", "if CopyState.SETTLED in states or replica.shard.is_blank:", "if True:", "small"
+    ),
+    "hold: an outdated replica is trusted": LineMutation(
+        "P2", "failover.replica_import", "if replica.is_outdated:", "if False:", "small"
+    ),
+    "hold: a merge releases no job": LineMutation(
+        "P6", "failover.reconcile", "log.append(DoubtCleared(cleared))", "pass", "small"
+    ),
+    "two nodes continue a shard with the same epoch": LineMutation(
+        "P2", "schema.versions", " + log_id % GENERATION", "", "small"
+    ),
     # --- P1: an accepted job is never lost ---
+    "a dead worker's jobs finish as lost": LineMutation(
+        "P1", "failover.workers", "if record.header.once or record.target ==", "if True or record.target ==", "small"
+    ),
     "an ack counts for later entries too": LineMutation(
         "P1",
         "replication.primary",
@@ -75,7 +97,7 @@ LINES: dict[str, LineMutation] = {
     "a takeover merges no jobs": LineMutation(
         "P1",
         "failover.replica_import",
-        "item.job_count += item.merge.add(chunk, now_ms, is_source_current=item.is_current)",
+        "item.job_count += item.merge.add(chunk, now_ms)",
         "pass",
         "deaths",
     ),
@@ -172,8 +194,8 @@ LINES: dict[str, LineMutation] = {
     "schedules are not taken over": LineMutation(
         "P4",
         "failover.replica_import",
-        "chain(export_all(shard), (export_schedules(shard),))",
-        "export_all(shard)",
+        "chain(export_all(item.shard), (export_schedules(item.shard),))",
+        "export_all(item.shard)",
         "deaths",
     ),
     "a cron time is skipped after each occurrence": LineMutation(
@@ -224,7 +246,7 @@ LINES: dict[str, LineMutation] = {
     "a returning primary sends no recovery query": LineMutation(
         "P6",
         "failover.rejoin",
-        "if verification.retry_at_ms is None or now_ms >= verification.retry_at_ms:",
+        "if log.role is Role.VERIFYING and self._majority.has_lease and not self._queries.is_in_progress(log.id):",
         "if False:",
     ),
     "a shard is not served again after a failed handoff": LineMutation(

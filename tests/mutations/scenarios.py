@@ -6,7 +6,9 @@ from dataclasses import replace
 
 from zhero.sim.environment.routes import NetworkQuality
 from zhero.sim.features import Feature
+from zhero.sim.profiles import create_simulation
 from zhero.sim.scenario import DiskScenario, Scenario
+from zhero.sim.simulation import Simulation
 
 SINGLE_NODE = Scenario(faults={"pause": 6_000, "block": 10_000})
 """A single node, whose every step the model predicts."""
@@ -109,3 +111,10 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
 """The optional features that each scenario enables."""
 DISKS = {"absent": DiskScenario(), "zones": DiskScenario(share=0.6)}
 """The disks of the scenarios that have some."""
+
+
+def create(name: str, seed: int) -> Simulation:
+    """Build a simulation of one of the `SCENARIOS`, or of the profile "small"."""
+    if name == "small":
+        return create_simulation(seed, "all", None, (), "small")
+    return Simulation(seed, scenario=SCENARIOS[name], disks=DISKS.get(name, "none"), features=FEATURES.get(name, ()))

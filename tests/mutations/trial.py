@@ -37,17 +37,15 @@ def main(name: str, scenario: str, first: int, last: int) -> None:
         METHODS[name](pytest.MonkeyPatch())
     # Import zhero only now, because a line mutation cannot change a module that is already imported.
     from zhero.errors import Bug
-    from zhero.sim.simulation import Simulation
     from zhero.sim.trace import InvariantViolation
 
-    from .scenarios import DISKS, FEATURES, SCENARIOS
+    from .scenarios import create
 
-    disks, features = DISKS.get(scenario), FEATURES.get(scenario, ())
     found: dict[str, object] = {"seed": None, "violation": ""}
     for seed in range(first, last):
         gc.disable()  # a simulation keeps almost every object until it ends
         try:
-            Simulation(seed, scenario=SCENARIOS[scenario], disks=disks or "none", features=features).run()
+            create(scenario, seed).run()
         except (InvariantViolation, Bug) as error:
             reject_outdated_mutation(error)
             found = {"seed": seed, "violation": str(error).strip().splitlines()[0]}

@@ -1,11 +1,10 @@
-"""`PrimaryChecker` detects primaries that wait for each other, and jobs with two primaries."""
+"""`PrimaryChecker` detects jobs with two primaries."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
-from zhero.core.failover.takeover import Takeover
 from zhero.sim.environment.disk import SimDisk
 from zhero.sim.scenario import DiskScenario, Scenario
 from zhero.sim.simulation import Simulation
@@ -31,22 +30,11 @@ def start_with_newer_replicas() -> Simulation:
     )
 
 
-def test_checker_detects_primaries_that_wait_for_each_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        Takeover, "return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
-    )
-    simulation = start_with_newer_replicas()
-    with pytest.raises(InvariantViolation, match="P6: primaries wait for each other: web-1 web-2"):
-        simulation.run_until(30_000_000)
-
-
 def test_two_nodes_recover_all_jobs_when_their_replicas_are_newer_than_their_primaries() -> None:
     simulation = start_with_newer_replicas()
     simulation.run_until(30_000_000)
-    assert [sorted(node.engine.shards.own.shard.jobs.live()) for node in simulation.live_nodes] == [
-        [1, 2, 3],
-        [11, 12, 13],
-    ]
+    jobs = [job for node in simulation.live_nodes for job in node.engine.shards.own.shard.jobs.live()]
+    assert sorted(jobs) == [1, 2, 3, 11, 12, 13]
 
 
 def test_job_with_two_primaries_is_detected() -> None:

@@ -69,7 +69,7 @@ class Components:
         for member in self.context.members.others:
             self.context.dispatcher.forget_member(member.incarnation)
             self.context.membership.send_task_table(member.incarnation)
-        self.context.placement.handle_rejoined(old_incarnation, now_ms)
+        self.context.placement.handle_rejoined(now_ms)
         self.context.outbox.emit(Rejoined(self.context.members.local.incarnation))
 
     def handle_tasks_changed(self, now_ms: int) -> None:
@@ -113,7 +113,6 @@ class Components:
 
         Calls that were waiting for the shard's jobs are forwarded to the new primary.
         """
-        self.recovery.handle_shard_moved(log)
         waiters = self.context.waiters.take_waiters(log)
         if log.name == "own":
             self.admission.handle_shard_moved(log.shard, now_ms)

@@ -197,7 +197,7 @@ class Draining:
             self._lifecycle.enter(Stage.DRAINING if successor is None else Stage.HANDING_OFF)
         if successor is not None:
             for log in list(self._shards):
-                if log.role is not Role.SERVING or (_is_empty(log) and log.name != "delayed"):
+                if log.role is not Role.SERVING or (log.shard.is_blank and log.name != "delayed"):
                     continue
                 # After the deadline a backup takes over, and a handoff as well would create two primaries.
                 if now_ms < self._until_ms or not self._has_staying_replica(log):
@@ -269,8 +269,7 @@ class Draining:
 
     def _leave(self, now_ms: int) -> None:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
-        self._context.placement.imports.finish(now_ms)
-        self._handoffs.flush()
+        self._context.placement.handle_leaving(now_ms)
         self._lifecycle.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)
         self._journal.finish()
@@ -282,7 +281,7 @@ class Draining:
                 self._requeue_own_runs(log)
             # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last
             # entries.
-            if _is_empty(log) and not self._journal.has_failed:
+            if log.shard.is_blank and not self._journal.has_failed:
                 self._context.replication.retire(log)
             else:
                 self._context.replication.flush(log, now_ms)
@@ -291,7 +290,7 @@ class Draining:
             # being served may already have a new primary.
             if self._member_list.others or log.role is not Role.SERVING:
                 log.become(Role.RETIRED)
-        self._context.membership.leave(self._assignments.rejected_jobs)
+        self._context.membership.leave(self._assignments.rejected_jobs, self._assignments.unacked_reports)
         for caller in self._callers:
             self._outbox.reply(caller, LeaveResult(lost))
         self._callers = []
@@ -399,12 +398,3 @@ class Draining:
             for log in self._shards
             for work in log.shard.queue.work_that_may_start(self._until_ms)
         )
-
-
-def _is_empty(log: ShardLog) -> bool:
-    """Return whether the shard contains nothing that another node would need.
-
-    An empty shard has no jobs, failed jobs, schedules or results, and no record of shards that were merged into it.
-    """
-    shard = log.shard
-    return not (len(shard) or shard.dead or shard.schedules or len(shard.results) or shard.lineage.known)

@@ -54,7 +54,7 @@ from .schema.codec import NO_CODEC, Codec
 from .schema.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.history import HistoryHooks
-from .schema.ids import JobId, NodeId
+from .schema.ids import JobId
 from .schema.journal import DiskFault, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId, ShardName
 from .schema.messages import Frame
@@ -209,10 +209,6 @@ class Engine:
     def is_failover_pending(self) -> bool:
         """Whether a shard is between two primaries, or this node has yet to confirm that a shard was lost."""
         return not self._context.placement.is_idle
-
-    def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
-        """Return a `(waiting node, awaited node)` pair for each shard whose failover waits for another node."""
-        return self._context.placement.wait_edges()
 
     def set_drop_counts(self, counts: dict[str, int]) -> None:
         """Set the runtime's counts of rejected connections and dropped frames, by reason, for the statistics."""
@@ -431,7 +427,7 @@ class Engine:
     @property
     def _runs_schedules(self) -> bool:
         context = self._context
-        is_waiting = self._pending_work.cluster and context.placement.isolation.must_wait
+        is_waiting = self._pending_work.cluster and context.placement.gate.is_closed
         return context.members.lifecycle.stage is Stage.RUNNING and context.majority.has_lease and not is_waiting
 
     def deadline_ms(self) -> int | None:
@@ -534,7 +530,7 @@ class Engine:
         if context.members.has_new_matches:
             context.members.has_new_matches = False
             self._components.named_queues.report_unserved()
-        if context.assignments.start_gate.waiting and not context.dispatcher.is_unconfirmed:
+        if context.assignments.start_gate.waiting and not context.membership.is_unconfirmed:
             context.assignments.start_gate.process_pending()
         if pending_work.journal:
             context.journal.flush(context.ownership.delayed_shard_id, now_ms)
@@ -566,7 +562,7 @@ class Engine:
         context.ownership.announce_if_new(now_ms)
         context.scheduler.process_pending(now_ms)
         self._components.calls.routing.process_pending(now_ms)
-        context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or context.placement.isolation.must_wait
+        context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or context.placement.gate.is_closed
         pending_work.dispatch = pending_work.assignments = True
 
     def _process_queries(self, now_ms: int) -> None:

@@ -15,11 +15,12 @@ serve or change the restored shards yet. Recovery continues in three steps:
 
 A node that had no peers serves its shards immediately.
 
-A restored replica is dropped if its primary is alive, because that primary will send a new snapshot. If the primary
+A restored replica is frozen if another node continues its shard (see `failover/join.py`). If the primary
 does not come back, the shard's backups start a normal failover.
 
 If the journal is damaged, the node starts with a new node id. It treats all restored data as replicas with log index 0.
-A failover prefers the replica with the highest index, so an undamaged replica on another member wins.
+A failover prefers the replica with the highest index, so an undamaged replica on another member wins. The jobs that
+only the damaged journal has are held (see `failover/hold.py`).
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from dataclasses import replace
 from ..errors import Bug
 from .api.context import Context
 from .api.routing import Routing
-from .jobs.lineage import INDEX_MASK, log_id_of
+from .jobs.lineage import INDEX_BITS, INDEX_MASK, log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
 from .jobs.transitions import TRANSITIONS
@@ -48,7 +49,6 @@ from .schema.entries import (
     Imported,
     Moved,
     Orphaned,
-    PrimaryRejoined,
     Put,
     Revived,
     ScheduleAdvanced,
@@ -74,7 +74,6 @@ class Recovery:
         self._context = context
         self._founding = context.membership.founding
         self._rejoin = context.placement.rejoin
-        self._moves = context.assignments.moves
         self._member_list = context.members
         self._shards = context.shards
         self._routing = routing
@@ -93,15 +92,12 @@ class Recovery:
             shard = rebuild_shard(segment, self._context.limits)
             if segment.is_replica:
                 replica = Replica(shard, shard.last_index, segment.behind_ms, BackupRole.RECOVERED)
+                replica.is_outdated = segment.shard_id in contents.metadata.outdated
                 replica.journaled_index = shard.last_index
                 self._context.replicas.restore(segment.shard_id, replica)
                 if segment.is_damaged:
                     # The replica is not stored in any segment yet.
                     replica.unjournaled_chunks = list(export_all(shard))
-                    for source in imported_sources(segment):
-                        # Seed 900411: without this record, the source was taken over again and a job had two primaries.
-                        # Mark the move as partial, because data may be lost here and other replicas are still needed.
-                        self._moves.destinations[source], self._moves.partial[source] = segment.shard_id, None
                 else:
                     self._context.journal.attach(replica, segment)
                 self._waiting_replicas.append(segment.shard_id)
@@ -110,7 +106,6 @@ class Recovery:
             log.primary = segment.shard_id.primary
             self._shards.activate(log)
             self._context.journal.attach(log, segment)
-            self._rejoin.expect(log, shard.last_index - _count_restarts(segment))
             job_count += len(shard)
         self._former_peers = self._context.placement.responder.former_peers = contents.metadata.nodes
         self._context.journal.previous_metadata = contents.metadata
@@ -119,11 +114,6 @@ class Recovery:
         owned_here = any(item.shard_id.name == "delayed" and not item.is_replica for item in contents.segments)
         if delayed is not None and not owned_here and self._former_peers:
             self._context.ownership.awaits_previous_owner = True
-        for source, into in self._context.journal.imported_shards():
-            is_own = into not in self._context.replicas
-            self._moves.destinations[source] = self._rejoin.next_shard_id(into) if is_own else into
-            if self._context.replicas.get(source) is not None:
-                self._moves.partial[source] = None  # The node stopped before the import was complete.
         if contents.segments:
             self._context.outbox.emit(Recovered(job_count, len(self._waiting_replicas)))
 
@@ -146,9 +136,13 @@ class Recovery:
         if nodes and self._met_member_at_ms is None:
             self._met_member_at_ms = now_ms
         has_timed_out = now_ms >= self._wait_end_ms(self._joined_at_ms)
-        if has_timed_out or self._rejoin.is_takeover_imminent or all(node in nodes for node in self._former_peers):
+        if (
+            has_timed_out
+            or self._context.placement.responder.is_awaited
+            or all(node in nodes for node in self._former_peers)
+        ):
             absent = [node for node in self._former_peers if node not in nodes]
-            self._context.placement.isolation.absent.update(absent)
+            self._context.placement.gate.absent.update(absent)
             # In a minority, wait: the majority may have taken the shards over.
             if self._shards.has_role(Role.RECOVERED) and self._context.majority.has_lease:
                 endpoints = {member.info.endpoint for member in self._member_list.others}
@@ -173,8 +167,8 @@ class Recovery:
     def _resolve_replica(self, shard_id: ShardId, *, has_timed_out: bool, now_ms: int) -> bool:
         """Decide what to do with a replica that was restored from the journal.
 
-        If the replica's primary is alive, drop the replica. Otherwise, if `has_timed_out` is true, start a failover of
-        the shard.
+        If the replica's primary is alive, freeze the replica. Otherwise, if `has_timed_out` is true, start a failover
+        of the shard.
 
         Returns:
             False if the node must keep waiting for the primary to come back, and True otherwise.
@@ -183,7 +177,7 @@ class Recovery:
         if replica is None or replica.role is not BackupRole.RECOVERED:
             return True
         if shard_id.primary in self._member_list:
-            self._context.placement.takeover.drop(shard_id, now_ms)
+            self._context.placement.takeover.freeze(shard_id, now_ms)
             return True
         if has_timed_out:
             self._context.placement.takeover.start(shard_id, now_ms)
@@ -197,17 +191,6 @@ class Recovery:
             or self._context.ownership.awaits_previous_owner
         )
 
-    def handle_shard_moved(self, log: ShardLog) -> None:
-        """Record the new location of the shards that were merged into the restored shard `log`.
-
-        Call this after `log` has been handed off to another primary.
-        """
-        into = self._moves.destinations.get(log.id)
-        if into is not None and log.primary != self._member_list.local.incarnation:
-            name = self._rejoin.next_shard_id(log.id)
-            for source in [source for source, item in self._moves.destinations.items() if item == name]:
-                self._moves.destinations[source] = into
-
     def deadline_ms(self) -> int | None:
         """Return when the wait for the former peers ends, or None if the node is not waiting."""
         if self._joined_at_ms is None or not (self._is_waiting and self._context.majority.has_lease):
@@ -218,15 +201,6 @@ class Recovery:
 def imported_sources(segment: StoredSegment) -> list[ShardId]:
     """Return the ids of all shards that were merged into the stored shard `segment`."""
     return [*segment.imported, *[entry.source for entry in segment.entries if isinstance(entry, Imported)]]
-
-
-def _count_restarts(segment: StoredSegment) -> int:
-    """Count the `PrimaryRejoined` log entries in `segment` that earlier restarts wrote but never replicated."""
-    # Each restart appends one entry. If the process stops again before it serves the shard, that entry is never
-    # replicated. Such entries must not count when the log is compared with a replica.
-    return sum(
-        isinstance(entry, PrimaryRejoined) and entry.primary > segment.shard_id.primary for entry in segment.entries
-    )
 
 
 def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
@@ -245,10 +219,17 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
         except (Bug, LookupError):
             if not segment.is_damaged:
                 raise
+    merged = [log_id_of(source) for source in imported_sources(segment) if source.term]
+    if not shard.lineage.is_full and not shard.is_blank:
+        # Earlier releases list some of the merged shards only in the segment.
+        shard.lineage.known = {**{key: 0 for key in merged if key not in shard.lineage.known}, **shard.lineage.known}
     if segment.is_damaged:
         shard.last_index = 0
         # A job may be missing because of the damage, and not because it has finished. So the shard claims no entry.
-        shard.lineage.known = dict.fromkeys([*map(log_id_of, imported_sources(segment)), *shard.lineage.known], 0)
+        # That includes the marks of single jobs, which have the index 0.
+        logs = [log_id for log_id, index in shard.lineage.known.items() if index]
+        origins = [origin >> INDEX_BITS for origin in shard.lineage.origins.values()]
+        shard.lineage.known = dict.fromkeys([*merged, *logs, *origins], 0)
     shard.endings.finished.clear()
     shard.moved_jobs.clear()
     return shard

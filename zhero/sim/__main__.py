@@ -14,8 +14,9 @@ from typing import NamedTuple
 
 from .failed import FAILED_SEEDS, FAILED_WITH_FEATURES
 from .features import ALL_FEATURES, Feature
+from .profiles import SimProfile, create_simulation
 from .runner import SeedResult, SeedSummary, format_exemptions, run_seed, run_seeds
-from .simulation import DiskMode, Simulation
+from .simulation import DiskMode
 from .trace import InvariantViolation
 
 BATCH_SEEDS = 60
@@ -37,6 +38,7 @@ class Choices(NamedTuple):
     disks: DiskMode
     features: tuple[Feature, ...] | None
     required_features: tuple[Feature, ...]
+    profile: SimProfile = "default"
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -72,11 +74,17 @@ def main(arguments: list[str] | None = None) -> int:
         metavar="LIST",
         help=f"use exactly these features, or 'none' (default: each seed draws its own): {','.join(ALL_FEATURES)}",
     )
+    parser.add_argument(
+        "--profile",
+        choices=("default", "small"),
+        default="default",
+        help="'small' simulates three nodes with about ten jobs and dense faults, and is much faster",
+    )
     for feature in ("cron", "limits", "flows"):
         text = f"use the feature '{feature}' in every simulation"
         parser.add_argument(f"--{feature}", action="append_const", dest="required", const=feature, help=text)
     options = parser.parse_args(arguments)
-    choices = Choices(options.disks, options.features, tuple(options.required or ()))
+    choices = Choices(options.disks, options.features, tuple(options.required or ()), options.profile)
     if options.jobs < 1 or (options.seeds is not None and options.seeds < 1):
         parser.error("--seeds and --jobs must be at least 1")
     try:
@@ -105,9 +113,7 @@ def parse_features(text: str) -> tuple[Feature, ...]:
 
 def replay(seed: int, choices: Choices, *, trace: bool) -> int:
     """Run one seed and print its settings and result. The output is identical on every run."""
-    simulation = Simulation(
-        seed, disks=choices.disks, features=choices.features, required_features=choices.required_features
-    )
+    simulation = create_simulation(seed, *choices)
     for settings in (simulation.options, simulation.scenario):
         for field in fields(settings):
             print(f"{field.name}: {getattr(settings, field.name)}")

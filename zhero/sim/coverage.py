@@ -144,6 +144,9 @@ COMMON_SITUATIONS = (
 )
 """Situations that must occur at least once in a run of `COVERAGE_MIN_SEEDS` or more simulations."""
 
+SMALL_SITUATIONS = ("takeover with jobs", "handoff on shutdown", "reconcile", "two owners met")
+"""The situations that the simulations of the small profile must reach."""
+
 RARE_SITUATIONS = (
     "pause of minutes",
     "loop blocked too long",

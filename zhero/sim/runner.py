@@ -23,9 +23,11 @@ from .coverage import (
     DISK_SITUATIONS,
     FEATURE_SITUATIONS,
     RARE_SITUATIONS,
+    SMALL_SITUATIONS,
     exemptions_in,
 )
 from .features import ADDED_FEATURES, ALL_FEATURES, Feature
+from .profiles import SimProfile, create_simulation
 from .simulation import DiskMode, Simulation
 from .trace import InvariantViolation
 
@@ -59,6 +61,7 @@ class SeedResult:
     virtual_s: float = 0.0
     steps_count: int = 0
     jobs_count: int = 0
+    profile: SimProfile = "default"
 
     def format_failure(self) -> str:
         """Return the violation and the command that replays it, or an empty string if the seed passed."""
@@ -66,7 +69,8 @@ class SeedResult:
             return ""
         disks = "" if self.disks == "some" else f" --disks {self.disks}"
         features = f" --features {','.join(self.features) or 'none'}"
-        replay = f"python -m zhero.sim --seed {self.seed} --trace{disks}{features}"
+        profile = "" if self.profile == "default" else f" --profile {self.profile}"
+        replay = f"python -m zhero.sim --seed {self.seed} --trace{profile}{disks}{features}"
         return f"seed {self.seed} violated an invariant; replay with: {replay}\n{self.violation}\n"
 
 
@@ -75,23 +79,21 @@ def run_seed(
     disks: DiskMode = "some",
     features: Sequence[Feature] | None = None,
     required_features: Sequence[Feature] = (),
+    profile: SimProfile = "default",
 ) -> SeedResult:
     """Run one simulation to its end and return the result. `Simulation` describes the arguments."""
     # A simulation keeps almost every object until it ends, so garbage collection would only cost time.
     gc.disable()
     try:
-        return _run_seed(seed, disks, features, required_features)
+        return _run_seed(create_simulation(seed, disks, features, required_features, profile), disks, profile)
     finally:
         gc.enable()
         gc.collect()
 
 
-def _run_seed(
-    seed: int, disks: DiskMode, features: Sequence[Feature] | None, required_features: Sequence[Feature]
-) -> SeedResult:
+def _run_seed(simulation: Simulation, disks: DiskMode, profile: SimProfile) -> SeedResult:
     started_s = time.process_time()
-    simulation = Simulation(seed, disks=disks, features=features, required_features=required_features)
-    result = SeedResult(seed, disks, simulation.features)
+    result = SeedResult(simulation.seed, disks, simulation.features, profile=profile)
     try:
         simulation.run()
     except InvariantViolation as violation:
@@ -112,9 +114,10 @@ def run_seeds(
     disks: DiskMode = "some",
     features: Sequence[Feature] | None = None,
     required_features: Sequence[Feature] = (),
+    profile: SimProfile = "default",
 ) -> Iterator[SeedResult]:
     """Run several seeds in parallel and yield their results in the order in which they finish."""
-    run = partial(run_seed, disks=disks, features=features, required_features=required_features)
+    run = partial(run_seed, disks=disks, features=features, required_features=required_features, profile=profile)
     if processes == 1:
         yield from map(run, seeds)
         return
@@ -137,6 +140,7 @@ class SeedSummary:
     coverage: Counter[str] = field(default_factory=Counter[str])
     failed: list[SeedResult] = field(default_factory=list[SeedResult])
     feature_counts: Counter[Feature] = field(default_factory=Counter[Feature])
+    profile: SimProfile = "default"
     seeds_count: int = 0
     cpu_s: float = 0.0
     cpu_max_s: float = 0.0
@@ -145,6 +149,7 @@ class SeedSummary:
     jobs_count: int = 0
 
     def add(self, result: SeedResult) -> None:
+        self.profile = result.profile
         self.seeds_count += 1
         self.coverage.update(result.coverage)
         self.feature_counts.update(result.features)
@@ -159,6 +164,8 @@ class SeedSummary:
     @property
     def missing_coverage(self) -> list[str]:
         """The situations that should have occurred in at least one of the simulations but did not."""
+        if self.profile == "small":
+            return [name for name in SMALL_SITUATIONS if not self.coverage[name]]
         disks_count = self.coverage["world with disks"]
         required = list[str](DISK_SITUATIONS if disks_count >= COVERAGE_MIN_SEEDS else ())
         if disks_count < self.seeds_count:  # only simulations without disks compare a single node with the model

@@ -23,6 +23,7 @@ from ..core.limits import PROFILES
 from ..core.schema.effects import Persist
 from ..core.schema.ids import NodeId
 from ..core.schema.values import Run, RunReport, TaskSpec
+from .bounds import applied_bounds
 from .checkers.cluster import ClusterChecker
 from .checkers.disk_history import DiskHistory
 from .checkers.membership import MembershipChecker
@@ -135,6 +136,7 @@ class Simulation:
             sim_tasks,
             periodic_share=0.85 if is_single_node else 0.4,
             is_single_node=is_single_node,
+            is_small=options.is_small,
             features=self.features,
             long_delay_ms=long_delay_ms(self._absence_ms),
             wall_clock_ms=lambda: self.start_ms + self.now_us // 1000,
@@ -233,7 +235,7 @@ class Simulation:
         return specs, 0 if rng.random() < 0.1 else self.options.workers
 
     def _draw_clients(self) -> list[SimClient]:
-        if not self._has_callers:
+        if not self._has_callers or self.options.is_small:
             return []
         endpoints = [address.endpoint for address in self.addresses[: self.scenario.nodes]]
         return [
@@ -374,7 +376,8 @@ class Simulation:
             InvariantViolation: A checker failed. The exception carries the relevant trace lines.
         """
         try:
-            self._run_phases()
+            with applied_bounds(self.options.bounds):
+                self._run_phases()
         except InvariantViolation as violation:
             violation.attach_trace(self.trace)
             raise
@@ -431,13 +434,14 @@ class Simulation:
             for address in self.addresses[self.scenario.nodes : self.scenario.nodes + self.scenario.late_nodes]:
                 self.call_later(self.rng.randint(3_000_000, 15_000_000), partial(self._start_late_node, address))
         self.run_until(self._load_ends_us)
-        while self._has_callers and self.jobs_count < JOBS_MIN_COUNT and self.now_us < LOAD_MAX_US:
+        is_long = self._has_callers and not self.options.is_small
+        while is_long and self.jobs_count < JOBS_MIN_COUNT and self.now_us < LOAD_MAX_US:
             self._load_ends_us += 1_000_000
             self.run_until(self._load_ends_us)
         if self._absence_ms and self.cluster_checker is not None:
             self._stop_callers()
             AbsencePhase(self, self.cluster_checker, self.outages, self.deployer, self._absence_ms).run()
-        elif self._has_callers and self.disk_history.all_have_journals and self.disk_rng.random() < 0.5:
+        elif is_long and self.disk_history.all_have_journals and self.disk_rng.random() < 0.5:
             self._run_final_blackout()
         self._stop_load()
         self.check_liveness()

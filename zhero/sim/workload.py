@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from ..codec.schedules import request_call
@@ -73,6 +73,8 @@ class SimOptions:
         restores_tasks: Whether removed task definitions are restored when the load phase ends.
         node_leaves: Whether one node is shut down gracefully when the load phase ends.
         limits: The limits of every engine.
+        bounds: The constants of the core that have other values during the simulation (see `bounds.py`).
+        is_small: Whether there are only a few calls, each for a single job, and no network clients.
     """
 
     load_ms: int
@@ -85,6 +87,8 @@ class SimOptions:
     node_leaves: bool
     limits: Limits
     returns_jobs: bool = False
+    bounds: dict[str, int] = field(default_factory=dict[str, int])
+    is_small: bool = False
 
     @classmethod
     def draw(cls, rng: Random, seed: int) -> SimOptions:
@@ -146,6 +150,7 @@ class Workload:
         periodic_share: The fraction of `PERIODIC_TASKS` to use if `sim_tasks` is None.
         is_single_node: Whether the simulation has only one node. If true, simulated code reloads may change the period
             of a task.
+        is_small: Whether to make only the basic calls for single jobs.
         features: The features whose tasks and calls are added.
         long_delay_ms: A very long delay that a few jobs get, or 0 for none.
         wall_clock_ms: Returns the time of day. Needed for dynamic schedules.
@@ -159,6 +164,7 @@ class Workload:
         periodic_share: float = 0.85,
         *,
         is_single_node: bool = True,
+        is_small: bool = False,
         features: Sequence[Feature] = (),
         long_delay_ms: int = 0,
         wall_clock_ms: Callable[[], int] = int,
@@ -213,6 +219,9 @@ class Workload:
             (lambda ids: GetStatus(), 1),
             (self._draw_invalid_call, 3),
         ]
+        if is_small:
+            generators = [(self.draw_enqueue, 30), (self._enqueue_for_seconds, 30), (self._cancel, 12)]
+            generators += [(self._enqueue_keyed, 4), (lambda ids: AwaitResult(self._pick_job()), 8)]
         if "pauses" in features:
             # Long pauses use few tasks, so that several calls concern the same jobs.
             self._long_paused = [sim_task.spec.name for sim_task in rng.choices(self._enqueued_tasks, k=2)]
@@ -309,6 +318,9 @@ class Workload:
 
     def _enqueue_delayed(self, ids: IdSource) -> Call:
         return self._build_enqueue([ids.take()], self._draw_delay_ms())
+
+    def _enqueue_for_seconds(self, ids: IdSource) -> Call:
+        return self._build_enqueue([ids.take()], self._rng.randint(500, 8_000))
 
     def _enqueue_batch(self, ids: IdSource) -> Call:
         count = self._rng.randint(2, 12)

@@ -210,8 +210,8 @@ _RATE_LIMITED = {
         "they wait until that node returns, or until you run `zhero retry ID` or `zhero cancel ID`"
     ),
     Entry(engine.JobsHeld, WARNING, "node.doubtful", "{name}"): (
-        "jobs held jobs={jobs} from={name}: the journal is older than the cluster's record of failovers, so these jobs "
-        "may already have run; decide with `zhero retry` or `zhero discard` (ID or --held)"
+        "jobs held jobs={jobs} from={name}: {reason}, so these jobs may already have run; start the node that has "
+        "their newer state, or decide with `zhero retry` or `zhero discard` (ID or --held)"
     ),
 }
 

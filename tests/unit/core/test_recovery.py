@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, TICK, WRITE_DURATION_MS, Cluster, Peer, T, form_cluster
 from tests.support.restarts import crash, restart
+from zhero.core.jobs.lineage import log_id_of
 from zhero.core.jobs.shard import Shard
 from zhero.core.jobs.snapshot import export_all, export_jobs, export_results
 from zhero.core.journal.writer import JournalWriter
@@ -513,7 +514,7 @@ def test_backup_stores_the_result_of_a_job_that_finishes_during_a_snapshot_trans
 
 
 def test_restarted_backup_remembers_a_shard_merge_from_the_replication_log() -> None:
-    """Otherwise an older replica of the imported shard, on another member, would be taken over as well."""
+    """Otherwise an older replica of the imported shard, on another member, would not overlap with it."""
     backup = JournaledBackup()
     source = ShardId("own", Incarnation(NodeId(b"g" * 16), 1, 0), 1)
     for chunk in export_all(backup.shard):
@@ -524,7 +525,7 @@ def test_restarted_backup_remembers_a_shard_merge_from_the_replication_log() -> 
     backup.journal.flush(None, 1_000)
     backup.write()
     peer = Cluster().start("keeper", disk=backup.disk)
-    assert peer.engine._context.assignments.moves.resolve(source) == backup.shard_id  # pyright: ignore[reportPrivateUsage]
+    assert log_id_of(source) in peer.engine.replicas.get(backup.shard_id).shard.lineage.known
 
 
 def test_restarted_backup_remembers_shard_merges_that_preceded_its_snapshot() -> None:
@@ -535,7 +536,7 @@ def test_restarted_backup_remembers_shard_merges_that_preceded_its_snapshot() ->
     backup.journal.flush(None, 1_000)
     backup.write()
     peer = Cluster().start("keeper", disk=backup.disk)
-    assert peer.engine._context.assignments.moves.resolve(source) == backup.shard_id  # pyright: ignore[reportPrivateUsage]
+    assert log_id_of(source) in peer.engine.replicas.get(backup.shard_id).shard.lineage.known
 
 
 def test_failed_job_order_survives_a_restart() -> None:

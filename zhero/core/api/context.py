@@ -105,7 +105,7 @@ class Context:
             self.membership.send_task_table,
         )
         self.ownership = self.placement.ownership
-        self.awaited_journals = AwaitedJournals(members)
+        self.awaited_journals = AwaitedJournals(members, shards)
         self.journal = JournalWriter(
             *(members, shards, replicas, outbox, assignments.moves.sources_of, limits.journal_wait_ms),
             is_enabled=has_journal,
@@ -113,6 +113,6 @@ class Context:
 
     @property
     def may_be_outdated(self) -> bool:
-        """Whether this node is waiting to learn what its peers have done while it was stalled or alone."""
-        isolation = self.placement.isolation
-        return isolation.must_wait or (not isolation.is_idle and self.membership.is_unconfirmed)
+        """Whether this node is waiting to learn whether a member has newer state of its shards."""
+        gate = self.placement.gate
+        return gate.is_closed or (not gate.is_idle and self.membership.is_unconfirmed)

@@ -344,6 +344,11 @@ class Assignments:
         """The jobs that this worker has sent back unstarted, oldest first."""
         return list(self._rejected)
 
+    @property
+    def unacked_reports(self) -> list[RunReport]:
+        """The results that no primary has acknowledged, newest first."""
+        return [item.report for item in reversed(self._unacked.values()) if item.report is not None]
+
     def take_rejected(self, jobs: Sequence[JobId]) -> list[JobId]:
         """Return the ids in `jobs` that this worker has sent back unstarted, and remove them from its rejected list."""
         rejected = [job for job in jobs if job in self._rejected]

@@ -150,6 +150,8 @@ class DynamicScheduler:
             if record is None:
                 continue
             row, *others = index.rows(name)
+            if all(item.state is JobState.DOUBTFUL for item in (row, *others)):
+                continue  # A new row would end the hold.
             due_at_ms = now_ms + rules.row_delay_ms(record, self._wall_ms(now_ms))
             if others or row.state is not JobState.DELAYED or row.due_at_ms > due_at_ms + DUE_TOLERANCE_MS:
                 self.store(log, record, now_ms)

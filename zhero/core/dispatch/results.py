@@ -252,7 +252,8 @@ class ReportRouter:
             step = record.header.step
             # The elements of a mapped step are reported in its place, unless the step itself could not start.
             is_gathered = step is not None and step.each != "" and not could_not_start(finished_job.outcome.failure)
-            if not is_gathered:
+            is_silent = is_gathered or finished_job.is_reported
+            if not is_silent:
                 self._emit_finished(
                     record.job,
                     record.header,
@@ -263,12 +264,13 @@ class ReportRouter:
                 )
             # The worker records its own successes, except those of a broadcast.
             has_run = record.worker is not None and not is_gathered and record.header.scope == "any"
-            if self.record_ending is not None and not (has_run and finished_job.outcome.status is Status.SUCCEEDED):
+            is_recorded = finished_job.is_reported or (has_run and finished_job.outcome.status is Status.SUCCEEDED)
+            if self.record_ending is not None and not is_recorded:
                 self.record_ending(record, finished_job.outcome, finished_job.number)
             if finished_job.evicted is not None:
                 displaced = finished_job.evicted
                 self._outbox.emit(FailedJobDropped(displaced.job, displaced.header.task))
-            if finished_job.child_outcomes is None and not is_gathered:  # a broadcast is counted by its child jobs
+            if finished_job.child_outcomes is None and not is_silent:  # a broadcast is counted by its child jobs
                 self._waiters.count_finished(record.header.task, finished_job.outcome, 1)
             if self._waiters.is_awaited(record.job):
                 self._notify_waiters(log, record.job, finished_job.outcome, finished_job.child_outcomes)

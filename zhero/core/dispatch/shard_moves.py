@@ -21,15 +21,13 @@ class ShardMoves:
     Attributes:
         destinations: The destination of each moved shard, oldest move first.
         partial: The moved shards whose destination has received the assigned jobs, but not yet all other jobs.
-        damaged: The shards that this node has merged from a damaged journal, so that they may lack jobs.
     """
 
-    __slots__ = ("damaged", "destinations", "partial")
+    __slots__ = ("destinations", "partial")
 
     def __init__(self) -> None:
         self.destinations: dict[ShardId, ShardId] = {}
         self.partial: dict[ShardId, None] = {}
-        self.damaged: set[ShardId] = set()
 
     def record(self, source: ShardId, destination: ShardId, *, is_partial: bool) -> ShardId:
         """Record that the jobs of shard `source` have moved to shard `destination`.
@@ -49,7 +47,6 @@ class ShardMoves:
             oldest = next(iter(self.destinations))
             del self.destinations[oldest]
             self.partial.pop(oldest, None)
-            self.damaged.discard(oldest)
         return current
 
     def resolve(self, shard_id: ShardId) -> ShardId:
@@ -62,6 +59,11 @@ class ShardMoves:
             seen.add(destination)
             shard_id = destination
         return shard_id
+
+    def successor_of(self, shard_id: ShardId) -> ShardId | None:
+        """Return the shard that now has all jobs of `shard_id`, or None if no complete move is known."""
+        current = self.resolve(shard_id)
+        return None if current == shard_id or shard_id in self.partial else current
 
     def sources_of(self, shard_id: ShardId) -> list[ShardId]:
         """Return the former shards whose jobs have all been moved into the shard `shard_id`."""

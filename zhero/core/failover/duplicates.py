@@ -17,6 +17,7 @@ from ..replication.roles import Role
 from ..schema.members import Incarnation
 from ..schema.messages import KnownLogs
 from .context import FailoverContext
+from .copies import Copy
 from .handoff import Handoffs
 
 
@@ -36,7 +37,7 @@ class Duplicates:
 
     def process_pending(self, now_ms: int) -> None:
         """Send this shard's list of logs to the members that lack it, and compare it with the lists of the others."""
-        own, local = self._context.shards.own, self._members.local.incarnation
+        own = self._context.shards.own
         if own.role is not Role.SERVING or self._members.lifecycle.stage is not Stage.RUNNING:
             self._sent = None
             return
@@ -51,14 +52,22 @@ class Duplicates:
         while self._received:
             sender, message = self._received.popitem()
             is_current = sender in self._members and message.shard_id not in self._context.moves.destinations
-            if is_current and not known.keys().isdisjoint(message.logs):
-                if local < sender:
-                    self._handoffs.hand_off(own, sender, now_ms)
-                    return
-                self._send_list(sender)
+            if is_current and Copy.of_shard(own).shares_log(message.logs):
+                self.resolve(sender, now_ms)
+
+    def resolve(self, other: Incarnation, now_ms: int) -> None:
+        """Begin to merge this node's own shard with the overlapping shard that the member `other` serves."""
+        own = self._context.shards.own
+        if own.role is not Role.SERVING or other not in self._members:
+            return
+        own.is_gated = True
+        if self._members.local.incarnation > other:
+            self._send_list(other)
+        elif self._members.lifecycle.stage is Stage.RUNNING:
+            self._handoffs.hand_off(own, other, now_ms)
 
     def _send_list(self, to: Incarnation) -> None:
         own = self._context.shards.own
-        logs = list(own.shard.lineage.known)
+        logs = list(Copy.of_shard(own).position)
         self._context.outbox.send_reliable(to, KnownLogs(own.id, logs), 100 + 9 * len(logs))
         self._sent_to.add(to)

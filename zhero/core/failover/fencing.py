@@ -1,4 +1,4 @@
-"""The fencing gate: the one place that checks whether the sender of a message is still the primary of its shard.
+"""Fencing: the one place that checks whether the sender of a message is still the primary of its shard.
 
 A shard's id includes its primary and its term, and changes with either of them. A message under an id that has been
 superseded is rejected. The sender is told where the shard has gone, and steps down (see `Placement`).
@@ -15,7 +15,7 @@ from ..schema.messages import AssignJobs, DropReplica, PrimaryMessage, ShardMove
 from .context import FailoverContext
 
 
-class FencingGate:
+class Fencing:
     """The filter through which all messages from a shard's primary pass."""
 
     def __init__(self, context: FailoverContext) -> None:

@@ -16,14 +16,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from ..jobs.snapshot import export_all, export_schedules
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.members import Incarnation, ShardId, ShardName
 from ..schema.messages import HandoffAccepted, HandoffChunk, HandoffRefused, ShardMoved
 from ..schema.records import Chunk
 from .context import FailoverContext
+from .copies import Copy
 from .replica_import import JOB_CHUNK_FACTOR, ReplicaImports
-from .returns import shard_messages
 
 
 class Handoffs:
@@ -55,6 +56,7 @@ class Handoffs:
         """
         self._imports.finish(now_ms)
         self._context.dispatcher.return_unsent(log, now_ms)
+        log.is_gated |= log.role is not Role.SERVING
         log.become(Role.HANDING_OFF)
         self._offer(log, successor, now_ms)
 
@@ -68,17 +70,26 @@ class Handoffs:
         self._successors[log.name] = successor
         if context.replication.has_full_replica(log, successor):
             context.replication.flush(log, now_ms)
-            offer = HandoffChunk(log.id, Chunk(), True, now_ms, replica_index=log.last_index)
+            offer = HandoffChunk(
+                log.id, Chunk(), True, now_ms, replica_index=log.last_index, has_passed_gate=not log.is_gated
+            )
             context.outbox.send_reliable(successor, offer)
         else:
             self._start_sending(log, now_ms)
 
     def _start_sending(self, log: ShardLog, now_ms: int) -> None:
         # All chunks carry the time of the first, from which the successor computes the age of the offer.
-        self._unsent[log] = shard_messages(log.id, log.shard, now_ms, size_bytes=self._chunk_bytes)
+        self._unsent[log] = self._messages(log, now_ms)
         self._next_at_ms = now_ms + 1
         if len(log.shard) + len(log.shard.results) <= self._context.limits.at_once_count:
             self._send_rest(log)
+
+    def _messages(self, log: ShardLog, at_ms: int) -> Iterator[HandoffChunk]:
+        for chunk in export_all(log.shard, self._chunk_bytes):
+            yield HandoffChunk(log.id, chunk, False, at_ms)
+        last = export_schedules(log.shard)
+        last.known_logs = list(Copy.of_shard(log).position.items())
+        yield HandoffChunk(log.id, last, True, at_ms, has_passed_gate=not log.is_gated)
 
     def process_pending(self, now_ms: int) -> None:
         """Send the next chunk of each shard that is being handed off."""
@@ -113,10 +124,15 @@ class Handoffs:
         """Return the member to which a local shard is being handed off, or None."""
         return self._successors[log.name] if log.role is Role.HANDING_OFF else None
 
+    def forget_offer(self, log: ShardLog) -> bool:
+        """Return whether a shard that this node resumes had been offered to a member, which may have merged it."""
+        return self._successors.pop(log.name, None) is not None
+
     def handle_accepted(self, sender: Incarnation, message: HandoffAccepted, now_ms: int) -> None:
         log = self._context.shards.get(message.shard_id)
         if log is not None and self.successor_of(log) == sender:
             log.become(Role.RETIRED)
+            del self._successors[log.name]
             self._context.replication.retire(log)
             moved = ShardMoved(message.shard_id, message.into)
             if log.name == "delayed" and message.into.term <= log.term:

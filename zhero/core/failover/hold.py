@@ -1,90 +1,109 @@
-"""Holding the jobs of a shard that returns after the cluster has forgotten whether it was taken over.
+"""The hold rule: a job does not start from a copy that is known to be unreliable.
 
-A shard remembers only the last `LOGS_MAX_COUNT` logs that were merged into it (see `jobs/lineage.py`). If no member
-knows a returning primary, and a member has reached that limit, the jobs in the primary's journal may have finished long
-ago. They get the state DOUBTFUL, in which they wait until an operator retries or discards them.
-
-The limit counts merges and not time, so a cluster that was only switched off resumes all jobs.
-
-An at-most-once job is also held when a node resumes its journal although former peers have not returned. One of them
-may have taken the shard over and started the job, and may have vanished with its disk or be suspended.
+A held job has the state DOUBTFUL. The hold ends when a merge brings a reliable copy of the job, or shows that the job
+has finished (see `reconcile.py` and `shard_merge.py`). An operator can also retry or discard the job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
 from dataclasses import replace
+from enum import Enum
 
+from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
+from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
-from ..schema.entries import Imported, Moved
+from ..schema.entries import Moved
+from ..schema.events import AtMostOnceJobsHeld, JobsHeld, JobsInDoubt
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
 from ..schema.records import Chunk, JobRecord
+from ..schema.schedule_records import INACTIVE_PREFIX
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState
+from ..schema.versions import NO_VERSION
 
-_HELD_STATES = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED, JobState.RUNNING)
-_DUE_STATES = (JobState.READY, JobState.WAITING)  # Another node may have finished what a step waits for.
+_STARTABLE = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED, JobState.RUNNING)
+
 NO_PRIMARY = Incarnation(NodeId(bytes(16)), 0, 0)
-"""A DOUBTFUL job names the primary whose return ends the doubt. For a held job, that is a node that never returns."""
+"""The `target` of a held job for which no particular node is awaited."""
 
 
-def hold_jobs(log: ShardLog) -> int:
-    """Hold the jobs of a local shard, and return how many jobs are held."""
-    _hold(log, lambda chunk: with_held_jobs(chunk, log.shard.occurrences))
-    return log.shard.jobs.count(JobState.DOUBTFUL)
+class Doubt(Enum):
+    """The reason why a copy is unreliable. The first three concern all jobs, and the last only at-most-once jobs."""
+
+    DAMAGED = "the journal is damaged"
+    OUTDATED = "their primary kept running after this node had stopped"
+    FORGOTTEN = "the journal is older than the cluster's record of failovers"
+    MAY_HAVE_STARTED = "another node may have started them"
 
 
-def hold_at_most_once_jobs(log: ShardLog, until_ms: int) -> int:
-    """Hold the at-most-once jobs of a local shard that could have started by `until_ms`, and return their number."""
-    shard = log.shard
+@dataclass(frozen=True, slots=True)
+class Hold:
+    """The decision to hold the jobs of one copy.
 
-    def is_at_most_once(job: JobId, header: Header) -> bool:
-        return header.once and header.scope == "any" and job not in shard.occurrences
-
-    def may_have_started(record: JobRecord) -> bool:
-        is_due = record.state in _DUE_STATES or (record.state is JobState.DELAYED and record.due_at_ms <= until_ms)
-        return is_due and is_at_most_once(record.job, record.header)
-
-    if not any(header.once for header in shard.jobs.headers.from_number(0)):
-        return 0
-    count_before = shard.jobs.count(JobState.DOUBTFUL)
-    _hold(log, lambda chunk: _with_doubt(chunk.with_records(is_at_most_once), may_have_started))
-    return shard.jobs.count(JobState.DOUBTFUL) - count_before
-
-
-def _hold(log: ShardLog, mark: Callable[[Chunk], Chunk]) -> None:
-    """Replace the jobs of a local shard that `mark` makes DOUBTFUL."""
-    for chunk in [*map(mark, export_jobs(log.shard, list(log.shard.jobs.live())))]:
-        held = {record.job for record in chunk.records if record.state is JobState.DOUBTFUL}
-        if held:
-            log.append(Moved(sorted(held)))
-            log.append(Imported(log.id._replace(term=0), chunk.filtered(held.__contains__, ())))
-
-
-def with_held_jobs(chunk: Chunk, occurrences: Container[JobId]) -> Chunk:
-    """Return a copy of `chunk` in which the jobs that could start are DOUBTFUL.
-
-    Schedules and their `occurrences` are not held, because their versions and numbers show what is outdated.
+    Attributes:
+        awaited: The unreachable primary, whose shard will show whether it has started the jobs.
+        due_by_ms: If set, the jobs that are due later cannot have started.
     """
 
-    def is_held(job: JobId, header: Header) -> bool:
-        return job not in occurrences and header.task not in (SCHEDULE_TASK, RESTORE_TASK)
+    doubt: Doubt
+    awaited: Incarnation = NO_PRIMARY
+    due_by_ms: int | None = None
 
-    return _with_doubt(chunk.with_records(is_held), lambda item: is_held(item.job, item.header) and _could_start(item))
+    def apply(self, chunk: Chunk, source: Shard, now_ms: int) -> Chunk:
+        """Return a chunk of the shard `source` in which the doubtful jobs are held."""
+
+        def concerns(job: JobId, header: Header) -> bool:
+            # A held run would block its schedule. The numbers of the runs show a merge which of them are outdated.
+            return job not in source.occurrences and self._concerns(header)
+
+        if self.doubt is Doubt.OUTDATED:
+            chunk = _without_past_runs(chunk, source, now_ms)
+        if any(map(self._concerns, chunk.headers)):
+            chunk = chunk.with_records(concerns)
+        return replace(
+            chunk, records=[self._held(item) if concerns(item.job, item.header) else item for item in chunk.records]
+        )
+
+    def _concerns(self, header: Header) -> bool:
+        if self.doubt is Doubt.MAY_HAVE_STARTED:
+            return header.once and header.scope == "any"
+        # Versions decide between two copies of a dynamic schedule, but the newer one is absent if this one is outdated.
+        return header.task != RESTORE_TASK and (header.task != SCHEDULE_TASK or self.doubt is Doubt.OUTDATED)
+
+    def _held(self, record: JobRecord) -> JobRecord:
+        # Another node may have finished the steps for which an at-most-once step waits.
+        can_start = record.state in _STARTABLE or (record.state is JobState.WAITING and record.header.once)
+        is_early = self.due_by_ms is not None and record.state is JobState.DELAYED and record.due_at_ms > self.due_by_ms
+        is_tombstone = record.header.task == SCHEDULE_TASK and record.params.startswith(INACTIVE_PREFIX)
+        # A job for one member is lost with that member, and a cancelled job does not start again.
+        if not can_start or is_early or is_tombstone or record.target is not None or record.cancel_requested:
+            return record
+        if record.header.once and record.worker is not None and self.doubt is not Doubt.OUTDATED:
+            return replace(record, target=self.awaited)  # It is held only if its worker returns it unstarted.
+        return replace(record, state=JobState.DOUBTFUL, worker=None, target=self.awaited)
+
+    def apply_in_place(self, log: ShardLog, now_ms: int) -> int:
+        """Hold the doubtful jobs of a local shard, and return their number."""
+        shard, count_before = log.shard, log.shard.jobs.count(JobState.DOUBTFUL)
+        headers = [*shard.jobs.headers.from_number(0), *[item.header for item in shard.jobs.stored_records.values()]]
+        jobs = list(shard.jobs.live()) if any(map(self._concerns, headers)) else []
+        for chunk in [self.apply(chunk, shard, now_ms) for chunk in export_jobs(shard, jobs)]:
+            if held := {record.job for record in chunk.records if record.state is JobState.DOUBTFUL}:
+                log.append(Moved(sorted(held)))
+                log.amend(chunk.filtered(held.__contains__, ()))
+        return shard.jobs.count(JobState.DOUBTFUL) - count_before
+
+    def event(self, name: str, count: int) -> JobsHeld | JobsInDoubt | AtMostOnceJobsHeld:
+        """Return the event that reports `count` held jobs of the member `name`."""
+        if self.doubt is not Doubt.MAY_HAVE_STARTED:
+            return JobsHeld(name, count, self.doubt.value)
+        return AtMostOnceJobsHeld(count) if self.awaited == NO_PRIMARY else JobsInDoubt(name, count)
 
 
-def _with_doubt(chunk: Chunk, selects: Callable[[JobRecord], bool]) -> Chunk:
-    records = [
-        replace(record, state=JobState.DOUBTFUL, worker=None, target=NO_PRIMARY) if selects(record) else record
-        for record in chunk.records
-    ]
-    return replace(chunk, records=records)
-
-
-def _could_start(record: JobRecord) -> bool:
-    # A job for one member is lost with that member. So is an assigned job that is at-most-once or was cancelled.
-    is_lost = record.target is not None or record.cancel_requested or (record.header.once and record.worker is not None)
-    return record.state in _HELD_STATES and not is_lost
+def _without_past_runs(chunk: Chunk, source: Shard, now_ms: int) -> Chunk:
+    """Remove the scheduled runs that the primary may have finished. Their schedules continue from the present."""
+    tasks = [item.task for item in chunk.schedules if item.due_at_ms > now_ms or item.stopped_version != NO_VERSION]
+    return chunk.filtered(lambda job: job not in source.occurrences, tasks)

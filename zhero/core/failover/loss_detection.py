@@ -30,7 +30,7 @@ from ..schema.losses import ShardLoss
 from ..schema.members import Incarnation, MemberState, ShardId, ShardSummary
 from ..schema.messages import QueryAssignments
 from .context import FailoverContext
-from .recovery_query import RecoveryQueries, RecoveryQuery, barrier_id
+from .recovery_query import RecoveryQueries, RecoveryQuery, Survey
 from .takeover import Takeover
 
 POLL_MS = 500
@@ -120,18 +120,18 @@ class LossDetection:
             return
         self._poll_at_ms = now_ms + POLL_MS
         for shard_id, watch in list(self._watches.items()):
-            barrier = barrier_id(shard_id, "loss")
+            survey = Survey.LOSS.key(shard_id)
             if self._is_resolved(shard_id, watch):
                 del self._watches[shard_id]
-                self._queries.cancel(barrier)
+                self._queries.cancel(survey)
             elif not self._may_decide(watch, now_ms):
                 watch.calm_since_ms = now_ms
-                self._queries.cancel(barrier)
-            elif now_ms >= watch.calm_since_ms + self._wait_ms() and not self._queries.is_in_progress(barrier):
+                self._queries.cancel(survey)
+            elif now_ms >= watch.calm_since_ms + self._wait_ms() and not self._queries.is_in_progress(survey):
                 # A member whose event loop is blocked may have the replica, so its reply is needed too.
                 required = [member.incarnation for member in self._members.peers]
                 decide = partial(self._decide, shard_id)
-                self._queries.start(barrier, decide, now_ms, required=required, logs=[log_id_of(shard_id)])
+                self._queries.survey(Survey.LOSS, shard_id, decide, now_ms, required=required)
 
     def _is_recovered(self, loss: ShardLoss) -> bool:
         # A node keeps its id only if it keeps its memory or its journal.

@@ -15,7 +15,6 @@ from dataclasses import field
 from functools import partial
 from itertools import chain
 
-from ..jobs.lineage import log_id_of
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
@@ -31,9 +30,8 @@ from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk, misbehavior_event
 from .context import FailoverContext
 from .handoff import Handoffs
-from .in_doubt import finish_in_doubt_as_lost
 from .owner import Ownership
-from .recovery_query import SLOW_MEMBER_TIMEOUT_MS, RecoveryQueries, RecoveryQuery, barrier_id
+from .recovery_query import SLOW_MEMBER_TIMEOUT_MS, RecoveryQueries, RecoveryQuery, Survey
 from .replica_import import JOB_CHUNK_FACTOR, Import, ReplicaImports
 from .shard_merge import ShardMerge
 from .takeover import Takeover
@@ -54,6 +52,7 @@ class _Offer:
         replica: A complete local replica that is used instead of `chunks`.
         arrived_at_ms: When the last chunk arrived, or None if it has not.
         fresh_until_ms: After this time, this node must ask the members whether one has taken the shard over.
+        has_passed_gate: Whether the sender knew of no newer state of the shard.
         is_checked: Whether this node has asked the members.
         merge: For a large delayed shard, the merge into the new local shard.
         copy: For a large own shard without a replica, the shard that is being assembled from `chunks`.
@@ -67,6 +66,7 @@ class _Offer:
     replica: Replica | None = None
     arrived_at_ms: int | None = None
     fresh_until_ms: int = 0
+    has_passed_gate: bool = False
     is_checked: bool = False
     merge: ShardMerge | None = None
     copy: Shard | None = None
@@ -100,7 +100,7 @@ class _Offer:
             chunks = chain(export_all(shard, chunk_bytes), (export_schedules(shard),))
             self.remaining_chunks = (chunk.shifted(self.clock_offset_ms) for chunk in chunks)
             known = list(shard.lineage.known.items())
-        self.merge = ShardMerge(target, shard_id, known)
+        self.merge = ShardMerge(target, shard_id, known, 0 if self.replica is None else self.replica.last_index)
 
 
 class Offers:
@@ -128,7 +128,7 @@ class Offers:
     def handle_chunk(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
         shard_id = message.shard_id
         if shard_id.primary.node != sender.node:
-            return
+            return  # A backup of zhero 0.3.0 sends a longer replica back. It later imports the missing jobs itself.
         if not is_valid_chunk(message.chunk):
             raise ValueError("the peer handed off a shard chunk with invalid contents")
         # Both estimates of the offset include transit time, so they are never too small, and no job runs early.
@@ -151,13 +151,14 @@ class Offers:
             offer.chunks.append(message.chunk.shifted(offer.clock_offset_ms))
         self.pending[shard_id] = offer
         if message.last:
+            offer.has_passed_gate = message.has_passed_gate
             offer.arrived_at_ms, offer.fresh_until_ms = now_ms, message.at_ms + offset_ms + FRESH_MS
 
     def handle_pause(self) -> None:
         """Treat all offers as possibly outdated, because this process was stalled."""
         for shard_id, offer in self.pending.items():
             offer.fresh_until_ms = 0
-            self._queries.cancel(barrier_id(shard_id, "offer"))
+            self._queries.cancel(Survey.OFFER.key(shard_id))
 
     def handle_member_removed(self, incarnation: Incarnation) -> None:
         """Discard the offers of a member that has died or left, unless an offer may be the only copy of its shard."""
@@ -168,7 +169,7 @@ class Offers:
 
     def _discard(self, shard_id: ShardId) -> None:
         offer = self.pending.pop(shard_id, None)
-        self._queries.cancel(barrier_id(shard_id, "offer"))
+        self._queries.cancel(Survey.OFFER.key(shard_id))
         if offer is not None and offer.replica is not None and offer.replica.role is BackupRole.OFFERED:
             offer.replica.become(BackupRole.FOLLOWING)
 
@@ -214,8 +215,8 @@ class Offers:
         def on_done(query: RecoveryQuery, at_ms: int) -> None:
             offer.fresh_until_ms, offer.is_checked = at_ms + FRESH_MS, True
 
-        if not self._queries.is_in_progress(barrier_id(shard_id, "offer")):
-            self._queries.start(barrier_id(shard_id, "offer"), on_done, now_ms, without=offer.sender)
+        if not self._queries.is_surveying(Survey.OFFER, shard_id):
+            self._queries.survey(Survey.OFFER, shard_id, on_done, now_ms, without=offer.sender)
 
     def _is_outdated(self, shard_id: ShardId, offer: _Offer) -> bool:
         """Return whether another member has taken over the offered shard, or is about to, since the offer was sent."""
@@ -294,17 +295,18 @@ class Offers:
         self._imports.finish(now_ms, into=target)
         is_split = is_own and may_split and self._start_import(shard_id, offer, now_ms)
         if not is_split:
-            self._takeover.drop(shard_id, now_ms)
+            self._takeover.freeze(shard_id, now_ms)
             if target is not prepared:
                 offer.start_merge(target, shard_id)
             assert offer.merge is not None
             if not self._merge(shard_id, offer, offer.remaining_chunks, now_ms):
                 return
             offer.merge.finish()
-            finish_in_doubt_as_lost(target, offer.sender.node, now_ms)
         self._discard(shard_id)
         moved = ShardMoved(shard_id, target.id, is_split)
         context.broadcast(moved)
+        if not offer.has_passed_gate:
+            target.close_gate()
         requeue_orphans(context, target, now_ms)
         context.assignments.handle_shard_moved(moved)
         if not is_split:
@@ -321,15 +323,13 @@ class Offers:
         shard = offer.copy if replica is None else replica.shard
         if shard is None or offer.sender != shard_id.primary or offer.sender not in self._members:
             return False
-        # If the shards overlap, local jobs may have finished in the source. They must not start between two parts.
         known = shard.lineage.known
-        overlaps = not target.shard.lineage.known.keys().isdisjoint([*known, log_id_of(shard_id)])
-        if overlaps or shard_id in context.moves.destinations:
+        if shard_id in context.moves.destinations:
             return False
-        merge = ShardMerge(target, shard_id, known.items())
+        merge = ShardMerge(target, shard_id, known.items(), 0 if replica is None else replica.last_index)
         offset_ms = 0 if replica is None else offer.clock_offset_ms
         if replica is None:
-            self._takeover.drop(shard_id, now_ms)
+            self._takeover.freeze(shard_id, now_ms)
         item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, self._replica_count, self._handle_imported)
         is_started = self._imports.start_handoff(item, now_ms)
         if is_started and replica is not None:
@@ -340,7 +340,6 @@ class Offers:
         """Reply to the source after the last part of its shard has been merged."""
         shard_id, target = item.shard_id, item.merge.target
         if not item.has_failed:
-            finish_in_doubt_as_lost(target, shard_id.primary.node, now_ms)
             target.when_committed(self._replica_count, partial(self._confirm, shard_id.primary, shard_id, target.id))
         elif shard_id.primary in self._members:
             self._context.outbox.send_reliable(shard_id.primary, HandoffRefused(shard_id))

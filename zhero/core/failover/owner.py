@@ -29,6 +29,7 @@ from ..schema.effects import Outbox
 from ..schema.events import OwnerChanged
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import OwnerAnnouncement
+from ..schema.versions import GENERATION
 
 CLAIM_DELAY_MS = 3_000
 """How long the cluster must be without an owner before the oldest member makes itself the owner.
@@ -149,11 +150,6 @@ class Ownership:
         self._needs_announcement = current is None or current == source or current.primary not in self._member_list
         return self._shards.activate(log)
 
-    def create_for_handoff(self) -> ShardLog:
-        """Create a delayed shard that is not served, in order to hand jobs off to the owner."""
-        self._max_term += 1
-        return self._shards.activate(self.prepare_shard(self._max_term))
-
     def announce_if_new(self, now_ms: int) -> None:
         """If `become_owner` has just made this node the owner, announce the new owner to all members."""
         log = self._shards.delayed
@@ -180,6 +176,8 @@ class Ownership:
         if shard_id.name != "delayed":
             return
         local_log = self._shards.delayed
+        if local_log is not None:
+            local_log.is_gated = True
         is_outranked = (
             local_log is not None
             and local_log.primary == self._member_list.local.incarnation
@@ -233,22 +231,22 @@ class Ownership:
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
         self._announced.pop(incarnation, None)
-        if self._delayed_shard_id is not None and self._delayed_shard_id.primary == incarnation:
-            self._delayed_shard_id = None
-            self._ownerless_since_ms = now_ms
-            owned = [
-                shard_id
-                for shard_id in self._announced.values()
-                if shard_id not in self._moved and shard_id.primary in self._member_list
-            ]
-            if owned and self._shards.delayed is None:
-                self._set_delayed_shard(min(owned, key=self._rank), now_ms)
+        if self.owner == incarnation:
+            self._forget_owner(now_ms)
+
+    def _forget_owner(self, now_ms: int) -> None:
+        """Fall back on the best remaining announcement, if there is one."""
+        self._delayed_shard_id, self._ownerless_since_ms = None, now_ms
+        owned = [
+            item for item in self._announced.values() if item not in self._moved and item.primary in self._member_list
+        ]
+        if owned and not self.is_local:
+            self._set_delayed_shard(min(owned, key=self._rank), now_ms)
 
     def relinquish(self, now_ms: int) -> None:
         """Record that this node is no longer the owner, because it has handed the delayed shard to another member."""
-        if self._delayed_shard_id is not None and self._delayed_shard_id.primary == self._member_list.local.incarnation:
-            self._delayed_shard_id = None
-            self._ownerless_since_ms = now_ms
+        if self.owner is None or self.owner.node == self._member_list.local.incarnation.node:
+            self._forget_owner(now_ms)
 
     # --- election -----------------------------------------------------------------------------------------------------
 
@@ -266,7 +264,10 @@ class Ownership:
             if log.role is Role.SERVING and not self._needs_announcement:
                 self.resume(now_ms)  # The other owner died before the handoff.
         elif self._may_claim(now_ms) and not has_replica:
-            self.become_owner(None)
+            log = self.become_owner(None)
+            if log.term > 1:  # The lost shard may return. Its changes are older, and each term had one generation.
+                log.start_generation(log.term * GENERATION)
+            log.close_gate()
             self.announce_if_new(now_ms)
         elif now_ms < self._claim_at_ms() and self._member_list.lifecycle.stage in SERVING_STAGES:
             self._pending_claim_at_ms = self._claim_at_ms()

@@ -13,7 +13,7 @@ from ..membership.lifecycle import Stage
 from ..membership.member_list import DepartedMember, Member
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
-from ..schema.ids import JobId, NodeId
+from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState
 from ..schema.messages import (
     ActiveAssignments,
@@ -31,10 +31,10 @@ from ..schema.timestamps import earliest
 from .context import FailoverContext
 from .duplicates import Duplicates
 from .durable_owner import DurableOwner
-from .fencing import FencingGate
+from .fencing import Fencing
+from .gate import Gate
 from .handoff import Handoffs
-from .in_doubt import InDoubtJobs
-from .isolation import Isolation
+from .join import FrozenReplicas
 from .loss_detection import LossDetection
 from .offers import Offers
 from .owner import SUPERSEDE_AFTER_MS, VERIFY_AFTER_PAUSE_MS, Ownership
@@ -42,7 +42,6 @@ from .query_replies import QueryResponder
 from .recovery_query import RecoveryQueries
 from .rejoin import Rejoin
 from .replica_import import ReplicaImports
-from .salvage import Salvage
 from .takeover import Takeover
 from .workers import adopt_late_reply, release_worker
 
@@ -76,7 +75,7 @@ class Placement:
         self._shards = context.shards
         self._moves = context.moves
         self.skips_graceful_leavers = False
-        self.fencing = FencingGate(context)
+        self.fencing = Fencing(context)
         self.ownership = Ownership(
             *(context.members, context.shards, context.majority, context.limits, context.outbox),
             context.moves.destinations,
@@ -87,15 +86,12 @@ class Placement:
         self.takeover = Takeover(context, queries, imports)
         self.handoffs = Handoffs(context, imports, on_handed_off)
         self.offers = Offers(context, queries, self.takeover, imports, self.handoffs, self.ownership)
-        self.isolation = Isolation(context, queries)
-        self.rejoin = Rejoin(
-            context, queries, self.takeover, imports, self.handoffs, self.ownership, self.isolation, on_resumed
-        )
-        self.responder = QueryResponder(context, self.takeover, imports, self.rejoin)
-        self._salvage = Salvage(context, queries, self.handoffs, self.ownership)
         self._duplicates = Duplicates(context, self.handoffs)
+        self.gate = Gate(context, queries, self._duplicates)
+        self.rejoin = Rejoin(context, queries, imports, self.handoffs, self.ownership, on_resumed)
+        self.responder = QueryResponder(context, self.takeover, imports, self.rejoin, self.gate)
+        self._frozen = FrozenReplicas(context, queries, self.takeover, imports)
         self._durable_owner = DurableOwner(context, self.handoffs, self.ownership)
-        self._in_doubt = InDoubtJobs(context.members, context.shards)
         self._loss_detection = LossDetection(context, queries, self.takeover, send_losses)
         self.handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
             ReplicaPosition: self.takeover.handle_replica_position,
@@ -104,7 +100,7 @@ class Placement:
             ShardMoved: self._handle_shard_moved,
             KnownLogs: self._duplicates.handle_known_logs,
             OwnerAnnouncement: self.ownership.handle_announcement,
-            HandoffChunk: self._handle_chunk,
+            HandoffChunk: self.offers.handle_chunk,
             HandoffAccepted: self.handoffs.handle_accepted,
             HandoffRefused: self.handoffs.handle_refused,
             RequestHandoff: self._handle_handoff_request,
@@ -124,7 +120,7 @@ class Placement:
     def handle_member_added(self, member: Member, now_ms: int) -> None:
         """Inform a new member about the owner, and about the recent moves of shards to and from this node."""
         self.ownership.handle_member_added(member)
-        self.isolation.handle_member_added(now_ms)
+        self.gate.handle_member_added(member.incarnation)
         # After a restart or a network partition, the member might still regard a former primary as current.
         local, moves = self._members.local.incarnation, self._moves
         for name in ("own", "delayed"):
@@ -148,7 +144,7 @@ class Placement:
         self.handoffs.handle_member_removed(incarnation, now_ms)
         self.offers.handle_member_removed(incarnation)
         self.imports.handle_member_removed(incarnation, now_ms)
-        self.isolation.handle_member_removed(incarnation.node)
+        self.gate.handle_member_removed(incarnation.node)
         context.assignments.forget_primary(incarnation, self._members.current_incarnation(incarnation))
         context.dispatcher.forget_member(incarnation)
         for log in self._shards:
@@ -160,21 +156,30 @@ class Placement:
             for shard_id in context.replicas.shards_of(incarnation):
                 self.takeover.start(shard_id, now_ms)
 
-    def handle_rejoined(self, previous: Incarnation, now_ms: int) -> None:
+    def handle_rejoined(self, now_ms: int) -> None:
         """Start all failovers again after this node has rejoined, because the messages in transit are lost."""
         self.imports.finish(now_ms)
         self._queries.cancel_all()
+        self.gate.restart_rounds()
         self.offers.pending.clear()
         self.responder.deferred.clear()
         self.takeover.restart_all(now_ms)
-        self.rejoin.start_after_rejoin(previous, now_ms)
+        self.rejoin.start_after_rejoin(now_ms)
+
+    def handle_leaving(self, now_ms: int) -> None:
+        """Complete the moves that are in progress, and mark the replicas whose shards continue without this node."""
+        self.imports.finish(now_ms)
+        self.handoffs.flush()
+        for shard_id, replica in self._context.replicas:
+            # The last node that has a shard never marks it, so some journal can always end the hold.
+            replica.is_outdated |= (self._moves.successor_of(shard_id) or shard_id).primary in self._members
 
     def handle_pause(self, paused_ms: int, now_ms: int) -> bool:
         """Adjust the protocols after this process was stalled. Return whether it must verify that it is the owner."""
         self._queries.extend_after_pause(paused_ms, now_ms)
         self.offers.handle_pause()
         if paused_ms >= VERIFY_AFTER_PAUSE_MS:
-            self.isolation.handle_stall(now_ms)
+            self.gate.handle_stall(now_ms)
         log = self._shards.delayed
         if paused_ms < VERIFY_AFTER_PAUSE_MS or log is None or log.role not in (Role.SERVING, Role.VERIFYING):
             return False
@@ -188,8 +193,8 @@ class Placement:
         if message.into == shard_id:
             self._context.assignments.unfence(shard_id, sender)
             return
-        # Keep the replicas of this node's own earlier shards: its recovery queries will decide what happens to them.
-        if shard_id.primary.node != self._members.local.incarnation.node and not message.more:
+        self.gate.handle_change()
+        if not message.more:
             self.takeover.handle_shard_moved(shard_id, message.into, now_ms)
         current, own = moves.resolve(shard_id), self._shards.own
         if current != shard_id and current == own.id != moves.resolve(message.into):
@@ -199,6 +204,7 @@ class Placement:
         if not message.more:
             self.ownership.handle_shard_moved(shard_id, moves.resolve(shard_id), now_ms)
         if served is not None:  # Step down. The local copy may be newer, so the new primary merges it.
+            served.close_gate()
             self.handoffs.hand_off(served, message.into.primary, now_ms)
 
     def _handle_query(self, sender: Incarnation, message: QueryAssignments, now_ms: int) -> None:
@@ -211,12 +217,6 @@ class Placement:
         if timed_out is not None:
             self.imports.finish(now_ms, timed_out.shard_id)
             adopt_late_reply(self._context, timed_out, sender, now_ms)
-
-    def _handle_chunk(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
-        if message.last_index:
-            self.rejoin.returned_shards.handle_chunk(sender, message)
-        else:
-            self.offers.handle_chunk(sender, message, now_ms)
 
     def _handle_handoff_request(self, sender: Incarnation, message: RequestHandoff, now_ms: int) -> None:
         self._durable_owner.handle_request(sender, message, now_ms, is_settled=self._is_settled)
@@ -232,21 +232,24 @@ class Placement:
             self.responder.process_pending(now_ms)
             self.takeover.process_pending(now_ms)
             self.rejoin.process_pending(now_ms)
-            self._salvage.process_pending(now_ms)
-            self.isolation.process_pending(now_ms)
             self._loss_detection.process_pending(now_ms)
             self._queries.process_pending(now_ms)
             self._yield_to_owner(now_ms)  # A takeover may have given this node a second delayed shard.
         self.offers.process_pending(now_ms)
         self._duplicates.process_pending(now_ms)
-        self._in_doubt.process_pending(now_ms)
+        if self._members.lifecycle.stage is not Stage.LEFT:
+            # These ask about the results of the steps above. A node that is alone has its answers at once.
+            self._frozen.process_pending(now_ms)
+            self.gate.process_pending(now_ms)
+            self._queries.process_pending(now_ms)
         self._durable_owner.process_pending(now_ms, is_settled=self._is_settled)
 
     def elect_owner(self, now_ms: int) -> None:
         """Hand the delayed shard off to a better owner, or take it over from a blocked one, or create it."""
         if not self._members.local.join_number:
             return
-        self.ownership.process_pending(now_ms, has_replica=self.takeover.is_pending("delayed"))
+        is_frozen = any(shard_id.name == "delayed" for shard_id, _ in self._context.replicas.frozen())
+        self.ownership.process_pending(now_ms, has_replica=is_frozen or self.takeover.is_pending("delayed"))
         self._yield_to_owner(now_ms)
         current = self.ownership.delayed_shard_id
         owner = None if current is None else self._members.get(current.primary)
@@ -264,17 +267,14 @@ class Placement:
         if log is not None and log.role is Role.SERVING and owner is not None:
             self.handoffs.hand_off(log, owner, now_ms)
 
-    def wait_edges(self) -> list[tuple[NodeId, NodeId]]:
-        """Return a `(waiting node, awaited node)` pair for each blocked failover. A cycle would be a deadlock."""
-        local_node = self._members.local.incarnation.node
-        outgoing = [(local_node, other) for other in self.rejoin.awaited_nodes()]
-        return outgoing + [(other, local_node) for other in self.takeover.blocked_nodes()]
-
     @property
     def is_idle(self) -> bool:
         """Whether every shard has its primary, so that `process_pending` has nothing to do."""
         return (
-            self._is_settled and self._in_doubt.is_idle and self._loss_detection.is_idle and self._durable_owner.is_idle
+            self._is_settled
+            and not self._context.replicas.frozen()
+            and self._loss_detection.is_idle
+            and self._durable_owner.is_idle
         )
 
     @property
@@ -284,8 +284,7 @@ class Placement:
             self.ownership.is_idle
             and self._shards.own.role is Role.SERVING
             and self.takeover.is_idle
-            and self._salvage.is_idle
-            and self.isolation.is_idle
+            and self.gate.is_idle
             and self._queries.is_idle
             and not (self.offers.pending or self.responder.deferred)
         )
@@ -300,9 +299,8 @@ class Placement:
             self.handoffs.deadline_ms(),
             self.ownership.deadline_ms(),
             self.offers.check_at_ms,
-            self.isolation.deadline_ms(),
-            self.rejoin.deadline_ms(),
-            self._in_doubt.deadline_ms(),
+            self.gate.deadline_ms(),
+            self._frozen.deadline_ms(),
             self._loss_detection.deadline_ms(),
             self._durable_owner.deadline_ms(),
         )

@@ -6,8 +6,7 @@ The rules apply to each job separately:
 - A failed job in either shard stays a failed job, unless the job was retried later in the other shard.
 - An assigned job stays with its worker, unless the target has retried or replaced the job since. If two workers have
   the same job, both run it, and the primary accepts only one result.
-- If the source's primary is unreachable, it might have started its waiting at-most-once jobs. These jobs are *in
-  doubt*. They do not start until that primary returns or an operator retries them.
+- A job stays held only if neither shard has a reliable copy of it (`hold.py`).
 - A job that is unfinished in both shards gets the newer arguments and progress (`job_merge.py`).
 - A job that only the source has is added to the target, unless the target has already finished it (`jobs/lineage.py`).
 
@@ -25,9 +24,9 @@ from ..jobs.lineage import INDEX_BITS
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..schema.entries import Adopted, Done, DoubtCleared, Imported, Replaced, Revived, StepCompleted
-from ..schema.ids import JobId, NodeId
+from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
-from ..schema.records import BroadcastRecord, Chunk, JobProgress, JobRecord, broadcast_outcome
+from ..schema.records import BroadcastRecord, Chunk, FinishedJob, JobProgress, JobRecord, broadcast_outcome
 from ..schema.values import JobState, Outcome, Status
 from .job_merge import is_outdated_run, merge_cancel_requests, merge_changes, merge_successors, merge_transfers
 from .schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
@@ -48,14 +47,11 @@ def merge(
     source: ShardId,
     now_ms: int,
     *,
-    is_source_current: bool = True,
     had: Container[JobId] = (),
 ) -> int:
     """Merge a chunk of another shard into a local shard. The chunk's timestamps must be on the local clock.
 
     Args:
-        is_source_current: Whether the chunk shows the latest state of its jobs. False if their primary became
-            unreachable and may still be running them.
         had: The local jobs whose origins the source includes.
 
     Returns:
@@ -70,10 +66,7 @@ def merge(
     # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time before
     # the job was revived as a failed job. With equal origins, neither side has revived the job.
     earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, origins[job])}
-    if is_source_current:
-        _resolve_in_doubt(log, chunk)
-    else:
-        chunk = chunk.with_doubtful_jobs(source.primary)
+    _end_holds(log, chunk)
     finished = {item.job: item.outcome for item in chunk.results}
     finished = {
         job: outcome for job, outcome in finished.items() if not _is_possibly_stale_failure(shard, job, outcome)
@@ -94,7 +87,7 @@ def merge(
         log, [job for job in forgotten if shard.jobs.state(job) in _UNASSIGNED and not _is_child_job(shard, job)]
     )
     # A broadcast that started only on the other side is imported with its child jobs, some of which may be running.
-    started = [item.job for item in chunk.broadcasts if shard.jobs.state(item.job) in _WAITING]
+    started = [item.job for item in chunk.broadcasts if shard.jobs.state(item.job) in NOT_STARTED]
     drop_silently(log, started)
     replaced.update(started)
     progress: list[JobProgress] = []
@@ -130,7 +123,6 @@ def merge(
     # Import child jobs only together with their broadcast.
     broadcasts = {item.job for item in new_part.broadcasts}
     new_part.records = [item for item in new_part.records if not item.parent or item.parent in broadcasts]
-    new_part.records = [item for item in new_part.records if not _was_handed_off(shard, item, chunk)]
     new_part.dead = [
         item for item in chunk.dead if is_new(item.job) or (item.job in finished and item.job not in shard)
     ]
@@ -152,7 +144,7 @@ def _drop_earlier_jobs(log: ShardLog, jobs: list[JobId]) -> set[JobId]:
     for job in jobs:
         if job in log.shard.dead:
             log.append(Revived(job))  # This deletes the stored failure.
-    waiting = [job for job in jobs if log.shard.jobs.state(job) in _WAITING]
+    waiting = [job for job in jobs if log.shard.jobs.state(job) in NOT_STARTED]
     drop_silently(log, waiting)
     return set(waiting)
 
@@ -179,38 +171,17 @@ def _accept_all(job: JobId) -> bool:
     return True
 
 
-def _resolve_in_doubt(log: ShardLog, chunk: Chunk) -> None:
-    """Unblock the at-most-once jobs that `chunk` shows as never started.
-
-    These jobs were blocked because their former primary was unreachable and might have started them. `chunk` contains
-    that primary's state.
-    """
+def _end_holds(log: ShardLog, chunk: Chunk) -> None:
+    """Release the held jobs of which `chunk` has a copy that is not held."""
     shard = log.shard
     if not shard.jobs.count(JobState.DOUBTFUL):
         return
     waiting = [job for job, _ in (*chunk.ready, *chunk.delayed)]
     waiting += [record.job for record in chunk.records if record.state in _WAITING]
+    waiting += [record.job for record in chunk.records if record.worker is not None and not record.header.once]
     cleared = [job for job in waiting if shard.jobs.state(job) is JobState.DOUBTFUL]
     if cleared:
         log.append(DoubtCleared(cleared))
-
-
-def _was_handed_off(shard: Shard, record: JobRecord, chunk: Chunk) -> bool:
-    """Return whether a job that `shard` lacks is in doubt because of this node, which has handed it off since."""
-    if record.state is not JobState.DOUBTFUL or _target_node(record) != shard.primary.node:
-        return False
-    # If the node has restarted from a journal that ends before the job, no other node has got the job from it.
-    known = shard.lineage.known
-    return not any(job == record.job and known.get(log_id, index) < index for job, log_id, index in chunk.origins)
-
-
-def _target_node(record: JobRecord) -> NodeId | None:
-    """Return the node id of `record.target`, or None.
-
-    For a job of a broadcast, the target is the member that must run the job. For a blocked at-most-once job, the target
-    is the former primary that might have started the job.
-    """
-    return None if record.target is None else record.target.node
 
 
 def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bool:
@@ -254,6 +225,9 @@ def _finish_jobs(log: ShardLog, finished: dict[JobId, Outcome], now_ms: int) -> 
         outcomes.setdefault(job, outcome)
     if outcomes:
         log.append(Done(list(outcomes), list(outcomes.values()), now_ms))
+        for ending in log.shard.endings.finished[-len(outcomes) :]:
+            if isinstance(ending, FinishedJob) and ending.record.job in finished:
+                ending.is_reported = True
 
 
 def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[JobId]) -> BroadcastRecord:

@@ -5,25 +5,52 @@ member accepts the old primary again if the querying node abandons the takeover 
 
 The query waits for each member until the member replies, leaves, dies or times out. A reply that arrives after the
 timeout is still applied. There is at most one query per shard.
+
+Each reply also describes the copies that overlap with that of the sender. A *survey* is a query that asks only for
+these, and changes no primary.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import field
+from enum import Enum
 from hashlib import blake2b
 
+from ..jobs.lineage import log_id_of
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
+from ..schema.copies import CopyInfo, CopyState
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment, ActiveAssignments, QueryAssignments
 from .context import FailoverContext
+from .copies import Copy, overlapping_copies
 
 SLOW_MEMBER_TIMEOUT_MS = 1_000
 """How long a failover waits for a reply from a member that has a blocked event loop or is suspected to be dead."""
 QUERY_TIMEOUT_MS = 10_000
 """How long a failover waits for a healthy member to report which jobs of the shard it is working on."""
+
+
+RETRY_MS = 100
+"""The pause before a survey is repeated, while the copies that it has found are being merged."""
+ANNOUNCEMENT_REF = 0
+"""The `ref` of a query that only describes a copy of the sender, and needs no reply."""
+
+
+class Survey(Enum):
+    """The purpose of a survey."""
+
+    GATE = "gate"
+    JOIN = "join"
+    OFFER = "offer"
+    LOSS = "loss"
+
+    def key(self, shard_id: ShardId) -> ShardId:
+        """Return the id under which a survey is sent. No shard has this id, so a member fences no primary."""
+        node = NodeId(blake2b(self.value.encode() + shard_id.primary.node, digest_size=16).digest())
+        return shard_id._replace(primary=shard_id.primary._replace(node=node))
 
 
 @dataclass(slots=True)
@@ -33,16 +60,16 @@ class RecoveryQuery:
     Attributes:
         awaiting: The members that have not finished replying.
         assignments: For each member that has replied, the jobs of the shard that are assigned to that member.
-        moved_into: The shard that has already taken over the queried shard, or None. The value equals `shard_id` if
-            another node has a copy of the shard that takes precedence.
-        is_successor_rejoining: Whether the primary of `moved_into` has just rejoined, and is still checking whether it
-            keeps that shard.
+        moved_into: The shard of a member that has already taken over the queried shard, or None.
+        copy: This node's copy of the shard, if it has one.
+        copies: The copies that overlap with `copy`, each with its node.
+        earlier_members: The members that run zhero 0.3.0, and so cannot describe their copies.
+        undescribed: Those of `earlier_members` that have an overlapping copy.
         required: The members whose reply is needed however slow they are, each with the time when it was last slow.
         expected: For each worker, the jobs that the local copy of the shard shows as assigned to it.
         has_forgotten: Whether a member has forgotten some of the logs that were merged into its shards.
         is_known: Whether a member remembers the shard's log, or has seen its primary recently.
         known_logs: For each queried log, the highest index that another member includes.
-        known_jobs: The queried jobs that another member has, or has finished recently.
     """
 
     shard_id: ShardId
@@ -53,18 +80,16 @@ class RecoveryQuery:
         default_factory=dict[Incarnation, list[ActiveAssignment]]
     )
     moved_into: ShardId | None = None
-    is_successor_rejoining: bool = False
+    copy: Copy | None = None
+    copies: list[tuple[Incarnation, CopyInfo]] = field(default_factory=list[tuple[Incarnation, CopyInfo]])
+    earlier_members: list[Incarnation] = field(default_factory=list[Incarnation])
+    undescribed: list[Incarnation] = field(default_factory=list[Incarnation])
     is_done: bool = False
     required: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
     expected: dict[Incarnation, list[JobId]] = field(default_factory=dict[Incarnation, list[JobId]])
     has_forgotten: bool = False
     is_known: bool = False
     known_logs: dict[int, int] = field(default_factory=dict[int, int])
-    known_jobs: set[JobId] = field(default_factory=set[JobId])
-
-    def add_known(self, logs: Iterable[tuple[int, int]], jobs: Iterable[JobId]) -> None:
-        self.known_logs.update((log_id, max(index, self.known_logs.get(log_id, 0))) for log_id, index in logs)
-        self.known_jobs.update(jobs)
 
     @property
     def is_forgotten(self) -> bool:
@@ -78,10 +103,7 @@ class RecoveryQuery:
                 self.expected.setdefault(record.worker, []).append(record.job)
 
 
-def barrier_id(shard_id: ShardId, purpose: str) -> ShardId:
-    """Return the id of a shard that does not exist. A member answers a query about it, and changes nothing."""
-    node = NodeId(blake2b(purpose.encode() + shard_id.primary.node, digest_size=16).digest())
-    return shard_id._replace(primary=shard_id.primary._replace(node=node))
+OnDone = Callable[[RecoveryQuery, int], None]
 
 
 class RecoveryQueries:
@@ -91,6 +113,7 @@ class RecoveryQueries:
     """
 
     def __init__(self, context: FailoverContext) -> None:
+        self._context = context
         self._member_list = context.members
         self._assignments = context.assignments
         self._outbox = context.outbox
@@ -98,45 +121,70 @@ class RecoveryQueries:
         self._queries: dict[int, RecoveryQuery] = {}
         self._check_at_ms: int | None = None
 
-    def start(
-        self,
-        shard_id: ShardId,
-        on_done: Callable[[RecoveryQuery, int], None],
-        now_ms: int,
-        next_index: int = 0,
-        *,
-        required: Iterable[Incarnation] = (),
-        without: Incarnation | None = None,
-        logs: Sequence[int] = (),
-        jobs: Sequence[JobId] = (),
-    ) -> None:
+    def start(self, copy: Copy, on_done: OnDone, now_ms: int, *, required: Iterable[Incarnation] = ()) -> None:
         """Ask every member which jobs of a shard it is working on. This replaces any earlier query for the shard.
 
         Args:
+            copy: The copy from which this node wants to continue the shard.
             on_done: Called once, when every member has replied, departed or timed out.
-            next_index: The index of the first log entry of the shard that this node does not have. See
-                `QueryAssignments`.
             required: The members to wait for even while they are slow.
-            without: A member that is not asked.
-            logs: The logs for which the members must report how many entries they include.
-            jobs: The jobs for which the members must report whether they have them.
         """
-        self.cancel(shard_id)
-        self._last_ref += 1
-        others = {member.incarnation: None for member in self._member_list.others if member.incarnation != without}
-        query = RecoveryQuery(shard_id, now_ms, on_done, others, required=dict.fromkeys(required, now_ms))
+        shard_id = copy.info.shard_id
+        query = self._send(shard_id, copy, list(copy.position), on_done, now_ms, required)
         query.is_known = shard_id.primary in self._member_list or shard_id.primary in self._member_list.departed
         query.assignments[self._member_list.local.incarnation] = self._assignments.list_for_shard(shard_id)
-        query.moved_into = self._known_destination(shard_id)
+        self._record_move(query, self._assignments.moves.successor_of(shard_id))
+
+    def survey(
+        self,
+        purpose: Survey,
+        subject: Copy | ShardId,
+        on_done: OnDone,
+        now_ms: int,
+        *,
+        required: Iterable[Incarnation] = (),
+        without: Incarnation | None = None,
+    ) -> None:
+        """Ask every member except `without` what it has of a shard. `start` describes the other arguments."""
+        if isinstance(subject, Copy):
+            key, copy, logs = purpose.key(subject.info.shard_id), subject, list(subject.position)
+        else:
+            key, copy, logs = purpose.key(subject), None, [log_id_of(subject)]
+        self._send(key, copy, logs, on_done, now_ms, required, without)
+
+    def announce(self, member: Incarnation, copy: Copy) -> None:
+        """Describe a local copy to a member."""
+        key, logs = Survey.JOIN.key(copy.info.shard_id), list(copy.position)
+        message = QueryAssignments(ANNOUNCEMENT_REF, key, logs=logs, copy=copy.info)
+        self._outbox.send_reliable(member, message, 200 + 10 * len(logs))
+
+    def _send(
+        self,
+        key: ShardId,
+        copy: Copy | None,
+        logs: list[int],
+        on_done: OnDone,
+        now_ms: int,
+        required: Iterable[Incarnation],
+        without: Incarnation | None = None,
+    ) -> RecoveryQuery:
+        self.cancel(key)
+        self._last_ref += 1
+        others = {member.incarnation: None for member in self._member_list.others if member.incarnation != without}
+        query = RecoveryQuery(key, now_ms, on_done, others, copy=copy, required=dict.fromkeys(required, now_ms))
         self._queries[self._last_ref] = query
         self._check_at_ms = now_ms  # With no other members, the query is complete at once.
-        message = QueryAssignments(self._last_ref, shard_id, next_index, list(logs), list(jobs))
+        message = QueryAssignments(self._last_ref, key, logs=logs)
+        if copy is not None:
+            message.next_index, message.copy = copy.info.last_index + 1, copy.info
         for incarnation in others:
-            self._outbox.send_reliable(incarnation, message, 100 + 10 * len(logs) + 20 * len(jobs))
+            self._outbox.send_reliable(incarnation, message, 200 + 10 * len(logs))
+        return query
 
-    def _known_destination(self, shard_id: ShardId) -> ShardId | None:
-        moved_into = self._assignments.moves.resolve(shard_id)
-        return None if moved_into == shard_id or shard_id in self._assignments.moves.partial else moved_into
+    def _record_move(self, query: RecoveryQuery, into: ShardId | None) -> None:
+        current = into and self._assignments.moves.resolve(into)
+        if current is not None and current != query.shard_id and current.primary in self._member_list:
+            query.moved_into = current
 
     def cancel(self, shard_id: ShardId) -> None:
         """Drop the query for a shard, and ignore further replies."""
@@ -150,6 +198,9 @@ class RecoveryQueries:
     def is_in_progress(self, shard_id: ShardId) -> bool:
         return any(query.shard_id == shard_id and not query.is_done for query in self._queries.values())
 
+    def is_surveying(self, purpose: Survey, shard_id: ShardId) -> bool:
+        return self.is_in_progress(purpose.key(shard_id))
+
     def handle_reply(self, sender: Incarnation, message: ActiveAssignments) -> RecoveryQuery | None:
         """Record a reply. If it completes a member's answer to a query that has timed out, return that query."""
         query = self._queries.get(message.ref)
@@ -157,17 +208,15 @@ class RecoveryQueries:
             return None
         query.has_forgotten |= message.has_forgotten
         query.is_known |= message.knows_primary
-        query.add_known(message.known_logs, message.known_jobs)
+        query.known_logs.update((log, max(index, query.known_logs.get(log, 0))) for log, index in message.known_logs)
         query.assignments.setdefault(sender, []).extend(message.assignments)
-        moved_into = message.into and self._assignments.moves.resolve(message.into)
-        if moved_into is not None and moved_into.primary in self._member_list:
-            query.moved_into = moved_into
-        elif message.has_replica and query.moved_into is None:
-            query.moved_into = message.into  # a node with a replica of that shard will take it over
-        elif moved_into is not None and moved_into.primary.node != query.shard_id.primary.node:
-            query.is_successor_rejoining = self._member_list.get_by_node(moved_into.primary.node) is not None
+        self._record_move(query, message.into)
         if message.more:
             return None
+        query.copies += [(sender, copy) for copy in message.copies or ()]
+        if message.copies is None:
+            query.earlier_members.append(sender)
+            query.undescribed += [sender] if message.known_logs else []
         del query.awaiting[sender]
         return query if query.is_done else None
 
@@ -187,9 +236,21 @@ class RecoveryQueries:
                 query.is_done = True
                 for incarnation in query.awaiting:
                     query.assignments.pop(incarnation, None)
+                self._complete_copies(query)
                 query.on_done(query, now_ms)
             if query.is_done and not query.awaiting:
                 self._queries.pop(ref, None)
+
+    def _complete_copies(self, query: RecoveryQuery) -> None:
+        """Add this node's copies, and leave out the replicas for which their primary speaks."""
+        if query.copy is not None:
+            local = overlapping_copies(self._context, query.copy.info, query.copy.position)
+            query.copies += [(self._member_list.local.incarnation, copy) for copy in local]
+        query.copies = [
+            (member, copy)
+            for member, copy in query.copies
+            if copy.state is not CopyState.FOLLOWING or copy.shard_id.primary not in self._member_list
+        ]
 
     def _should_wait_for(self, query: RecoveryQuery, incarnation: Incarnation, now_ms: int) -> bool:
         member = self._member_list.get(incarnation)
@@ -200,6 +261,9 @@ class RecoveryQueries:
             query.required[incarnation] = now_ms
             return True
         since_ms = max(query.started_at_ms, query.required.get(incarnation, 0))
+        if incarnation not in query.required:
+            # A member answers in order, so the queries of one failover share one time limit.
+            since_ms = min(other.started_at_ms for other in self._queries.values() if incarnation in other.awaiting)
         until_ms = since_ms + (SLOW_MEMBER_TIMEOUT_MS if is_slow else QUERY_TIMEOUT_MS)
         if now_ms >= until_ms:
             return False

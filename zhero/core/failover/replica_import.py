@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 
+from ..jobs.lineage import covers
 from ..jobs.shard import Shard
 from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_results, export_schedules
 from ..lazy_dataclass import dataclass
@@ -18,7 +19,7 @@ from ..membership.lifecycle import SERVING_STAGES
 from ..replication.backup import Replica
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
-from ..schema.events import JobsHeld, JobsInDoubt, TakeoverCompleted
+from ..schema.events import TakeoverCompleted
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import ShardMoved
@@ -26,8 +27,7 @@ from ..schema.records import Chunk
 from ..schema.validation import misbehavior_event
 from ..schema.values import JobState
 from .context import FailoverContext
-from .hold import with_held_jobs
-from .in_doubt import jobs_in_doubt
+from .hold import NO_PRIMARY, Doubt, Hold
 from .owner import Ownership
 from .recovery_query import RecoveryQuery
 from .shard_merge import ShardMerge
@@ -56,7 +56,8 @@ class Import:
         awaited_index: If not 0, the next chunk is merged as soon as the entry with this index is committed.
         job_count: The number of unfinished jobs merged so far.
         has_failed: Whether a chunk could not be merged.
-        is_current: Whether the replica records every at-most-once job that its primary has started or will start.
+        hold: The decision to hold some of the jobs, or None.
+        held_count: The number of jobs that are held because of it.
     """
 
     shard_id: ShardId
@@ -71,7 +72,8 @@ class Import:
     awaited_index: int = 0
     job_count: int = 0
     has_failed: bool = False
-    is_current: bool = True
+    hold: Hold | None = None
+    held_count: int = 0
 
 
 class ReplicaImports:
@@ -96,29 +98,16 @@ class ReplicaImports:
         return any(item.merge.target is target and item.next_at_ms is not None for item in self._imports.values())
 
     def start(self, replica: Replica, query: RecoveryQuery, now_ms: int) -> None:
-        """Start to merge a replica. A small replica is merged completely in this call."""
-        context, shard_id, shard = self._context, query.shard_id, replica.shard
-        replica.become(BackupRole.IMPORTING)
-        target = context.shards.own if shard_id.name == "own" else self._ownership.become_owner(shard_id)
+        """Start to merge the replica of a takeover. A small replica is merged completely in this call."""
+        context, shard = self._context, replica.shard
+        item = self._begin(query.shard_id, replica, query, now_ms)
+        target = item.merge.target
         query.expect_assignments_of(shard)
         reported = {assignment.run.job for assignments in query.assignments.values() for assignment in assignments}
         first_batch = _first_batch(shard, target.shard, reported)
-        is_small = not self._can_split(shard, first_batch)
-        # Only a damaged replica, or one that never had a job, has no entries.
-        if not replica.last_index:
-            context.moves.damaged.add(shard_id)
-        merge = ShardMerge(target, shard_id, shard.lineage.known.items(), replica.last_index)
-        offset_ms = self._members.clock_offset_ms(shard_id.primary)
-        offset_ms = replica.clock_offset_ms if offset_ms is None else offset_ms
-        item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, context.limits.backups, self._report, query)
-        # A primary that only became unreachable may still start its at-most-once jobs, and one that continued without
-        # this backup may have started them. In both cases they are in doubt.
-        item.is_current = self._members.has_stopped_for_certain(shard_id.primary) and not replica.may_be_outdated
-        self._imports[shard_id] = item
+        is_small = not self._can_split(item, first_batch)
         if is_small:
-            for chunk in chain(export_all(shard), (export_schedules(shard),)):
-                self._merge_chunk(item, chunk, now_ms)
-            merge.finish()
+            self._merge_all(item, now_ms)
         else:
             self._merge_first_batch(item, first_batch, now_ms)
         is_done = is_small and self._is_replicated_soon(target)
@@ -128,16 +117,67 @@ class ReplicaImports:
         elif is_small:
             shard.remove_jobs([*shard.jobs.live(), *shard.dead])
 
+    def join(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery, now_ms: int) -> None:
+        """Merge a frozen replica. Its workers already report to the node that continues the shard."""
+        item = self._begin(shard_id, replica, query, now_ms)
+        self._merge_all(item, now_ms)
+        # Report only the jobs that the other node has never had. The next merge decides about the rest.
+        origins, shard = replica.shard.lineage.origins, item.merge.target.shard
+        states = [shard.jobs.state(job) for job, origin in origins.items() if not covers(query.known_logs, origin)]
+        item.job_count = min(item.job_count, len(states))
+        item.held_count = min(item.held_count, states.count(JobState.DOUBTFUL))
+        self._complete(item, now_ms)
+
+    def _begin(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery, now_ms: int) -> Import:
+        context, shard = self._context, replica.shard
+        hold = self._choose_hold(shard_id.primary, replica, query)
+        replaced = None if replica.role is BackupRole.FROZEN else shard_id  # A frozen replica deposes no owner.
+        replica.become(BackupRole.IMPORTING)
+        target = context.shards.own if shard_id.name == "own" else self._ownership.become_owner(replaced)
+        if not target.arriving.keys().isdisjoint(shard.lineage.known):
+            self.finish(now_ms, into=target)  # Two copies of the same jobs can be compared only when both are whole.
+        target.branch_from(shard)
+        target.close_gate()
+        merge = ShardMerge(target, shard_id, shard.lineage.known.items(), replica.last_index)
+        offset_ms = self._members.clock_offset_ms(shard_id.primary)
+        offset_ms = replica.clock_offset_ms if offset_ms is None else offset_ms
+        item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, context.limits.backups, self._report, query)
+        item.hold, self._imports[shard_id] = hold, item
+        return item
+
+    def _choose_hold(self, primary: Incarnation, replica: Replica, query: RecoveryQuery) -> Hold | None:
+        if replica.is_damaged:
+            return Hold(Doubt.DAMAGED)
+        if query.is_forgotten:
+            return Hold(Doubt.FORGOTTEN)
+        if replica.is_outdated:
+            return Hold(Doubt.OUTDATED)
+        if replica.role is BackupRole.FROZEN:  # A primary that has returned without a job cannot report on it.
+            return Hold(Doubt.MAY_HAVE_STARTED, NO_PRIMARY if self._members.get_by_node(primary.node) else primary)
+        # A primary that only became unreachable may still start its at-most-once jobs, and one that continued without
+        # this backup may have started them.
+        is_current = self._members.has_stopped_for_certain(primary) and not replica.may_be_outdated
+        return None if is_current else Hold(Doubt.MAY_HAVE_STARTED, primary)
+
+    def _merge_all(self, item: Import, now_ms: int) -> None:
+        for chunk in chain(export_all(item.shard), (export_schedules(item.shard),)):
+            self._merge_chunk(item, chunk, now_ms)
+        item.merge.finish()
+
     def start_handoff(self, item: Import, now_ms: int) -> bool:
         """Start to merge an offered shard in parts. Return False, and do nothing, if it must be merged in one step."""
         first_batch = _first_batch(item.shard, item.merge.target.shard, ())
-        if not self._can_split(item.shard, first_batch):
+        if not self._can_split(item, first_batch):
             return False
         self._imports[item.shard_id] = item
         self._merge_first_batch(item, first_batch, now_ms)
         return True
 
-    def _can_split(self, shard: Shard, first_batch: set[JobId]) -> bool:
+    def _can_split(self, item: Import, first_batch: set[JobId]) -> bool:
+        shard = item.shard
+        # If the shards overlap, local jobs may have finished in the source. They must not start between two parts.
+        if item.merge.overlaps:
+            return False
         # Import at-most-once jobs in one step. If this node died during a gradual import, another node would continue
         # with jobs that had already started here.
         is_large = len(shard) - len(first_batch) + len(shard.results) > self._context.limits.at_once_count
@@ -148,13 +188,14 @@ class ReplicaImports:
         shard, target, chunk_bytes = item.shard, item.merge.target.shard, self._context.limits.chunk_bytes
         ended = [job for job in target.live() if job in shard.results] if len(shard.results) else []
         chunks = [*export_jobs(shard, first_batch), *export_results(shard, ended), export_schedules(shard)]
+        item.merge.begin_in_parts()
+        for chunk in chunks:
+            self._merge_chunk(item, chunk, now_ms)
         shard.remove_jobs(first_batch)
         item.chunks = chain(
             drain_jobs(shard, JOB_CHUNK_FACTOR * chunk_bytes, target.queue.policies),
             export_results(shard, shard.results.jobs(), chunk_bytes),
         )
-        for chunk in chunks:
-            self._merge_chunk(item, chunk, now_ms)
 
     def _is_replicated_soon(self, log: ShardLog) -> bool:
         """Return whether the newest entries of `log` will reach its backups without waiting for a large snapshot."""
@@ -167,9 +208,10 @@ class ReplicaImports:
         primary = item.shard_id.primary
         try:
             chunk = chunk.shifted(item.clock_offset_ms)
-            if item.query is not None and item.query.is_forgotten:
-                chunk = with_held_jobs(chunk, item.shard.occurrences)
-            item.job_count += item.merge.add(chunk, now_ms, is_source_current=item.is_current)
+            chunk = chunk if item.hold is None else item.hold.apply(chunk, item.shard, now_ms)
+            item.job_count += item.merge.add(chunk, now_ms)
+            held = [record.job for record in chunk.records if record.state is JobState.DOUBTFUL]
+            item.held_count += sum(item.merge.target.shard.jobs.state(job) is JobState.DOUBTFUL for job in held)
         except Exception as error:  # One invalid chunk must not stop the import of the others.
             item.has_failed = True
             self._context.outbox.emit(misbehavior_event(primary, chunk, error))
@@ -233,19 +275,16 @@ class ReplicaImports:
     def _complete(self, item: Import, now_ms: int) -> None:
         del self._imports[item.shard_id]
         if item.query is not None or self._is_from_replica(item):
-            self._context.replicas.drop(item.shard_id)
+            self._context.replicas.drop(item.shard_id)  # The replica has become a part of the local shard.
         item.on_complete(item, now_ms)
 
     def _report(self, item: Import, now_ms: int) -> None:
         """Emit the events for a complete takeover."""
-        assert item.query is not None
-        primary, outbox = item.shard_id.primary, self._context.outbox
-        name = self._members.name_of(primary)
+        name, outbox = self._members.name_of(item.shard_id.primary), self._context.outbox
         if item.job_count:
-            outbox.emit((JobsHeld if item.query.is_forgotten else TakeoverCompleted)(name, item.job_count))
-        in_doubt = jobs_in_doubt(item.merge.target.shard, primary.node)
-        if in_doubt:
-            outbox.emit(JobsInDoubt(name, len(in_doubt)))
+            outbox.emit(TakeoverCompleted(name, item.job_count))
+        if item.hold is not None and item.held_count:
+            outbox.emit(item.hold.event(name, item.held_count))
 
     def deadline_ms(self) -> int | None:
         """Return when the next chunk must be merged, or None."""

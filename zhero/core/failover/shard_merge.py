@@ -17,14 +17,7 @@ from ..schema.entries import Imported
 from ..schema.ids import JobId
 from ..schema.members import ShardId
 from ..schema.records import Chunk
-from ..schema.values import JobState
 from .reconcile import merge
-
-_REMOVABLE = (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.COMPLETED, JobState.DEAD, JobState.DOUBTFUL)
-"""The states in which a merge removes a local job that has already finished in the other shard.
-
-An assigned or running job continues.
-"""
 
 
 class ShardMerge:
@@ -46,20 +39,23 @@ class ShardMerge:
         # The local jobs that the source has had, and that no chunk has contained so far.
         self._missing: dict[JobId, int] = {}
         lineage = target.shard.lineage
-        if not self._known.keys().isdisjoint(lineage.known):
+        self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
+        if self.overlaps:
             self._missing = {
                 job: origin for job, origin in lineage.origins.items() if has_had(self._known, job, origin)
             }
 
-    def add(self, chunk: Chunk, now_ms: int, *, is_source_current: bool = True) -> int:
-        """Merge one chunk into the target shard, and return the number of unfinished jobs that were added.
+    def begin_in_parts(self) -> None:
+        """Record that the target is served while the chunks arrive."""
+        log_id = log_id_of(self._source)
+        self.target.arriving.update(self._known)
+        # If this node dies halfway, its shard must overlap with the other copies of the source, but claim no entry.
+        self.target.append(Imported(self._source, Chunk(known_logs=[(log_id, 0)])))
 
-        See `reconcile.merge` for `is_source_current`.
-        """
+    def add(self, chunk: Chunk, now_ms: int) -> int:
+        """Merge one chunk into the target shard, and return the number of unfinished jobs that were added."""
         try:
-            return merge(
-                self.target, chunk, self._source, now_ms, is_source_current=is_source_current, had=self._missing
-            )
+            return merge(self.target, chunk, self._source, now_ms, had=self._missing)
         finally:
             for job in (*chunk.jobs, *[record.job for record in chunk.dead]) if self._missing else ():
                 self._missing.pop(job, None)
@@ -97,6 +93,10 @@ class ShardMerge:
         known, self._known, self._marks = {**dict.fromkeys(self._marks, 0), **self._known}, {}, []
         # A different origin means that the id was enqueued again during the merge.
         finished = [job for job, origin in missing.items() if shard.lineage.origins.get(job) == origin]
-        drop_silently(self.target, [job for job in finished if shard.jobs.state(job) in _REMOVABLE])
+        children = [child for job in finished if job in shard.broadcasts for child in shard.broadcasts[job].pending]
+        # An assigned job goes too, or it would run again if its worker no longer has it. A run in progress continues.
+        drop_silently(self.target, [*children, *finished])
         if known:
             self.target.append(Imported(self._source, Chunk(known_logs=list(known.items()))))
+            self.target.arriving = {key: index for key, index in self.target.arriving.items() if key not in known}
+            self.target.merged_index = self.target.last_index

@@ -4,8 +4,8 @@
 2. The winner asks all members which of the jobs they hold (see `recovery_query.py`). Those jobs are not started again.
 3. The winner merges the replica into its own shard (see `replica_import.py`).
 
-Each replica stores the step that it has reached as its `BackupRole`. A takeover is cancelled if the shard already has
-another primary, or if the old primary returns and resumes the shard (see `rejoin.py`).
+Each replica stores the step that it has reached as its `BackupRole`. If another node continues the shard, the replica
+is frozen (see `join.py`). The election only saves work: two winners stop at the gate and merge their shards.
 
 With `partition="majority"`, an isolated primary may keep working until its quorum lease expires. A majority of the
 members must then reply to the query, and the merge waits until that lease has expired.
@@ -20,21 +20,20 @@ from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..replication.backup import Replica
 from ..replication.roles import BackupRole, Role
-from ..schema.ids import JobId, NodeId
+from ..schema.copies import CopyState
+from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import QueryAssignments, ReplicaPosition, ShardMoved
 from ..schema.timestamps import earliest
 from .context import FailoverContext
+from .copies import Copy
 from .recovery_query import QUERY_TIMEOUT_MS, RecoveryQueries, RecoveryQuery
 from .replica_import import ReplicaImports
-from .returns import send_shard
 
 ELECTION_TIMEOUT_MS = 500
 """How long a backup waits for the other backups to report how many log entries their replicas have."""
 REELECTION_MS = 2_500
 """How long the backups wait for the elected backup to take a shard over before they repeat the election."""
-RETURN_TIMEOUT_MS = 10_000
-"""How long a backup waits for a restarted primary to resume its shard, before the backup retries the takeover."""
 _NO_REPLICA = (0, False)
 
 
@@ -46,8 +45,7 @@ class _Attempt:
         since_ms: When the replica got its current role.
         is_superseding: Whether the primary is alive but its event loop is blocked.
         positions: For each backup, the next log index of its replica, and whether the replica has all job results.
-        awaited: The winner of the election (DEFERRING), or the restarted primary (RETURNING).
-        sent_to: The restarted primary to which the replica has been sent back.
+        awaited: The winner of the election (DEFERRING).
         query: The finished recovery query (WAITING).
     """
 
@@ -56,7 +54,6 @@ class _Attempt:
     is_superseding: bool
     positions: dict[Incarnation, tuple[int, bool]] = field(default_factory=dict[Incarnation, tuple[int, bool]])
     awaited: Incarnation | None = None
-    sent_to: Incarnation | None = None
     query: RecoveryQuery | None = None
 
     def become(self, role: BackupRole, now_ms: int) -> None:
@@ -96,15 +93,11 @@ class Takeover:
 
     def contains_job(self, job: JobId) -> bool:
         """Return whether `job` is in a local replica that has lost its primary."""
-        return any(job in replica.shard for replica in self._orphans().values())
+        return any(job in replica.shard for _, replica in (*self._orphans().items(), *self._replicas.frozen()))
 
     def is_pending(self, name: str) -> bool:
         """Return whether a replica of the given kind ("own" or "delayed") has lost its primary."""
         return any(shard_id.name == name for shard_id in self._orphans())
-
-    def awaits_takeover(self, shard_id: ShardId) -> bool:
-        """Return whether this node has a replica of the shard, and the shard's primary is gone."""
-        return shard_id in self._orphans() and shard_id.primary not in self._members
 
     def shards_without_primary(self) -> Iterator[Shard]:
         """Yield the replicas without a primary that this node includes in job listings. Only one backup yields each."""
@@ -136,8 +129,8 @@ class Takeover:
     def start(self, shard_id: ShardId, now_ms: int) -> None:
         """Start the election for a shard whose primary is gone or blocked."""
         replica = self._replicas.get(shard_id)
-        if replica is None:  # The snapshot is incomplete.
-            self._replicas.drop(shard_id)
+        if replica is None:
+            self._replicas.freeze(shard_id)
         elif replica.role in (BackupRole.FOLLOWING, BackupRole.RECOVERED, BackupRole.FROZEN):
             if replica.role is not BackupRole.FOLLOWING:  # The journal does not list the other backups.
                 replica.backups = [member.incarnation for member in self._members.others]
@@ -163,79 +156,32 @@ class Takeover:
         elif self._replicas.get(shard_id) is attempt.replica:
             attempt.replica.become(BackupRole.FROZEN)
 
-    def drop(self, shard_id: ShardId, now_ms: int, *, is_contained: bool = False) -> None:
-        """Give up the replica of a shard, because another node is now the shard's primary.
-
-        Args:
-            is_contained: Whether that node's log is at least as long as the replica's. Otherwise see `salvage.py`.
-        """
+    def freeze(self, shard_id: ShardId, now_ms: int) -> None:
+        """Stop following a shard or taking it over, because another node seems to continue it."""
         self._imports.finish(now_ms, shard_id)
-        replica = self._replicas.get(shard_id)
-        # A replica from a damaged journal has the index 0, so it can have later entries than a longer log.
-        is_contained = is_contained and replica is not None and replica.last_index > 0
-        if replica is None or is_contained or replica.role in (BackupRole.FOLLOWING, BackupRole.OFFERED):
-            self._replicas.drop(shard_id)
-        else:
-            replica.become(BackupRole.FROZEN)
-        self._attempts.pop(shard_id, None)
-        self._queries.cancel(shard_id)
+        attempt = self._attempts.pop(shard_id, None)
+        if attempt is not None and attempt.replica.role in (BackupRole.QUERYING, BackupRole.WAITING):
+            self._queries.cancel(shard_id)
+            self._context.broadcast(ShardMoved(shard_id, shard_id))  # The members no longer wait for this node.
+        self._replicas.freeze(shard_id)
 
     def handle_shard_moved(self, shard_id: ShardId, into: ShardId, now_ms: int) -> None:
-        """Give up the replica of a shard that has a new primary, unless its former primary is still responsible."""
+        """Freeze the replica of a shard that has a new primary, unless its former primary is still responsible."""
         replica, primary = self._replicas.get(shard_id), self._members.get(shard_id.primary)
         # The replica may be the only copy outside a zone, because the successor has not replicated the shard yet. It
         # may also be newer than the replica that was taken over. Its primary drops it when that is safe.
         if replica is None or replica.role is not BackupRole.FOLLOWING or primary is None or primary.is_lagging:
-            self.drop(shard_id, now_ms)
+            self.freeze(shard_id, now_ms)
         elif into.primary == shard_id.primary:  # It continues under a new term, and has forgotten its earlier backups.
             replica.become(BackupRole.FROZEN)
 
-    def return_replica(self, shard_id: ShardId, primary: Incarnation, now_ms: int) -> None:
-        """Send a replica back to its restarted primary, whose journal has fewer entries. Send it only once."""
-        self.start(shard_id, now_ms)
-        attempt = self._attempts.get(shard_id)
-        if attempt is None or attempt.sent_to == primary:
-            return
-        self._wait_for_primary(shard_id, attempt, primary, now_ms)
-        attempt.sent_to = primary
-        send_shard(self._context.outbox, primary, shard_id, attempt.replica.shard, now_ms, attempt.replica.last_index)
-
-    def keep_until_resumed(self, shard_id: ShardId, primary: Incarnation, now_ms: int) -> bool:
-        """Keep a replica while its rejoined primary verifies the shard. Return False if the replica is not needed."""
-        # The primary has no other backup until it resumes the shard, so its death would lose the jobs.
-        attempt = self._attempts.get(shard_id)
-        has_rejoined = primary.boot == shard_id.primary.boot
-        if (
-            attempt is None
-            or not has_rejoined
-            or not len(attempt.replica.shard)
-            or shard_id in self._moves.destinations
-        ):
-            return False
-        self._wait_for_primary(shard_id, attempt, primary, now_ms)
-        return True
-
-    def _wait_for_primary(self, shard_id: ShardId, attempt: _Attempt, primary: Incarnation, now_ms: int) -> None:
-        if attempt.replica.role in (BackupRole.QUERYING, BackupRole.WAITING):
-            self._queries.cancel(shard_id)
-            self._context.broadcast(ShardMoved(shard_id, shard_id))
-        attempt.become(BackupRole.RETURNING, now_ms)
-        attempt.awaited = primary
-
     def restart_all(self, now_ms: int) -> None:
-        """Repeat all elections, and give up the replicas of live primaries, because this node's links were reset."""
+        """Repeat all elections, and freeze the replicas of live primaries, because this node's links were reset."""
         for attempt in self._attempts.values():
             attempt.become(BackupRole.ELECTING, now_ms)
-            attempt.sent_to, attempt.replica.may_be_outdated = None, True
-        for shard_id, replica in list(self._replicas):
-            if shard_id.primary not in self._members or replica.role in (BackupRole.RECOVERED, BackupRole.FROZEN):
-                continue
-            if (
-                replica.role is BackupRole.FOLLOWING
-            ):  # It is the only copy if the primary dies before it replicates again.
-                replica.become(BackupRole.FROZEN)
-            else:
-                self._replicas.drop(shard_id)
+            attempt.replica.may_be_outdated = True
+        for shard_id in [shard_id for shard_id, _ in self._replicas if shard_id.primary in self._members]:
+            self.freeze(shard_id, now_ms)
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
@@ -278,22 +224,18 @@ class Takeover:
     def _advance(self, shard_id: ShardId, attempt: _Attempt, now_ms: int) -> None:
         replica, due_at_ms = attempt.replica, self._due_at_ms(shard_id, attempt)
         is_due = due_at_ms is not None and now_ms >= due_at_ms
-        if replica.role in (BackupRole.DEFERRING, BackupRole.RETURNING) and (
-            is_due or attempt.awaited not in self._members.members
-        ):
+        if replica.role is BackupRole.DEFERRING and (is_due or attempt.awaited not in self._members.members):
             attempt.positions = {key: value for key, value in attempt.positions.items() if key != attempt.awaited}
             attempt.become(BackupRole.ELECTING, now_ms)
             is_due = False
-        if replica.role is BackupRole.RETURNING:
-            return
         primary = self._members.get(shard_id.primary)
-        successor, has_replica = self._context.find_successor(shard_id)
+        successor = self._moves.successor_of(shard_id)
         if primary is not None and not primary.is_lagging and replica.role is not BackupRole.WAITING:
             self.cancel(shard_id)
-        elif has_replica or (successor is not None and successor.primary == self._members.local.incarnation):
-            self.drop(shard_id, now_ms)
+        elif successor is not None and successor.primary in self._members:
+            self.freeze(shard_id, now_ms)
         elif replica.role is BackupRole.WAITING and is_due:
-            self.start_import(shard_id, now_ms)
+            self._start_import(shard_id, now_ms)
         elif replica.role is BackupRole.ELECTING and (
             is_due or attempt.positions.keys() >= {*self._other_backups(replica)}
         ):
@@ -307,7 +249,7 @@ class Takeover:
         winner = attempt.awaited = min(backup for backup, position in positions.items() if position == furthest)
         if winner == local:
             attempt.become(BackupRole.QUERYING, now_ms)
-            self._queries.start(shard_id, self._handle_result, now_ms, replica.last_index + 1)
+            self._queries.start(Copy.of_replica(shard_id, replica), self._handle_result, now_ms)
         else:
             attempt.become(BackupRole.DEFERRING, now_ms)
 
@@ -315,16 +257,12 @@ class Takeover:
         """Continue a takeover after all members have answered its recovery query."""
         shard_id = query.shard_id
         attempt = self._attempts[shard_id]
-        if query.moved_into == shard_id:  # The restarted primary has claimed the shard.
-            primary = self._members.get_by_node(shard_id.primary.node)
-            attempt.become(BackupRole.RETURNING, now_ms)
-            attempt.awaited = None if primary is None else primary.incarnation
-        elif query.moved_into is not None:
-            self.cancel(shard_id)
-            self.drop(shard_id, now_ms)
+        if query.moved_into is not None:
+            self.freeze(shard_id, now_ms)
             # The move may never have been announced. A shard of this node that was merged into this one must follow it.
-            if shard_id not in self._moves.destinations and query.moved_into.primary in self._members:
-                self._context.assignments.handle_shard_moved(ShardMoved(shard_id, query.moved_into))
+            self._context.assignments.handle_shard_moved(ShardMoved(shard_id, query.moved_into))
+        elif not attempt.is_superseding and _has_better_copy(attempt.replica, query):
+            self.freeze(shard_id, now_ms)
         elif self._majority.is_enabled and not self._majority.is_quorum(query.assignments):
             attempt.positions.clear()
             attempt.become(BackupRole.ELECTING, now_ms)
@@ -332,7 +270,7 @@ class Takeover:
             attempt.become(BackupRole.WAITING, now_ms)
             attempt.query = query
             if not (self._lease_wait_ms or self._must_wait(shard_id)):
-                self.start_import(shard_id, now_ms)
+                self._start_import(shard_id, now_ms)
 
     def _must_wait(self, shard_id: ShardId) -> bool:
         """Return whether the replica must not be merged into a local shard now."""
@@ -342,19 +280,11 @@ class Takeover:
         target = self._context.shards.of_kind(shard_id.name)
         return target is not None and target.role is not Role.SERVING
 
-    def is_waiting(self, shard_id: ShardId) -> bool:
-        """Return whether this node has won the shard, and only waits for the moment to merge the replica."""
-        return shard_id in self._attempts and self._attempts[shard_id].replica.role is BackupRole.WAITING
-
-    def start_import(self, shard_id: ShardId, now_ms: int) -> None:
+    def _start_import(self, shard_id: ShardId, now_ms: int) -> None:
         """Start to merge a replica whose role is WAITING."""
         attempt = self._attempts.pop(shard_id)
         assert attempt.query is not None
         self._imports.start(attempt.replica, attempt.query, now_ms)
-
-    def blocked_nodes(self) -> list[NodeId]:
-        """Return the former primaries whose shards this node has won, but cannot merge."""
-        return [item.primary.node for item in self._attempts if self.is_waiting(item) and self._must_wait(item)]
 
     def _due_at_ms(self, shard_id: ShardId, attempt: _Attempt) -> int | None:
         """Return when the current step of a takeover ends at the latest, or None if it has no time limit."""
@@ -363,8 +293,6 @@ class Takeover:
                 return attempt.since_ms + ELECTION_TIMEOUT_MS
             case BackupRole.DEFERRING if self._importer_of(shard_id) != attempt.awaited:
                 return attempt.since_ms + self._reelection_ms
-            case BackupRole.RETURNING:
-                return attempt.since_ms + RETURN_TIMEOUT_MS
             case BackupRole.WAITING if not self._must_wait(shard_id):
                 return attempt.since_ms + self._lease_wait_ms
             case _:
@@ -375,3 +303,12 @@ class Takeover:
         if not self._majority.has_lease:
             return None
         return earliest(*[self._due_at_ms(shard_id, attempt) for shard_id, attempt in self._attempts.items()])
+
+
+def _has_better_copy(replica: Replica, query: RecoveryQuery) -> bool:
+    """Return whether the returned primary, or a copy of a later shard, has everything that is in the replica."""
+    return any(
+        replica.is_included_in(copy) and (copy.state is CopyState.UNSERVED or copy.shard_id != query.shard_id)
+        for _, copy in query.copies
+        if copy.state is not CopyState.FROZEN
+    )

@@ -17,6 +17,7 @@ from ..jobs.crashes import (
 )
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
+from ..replication.roles import Role
 from ..schema.entries import Adopted, Done, Imported, MarkedFailed, Orphaned, RetryAt, Unassigned, WorkerRejoined
 from ..schema.events import JobRetried
 from ..schema.ids import JobId, NodeId
@@ -112,8 +113,12 @@ def release_worker(
         return
     final_state, dispatcher = context.members.final_state(worker), context.dispatcher
     dispatcher.return_unsent(log, now_ms, worker)
-    if unstarted := context.departures.unstarted_jobs(worker):
-        context.dispositions.handle_returned(log, worker, _first_attempts(log.shard, unstarted), now_ms)
+    if (message := context.departures.leave_message_of(worker)) is not None:
+        context.dispositions.handle_returned(log, worker, _first_attempts(log.shard, message.unstarted), now_ms)
+        if reports := [report for report in message.reports if log.shard.jobs.is_assigned(report.job)]:
+            context.dispositions.handle_reports(log, worker, reports, now_ms)
+    if log.is_gated and log.role is Role.SERVING:
+        return  # Another copy may show that the jobs have finished. The gate calls again when it opens.
     if final_state is MemberState.DEAD and any(
         record.worker == worker for record in log.shard.jobs.assigned_suspects()
     ):

@@ -287,7 +287,8 @@ class Limiter:
 
     def _count_started(self, job: JobId) -> None:
         is_assigned = self._jobs.is_assigned(job)
-        lane = self._lane_of(job) if is_assigned or self._jobs.is_retrying(job) else None
+        has_turn = is_assigned or self._jobs.is_retrying(job) or self._jobs.is_held_in_line(job)
+        lane = self._lane_of(job) if has_turn else None
         if lane is None:
             return
         if is_assigned and job not in self._assigned:

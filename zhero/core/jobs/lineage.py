@@ -11,7 +11,6 @@ If a shard includes a job's origin but does not contain the job, the job has fin
 set with a version vector in place of tombstones.
 
 A shard from a damaged journal may lack any job, so it claims no entry of its logs. A merge lists its jobs one by one.
-So does a shard that takes single jobs from a replica (see `failover/salvage.py`).
 
 The child jobs of a broadcast have no origin, and move with their parent. Jobs enqueued by zhero 0.2.0 or earlier have
 none either, so only results and tombstones show that such a job has finished.
@@ -29,7 +28,7 @@ from ..schema.members import ShardId
 LOGS_MAX_COUNT = 4_096
 """The maximum number of other shards' logs that a shard remembers having merged. The oldest is forgotten first."""
 MARKS_MAX_COUNT = 1_000
-"""The maximum number of jobs from one damaged journal or salvaged replica that a shard remembers individually."""
+"""The maximum number of jobs from one damaged journal that a shard remembers individually."""
 INDEX_BITS = 48
 INDEX_MASK = (1 << INDEX_BITS) - 1
 
@@ -49,7 +48,7 @@ def job_mark(job: JobId, log_id: int) -> int:
 
 
 def origin_mark(job: JobId, origin: int) -> int:
-    """Return the id under which `Lineage.known` lists one job whose exact origin is known."""
+    """Return the id under which `Lineage.known` of zhero 0.3.0 lists one job whose exact origin is known."""
     return job_mark(job, origin)  # An origin is too large to equal a log id.
 
 
@@ -134,8 +133,17 @@ class Lineage:
             ages[log_id] = min(age, ages.get(log_id, age))
         if len(incoming) > 1:
             self.known = known = {log_id: known[log_id] for log_id in sorted(ages, key=lambda item: -ages[item])}
-        while len(known) > LOGS_MAX_COUNT:
-            del known[next(iter(known))]
+        if len(known) > LOGS_MAX_COUNT:
+            self._forget_oldest(len(known) - LOGS_MAX_COUNT)
+
+    def _forget_oldest(self, count: int) -> None:
+        # A log that still has jobs counts as new. Otherwise an older copy could bring such a job back once it finishes.
+        in_use = {origin >> INDEX_BITS for origin in set(self.origins.values())}
+        unused = [log_id for log_id in self.known if log_id not in in_use]
+        for log_id in unused[: min(count, max(0, len(unused) - LOGS_MAX_COUNT // 2))]:
+            del self.known[log_id]
+        for log_id in [log_id for log_id in self.known if log_id in in_use]:
+            self.known[log_id] = self.known.pop(log_id)
 
     @property
     def is_full(self) -> bool:

@@ -143,6 +143,11 @@ class Shard:
         return len(self.jobs)
 
     @property
+    def is_blank(self) -> bool:
+        """Whether the shard has no jobs, schedules or results, and no record of jobs that have finished."""
+        return not (len(self) or self.dead or self.schedules or len(self.results) or self.lineage.known)
+
+    @property
     def live_bytes(self) -> int:
         """The size of the data that must not be evicted: the unfinished jobs, and all jobs of unfinished workflows."""
         return self.jobs.bytes + self.steps.live_offset_bytes
@@ -360,10 +365,13 @@ class Shard:
         self.jobs.unassign(record)
 
     def _apply_doubt_cleared(self, entry: DoubtCleared) -> None:
+        self.queue.last_import_index = self.last_index  # No later job may overtake these before they are committed.
         for job in entry.jobs:
             self.jobs.require_transition(job, entry)
             record = self.jobs.records[job]
             record.target = None
+            if self.queue.limiter is not None:
+                self.queue.limiter.adopt(job)
             self._queue_by_due_time(record)
 
     def _queue_by_due_time(self, record: JobRecord) -> None:
@@ -671,7 +679,9 @@ class Shard:
         self.steps.update(record)
         if record.worker is not None:
             self.jobs.assign_to(record, record.worker)
-        if self.queue.limiter is not None and (record.worker is not None or record.attempt):
+        if self.queue.limiter is not None and (
+            record.worker is not None or record.attempt or self.jobs.is_held_in_line(record.job)
+        ):
             self.queue.limiter.adopt(record.job)
         if record.state is JobState.READY:
             self.queue.enqueue_ready(record.header, [record.job], record.target)

@@ -302,6 +302,11 @@ class JobStore:
         is_retried_failed_job = record.outcome is not None and not (record.tries or record.due_at_ms)
         return record.state in (JobState.DELAYED, JobState.READY) and not is_retried_failed_job
 
+    def is_held_in_line(self, job: JobId) -> bool:
+        """Return whether `job` is held, and blocks the later jobs of its `in_order` limits meanwhile."""
+        record = self.stored_records.get(job)
+        return record is not None and record.state is JobState.DOUBTFUL and not record.header.once
+
     def is_transferring(self, job: JobId) -> bool:
         """Return whether `job` is waiting here while it is being moved to the delayed shard."""
         record = self.stored_records.get(job)

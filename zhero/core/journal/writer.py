@@ -15,7 +15,7 @@ journal. If the user has configured a journal, the node always waits for it (see
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import field, replace
 
 from ...errors import Bug
@@ -119,7 +119,7 @@ class JournalWriter:
         self._is_late = self._is_disk_full = self._is_finishing = False
         self._deferred_ops: list[JournalOp] = []  # Segment operations deferred while the journal is late.
         self._catch_up_ticket: int | None = None  # The ticket of the write that brings a late journal up to date.
-        self._written_metadata: tuple[int, ShardId | None, bool, list[Pause]] | None = None
+        self._written_metadata: tuple[int, ShardId | None, bool, list[Pause], list[ShardId]] | None = None
         # The metadata from before the restart. It is kept until this process knows which members still exist.
         self.previous_metadata: ClusterMetadata | None = None
         if is_enabled:
@@ -229,7 +229,8 @@ class JournalWriter:
     def _write_metadata(self, delayed: ShardId | None, ops: list[JournalOp]) -> None:
         """Write the cluster metadata if it has changed."""
         pauses = self._member_list.pauses.known
-        known = (self._member_list.view_hash, delayed, self.previous_metadata is None, pauses)
+        outdated = [shard_id for shard_id, replica in self._replicas if replica.is_outdated]
+        known = (self._member_list.view_hash, delayed, self.previous_metadata is None, pauses, outdated)
         if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
@@ -237,7 +238,7 @@ class JournalWriter:
         if self.previous_metadata is not None:
             nodes.update(dict.fromkeys(self.previous_metadata.nodes))
             delayed = delayed or self.previous_metadata.delayed
-        ops.append(ClusterMetadata([*nodes], delayed, pauses))
+        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated))
 
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
@@ -425,12 +426,6 @@ class JournalWriter:
             local.info = replace(local.info, durable_disk=False)
             for member in self._member_list.others:
                 self._outbox.send_reliable(member.incarnation, MemberUpdates([local.as_update]))
-
-    def imported_shards(self) -> Iterator[tuple[ShardId, ShardId]]:
-        """Yield a pair of shard ids (source, destination) for each merge of shards that the journal has recorded."""
-        for segment in self._segments.values():
-            for source in segment.imported:
-                yield source, segment.name
 
     def check(self) -> None:
         """Check that no change is left unwritten.

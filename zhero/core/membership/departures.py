@@ -7,10 +7,13 @@ A process can run for some time after its node has left. It admits no node then,
 are outdated. It answers every membership request with its leave message.
 
 The primaries also learn which of their assignments the node never started. Those jobs are queued again without using an
-attempt, and an at-most-once job is not reported as lost.
+attempt, and an at-most-once job is not reported as lost. They learn the results that no primary had acknowledged too,
+because the shard of such a job may be between two primaries.
 """
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 from ..limits import MEMBERS_MAX_COUNT
 from ..schema.effects import Outbox, SendToEndpoint
@@ -19,14 +22,17 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState, MemberUpdate
 from ..schema.messages import AssignJobs, Frame
 from ..schema.validation import is_valid_member_update
+from ..schema.values import RunReport
 from .link import Link
 from .member_list import MemberList
 from .swim import Swim
 
 UNSTARTED_MAX_COUNT = 1_000
 """The maximum number of unstarted jobs that a leave message lists."""
+REPORTS_MAX_BYTES = 256 * 1024
+"""The maximum size of the results in a leave message."""
 UNSTARTED_KEEP_MS = 10_000
-"""How long a node keeps the unstarted jobs of a member that has left. Their shard may be moving to this node."""
+"""How long a node keeps a leave message that lists jobs. Their shard may be moving to this node."""
 
 
 def leaver_of(message: MemberUpdates) -> MemberUpdate | None:
@@ -44,15 +50,15 @@ class Departures:
         self._link = link
         self._outbox = outbox
         self._message: MemberUpdates | None = None
-        self._unstarted: dict[Incarnation, tuple[int, list[JobId]]] = {}  # with the expiry time, oldest first
+        self._received: dict[Incarnation, tuple[int, MemberUpdates]] = {}  # with the expiry time, oldest first
 
-    def leave(self, unstarted: list[JobId]) -> None:
-        """Notify all members that this node has left, and that it has returned the jobs `unstarted`."""
+    def leave(self, unstarted: list[JobId], reports: list[RunReport]) -> None:
+        """Notify all members that this node has left, and what has become of its last assignments."""
         if self._swim.has_left:
             return
         local, others = self._member_list.local, [member.incarnation for member in self._member_list.others]
         self._swim.has_left, local.state = True, MemberState.LEFT
-        self._message = MemberUpdates([local.as_update], others, unstarted[-UNSTARTED_MAX_COUNT:])
+        self._message = MemberUpdates([local.as_update], others, unstarted[-UNSTARTED_MAX_COUNT:], _bounded(reports))
         for incarnation in others:
             self._outbox.send(incarnation, self._message)
 
@@ -73,8 +79,9 @@ class Departures:
             unstarted = message.unstarted[:UNSTARTED_MAX_COUNT]
             if sender == incarnation and self._member_list.local.incarnation in message.notified:
                 unstarted += self._undelivered_jobs(sender)
-            if unstarted:
-                self._unstarted[incarnation] = now_ms + UNSTARTED_KEEP_MS, unstarted
+            message = replace(message, unstarted=unstarted, reports=_bounded(message.reports))
+            if unstarted or message.reports:
+                self._received[incarnation] = now_ms + UNSTARTED_KEEP_MS, message
             if message.notified:  # Empty in a correction, and in the withdrawal of a join request.
                 self._relay(message, incarnation, unstarted[:UNSTARTED_MAX_COUNT])
         self._swim.apply_updates(sender, message.updates, now_ms)
@@ -90,15 +97,25 @@ class Departures:
         notified = {*message.notified[:MEMBERS_MAX_COUNT], leaver}
         missed = [member.incarnation for member in self._member_list.others if member.incarnation not in notified]
         for incarnation in missed:
-            self._outbox.send(incarnation, MemberUpdates(message.updates, [*message.notified, *missed], unstarted))
+            self._outbox.send(incarnation, replace(message, notified=[*message.notified, *missed], unstarted=unstarted))
 
-    def unstarted_jobs(self, incarnation: Incarnation) -> list[JobId]:
-        """Return the jobs that were assigned to a member that has recently left, and that it has not started."""
-        return self._unstarted.get(incarnation, (0, []))[1]
+    def leave_message_of(self, incarnation: Incarnation) -> MemberUpdates | None:
+        """Return the leave message of a member that has recently left, if that message lists jobs."""
+        return self._received[incarnation][1] if incarnation in self._received else None
 
     def tick(self, now_ms: int) -> None:
-        if self._unstarted:
-            self._unstarted = {key: item for key, item in self._unstarted.items() if item[0] > now_ms}
+        if self._received:
+            self._received = {key: item for key, item in self._received.items() if item[0] > now_ms}
 
     def deadline_ms(self) -> int | None:
-        return min(at_ms for at_ms, _ in self._unstarted.values()) if self._unstarted else None
+        return min(at_ms for at_ms, _ in self._received.values()) if self._received else None
+
+
+def _bounded(reports: list[RunReport]) -> list[RunReport]:
+    """Return the reports that fit into a leave message."""
+    kept, free_bytes = list[RunReport](), REPORTS_MAX_BYTES
+    for report in reports:
+        if (size := 100 + report.outcome.size) <= free_bytes:
+            kept.append(report)
+            free_bytes -= size
+    return kept

@@ -57,6 +57,7 @@ from ..schema.validation import (
     is_valid_spec,
     misbehavior_event,
 )
+from ..schema.values import RunReport
 from .departures import Departures, leaver_of
 from .detector import FailureDetector
 from .joining import Joining
@@ -446,13 +447,14 @@ class Membership:
         self._request_tasks_at_ms.clear()
         self._on_rejoined(previous, now_ms)
 
-    def leave(self, unstarted: list[JobId]) -> None:
+    def leave(self, unstarted: list[JobId], reports: list[RunReport]) -> None:
         """Send a leave message to all members, and to the nodes that have not answered this node's join request.
 
         Args:
             unstarted: The assigned jobs that this node has returned without starting them.
+            reports: The results of this node's runs that no primary has acknowledged.
         """
-        self.departures.leave(unstarted)
+        self.departures.leave(unstarted, reports)
         self.joining.withdraw()
 
     def statuses(self, owner: Incarnation | None, degraded: int, now_ms: int) -> list[MemberStatus]:

@@ -191,6 +191,8 @@ class Swim:
             member = None
         if member is not None:
             self._apply_placement(sender, member, update.member)
+            if update.state is MemberState.LEFT:  # This node passes the update on, with the count of its tombstone.
+                member.refute_count = max(member.refute_count, update.refute_count)
         if member is None:
             if is_final:
                 self.add_tombstone(update, now_ms)
@@ -232,6 +234,7 @@ class Swim:
             self._outbox.send(member.incarnation, MemberUpdates([update]))
             self.disputed_deaths.append(member.incarnation)
         else:
+            member.refute_count = max(member.refute_count, update.refute_count)
             self.declare_dead(member, DeathCause.REPORTED, now_ms, is_confirmed=update.is_confirmed)
 
     def _was_seen_recently(self, member: Member, now_ms: int) -> bool:

@@ -23,6 +23,7 @@ from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.member_list import MemberList
+from ..schema.copies import CopyInfo
 from ..schema.effects import Outbox
 from ..schema.entries import Entry, Put
 from ..schema.members import Incarnation, ShardId
@@ -66,6 +67,7 @@ class Replica:
         has_all_results: Whether all stored results have arrived as well.
         is_spare: Whether the primary no longer needs this replica.
         may_be_outdated: Whether the primary may have continued without this backup, which was down or declared dead.
+        is_outdated: Whether this node stopped gracefully while another node continued the shard.
         backups: The members that have an in-sync replica of the shard.
         journaled_index: The index of the last entry in this node's journal, or -1.
         unjournaled_chunks: The chunks that have not been passed to the journal yet.
@@ -79,6 +81,7 @@ class Replica:
     has_all_results: bool = True
     is_spare: bool = False
     may_be_outdated: bool = False
+    is_outdated: bool = False
     backups: list[Incarnation] = field(default_factory=list[Incarnation])
     journaled_index: int = -1
     unjournaled_chunks: list[Chunk] = field(default_factory=list[Chunk])
@@ -99,9 +102,20 @@ class Replica:
         return self.role not in (BackupRole.LOADING, BackupRole.FOLLOWING, BackupRole.OFFERED, BackupRole.FROZEN)
 
     @property
-    def is_candidate(self) -> bool:
-        """Whether the replica is a complete copy from which the shard could be continued."""
-        return self.role not in (BackupRole.LOADING, BackupRole.IMPORTING, BackupRole.FROZEN)
+    def is_complete(self) -> bool:
+        """Whether the replica has all its jobs: its snapshot has arrived, and no merge has taken jobs out of it."""
+        return self.role not in (BackupRole.LOADING, BackupRole.IMPORTING)
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether the replica comes from a damaged journal, so that it has contents but can claim no log entry."""
+        return not (self.last_index or self.shard.is_blank)
+
+    def is_included_in(self, copy: CopyInfo) -> bool:
+        """Return whether a copy that was reported for this replica has all its entries."""
+        # The journals of zhero 0.2.0 have no origins, and record only that a shard was merged.
+        is_merged = copy.included_index == 0 and copy.last_index > 0 and not self.shard.lineage.known
+        return not self.is_damaged and (is_merged or copy.includes(self.last_index))
 
 
 @dataclass(slots=True)
@@ -210,8 +224,9 @@ class Replicas:
         """
         if self._disk_is_full:
             return 100
-        # Do not count the jobs twice that are being merged into a local shard.
-        replicas = (replica.shard for replica in self._replicas.values() if replica.role not in _READ_ONLY_ROLES)
+        # Do not count the jobs twice that are moving to a local shard, or to the replica of their next primary.
+        moving = (*_READ_ONLY_ROLES, BackupRole.FROZEN)
+        replicas = (replica.shard for replica in self._replicas.values() if replica.role not in moving)
         shards = [*(log.shard for log in self._shards), *replicas]
         jobs, size = sum(map(len, shards)), sum(shard.live_bytes for shard in shards)
         return max(100 * jobs // self._limits.jobs_max, 100 * size // self._limits.jobs_max_bytes)
@@ -224,8 +239,18 @@ class Replicas:
         """Return the shards of `primary` for which this node has a replica."""
         return [shard_id for shard_id in self._replicas if shard_id.primary == primary]
 
+    def frozen(self) -> list[tuple[ShardId, Replica]]:
+        return [item for item in self._replicas.items() if item[1].role is BackupRole.FROZEN]
+
+    def freeze(self, shard_id: ShardId) -> None:
+        """Leave a replica to the drop rule (see `failover/join.py`). An incomplete snapshot is of no use."""
+        if (replica := self.get(shard_id)) is None:
+            self.drop(shard_id)
+        else:
+            replica.become(BackupRole.FROZEN)
+
     def drop(self, shard_id: ShardId) -> None:
-        """Delete the replica of a shard, if there is one."""
+        """Delete the replica of a shard. Only its live primary and the drop rule can know that this is safe."""
         self._replicas.pop(shard_id, None)
         self._pending_acks.pop(shard_id, None)
 

@@ -19,13 +19,14 @@ from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import SUMMARY_BACKUPS_MAX_COUNT
-from ..schema.entries import Entry, PrimaryRejoined, Put, Revived, ScheduleAdvanced
+from ..schema.entries import Entry, Imported, PrimaryRejoined, Put, Revived, ScheduleAdvanced
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId, ShardName, ShardSummary
 from ..schema.messages import AppendEntries
 from ..schema.policies import Policies
 from ..schema.records import Chunk
 from ..schema.values import RunReport
+from ..schema.versions import next_generation
 from .roles import Role, checked_transition
 
 
@@ -83,11 +84,15 @@ class ShardLog:
             result of None means that the worker returned the job without starting it.
         is_strict: Whether a log entry is committed only after every in-sync backup has acknowledged it. This is true if
             `partition="majority"` is set.
+        is_gated: Whether the shard must start no job, because a member may have newer state (see `failover/gate.py`).
+        merged_index: The index of the last entry of the latest merge.
+        arriving: The position of the shards that are being merged in parts, as a map from log id to index.
         on_append: A callback that receives each new log entry and its index.
     """
 
     __slots__ = (
         "_log_id",
+        "arriving",
         "backups",
         "buffered_reports",
         "chosen_replica_counts",
@@ -95,9 +100,11 @@ class ShardLog:
         "export_snapshots",
         "has_chosen_backups",
         "id",
+        "is_gated",
         "is_strict",
         "journal_is_late",
         "journaled_index",
+        "merged_index",
         "name",
         "on_append",
         "peer_count",
@@ -111,6 +118,9 @@ class ShardLog:
     def __init__(self, shard: Shard, term: int = 1, role: Role = Role.SERVING) -> None:
         self.shard = shard
         self.role = role
+        self.is_gated = False
+        self.merged_index = 0
+        self.arriving: dict[int, int] = {}
         self.name: ShardName = shard.name
         self.id = ShardId(self.name, shard.primary, term)
         self._log_id = log_id_of(self.id)
@@ -163,6 +173,44 @@ class ShardLog:
     def last_index(self) -> int:
         return self.shard.last_index
 
+    @property
+    def final_index(self) -> int:
+        """The index of the last entry that belongs to the log with this id.
+
+        After a restart, new entries can reuse the indexes of lost entries that a backup still has. They do not count.
+        """
+        shard = self.shard
+        return shard.last_index if shard.primary == self.primary else shard.lineage.known.get(self._log_id, 0)
+
+    def change_incarnation(self, incarnation: Incarnation, *, restarted: bool) -> None:
+        """End the log with this id, because this node has restarted or rejoined."""
+        # These entries need no verified role, because they decide nothing about any job.
+        final_index, role, self.role = self.final_index, self.role, Role.PREPARING
+        self.append(PrimaryRejoined(incarnation, restarted))
+        self.record_end(final_index)
+        self.role = role
+
+    def record_end(self, final_index: int) -> None:
+        """Record how much of the current log the shard includes, before the shard gets a new id."""
+        # Even an empty log counts. A backup may have entries that the journal has lost, and they are not forgotten.
+        self.amend(Chunk(known_logs=[(self._log_id, final_index)]))
+
+    def branch_from(self, source: Shard) -> None:
+        """Give the next runs fencing tokens that differ from those of any other node that continues `source`."""
+        if len(source) or source.dead or source.schedules:
+            self.start_generation(source.epoch)
+
+    def start_generation(self, after_epoch: int) -> None:
+        self.amend(Chunk(epoch=next_generation(max(self.shard.epoch, after_epoch), self._log_id)))
+
+    def amend(self, chunk: Chunk) -> None:
+        """Add state that comes from no other shard. The source of the entry has the term 0, which no shard has."""
+        self.append(Imported(self.id._replace(term=0), chunk))
+
+    def close_gate(self) -> None:
+        """Start no job until the members have been asked about everything that the shard now contains."""
+        self.is_gated, self.merged_index = True, self.last_index
+
     def become(self, role: Role) -> None:
         """Change this node's role for the shard. Raise `Bug` if the change is not legal."""
         self.role = checked_transition(self.role, role, self.id)
@@ -173,8 +221,7 @@ class ShardLog:
         Raises:
             Bug: Another node may be the primary now, and would never learn of the entry.
         """
-        # `PrimaryRejoined` only renames this node, which a node must do before it verifies its role.
-        if self.role is not Role.SERVING and self.role is not Role.PREPARING and type(entry) is not PrimaryRejoined:
+        if self.role is not Role.SERVING and self.role is not Role.PREPARING:
             raise Bug(f"cannot append {type(entry).__name__} to shard {self.id} in the role {self.role.value!r}")
         if type(entry) is Put or type(entry) is Revived or type(entry) is ScheduleAdvanced:
             entry.log_id, entry.index = self._log_id, self.shard.last_index + 1

@@ -1,7 +1,7 @@
 """The role that a node has for each of its copies of a shard, and the legal changes of role.
 
 A `ShardLog` stores a `Role`, and a `Replica` stores a `BackupRole`. A role changes only through the `become` method of
-those classes, which raises `Bug` unless `TRANSITIONS` lists the change. `docs/internals/architecture.md` has a diagram.
+those classes, which raises `Bug` unless `TRANSITIONS` lists the change. `docs/internals/failover.md` has a diagram.
 """
 
 from __future__ import annotations
@@ -33,7 +33,6 @@ class BackupRole(Enum):
     DEFERRING = "deferring"  # Another backup has won the election.
     QUERYING = "querying"  # This node has won, and asks all members which of the jobs they hold.
     WAITING = "waiting"  # The old primary's lease must expire, or the local shard must be served again.
-    RETURNING = "returning"  # The primary has restarted or rejoined, and is about to resume the shard.
     IMPORTING = "importing"  # The replica is being merged into a local shard.
     OFFERED = "offered"  # The primary is handing the shard off to this node, which uses its replica as the copy.
     FROZEN = "frozen"  # Another node has continued the shard, but may lack some of these jobs.
@@ -44,22 +43,20 @@ TRANSITIONS: dict[Role | BackupRole, tuple[Role | BackupRole, ...]] = {
     P.SERVING: (P.VERIFYING, P.HANDING_OFF, P.RETIRED),
     P.RECOVERED: (P.VERIFYING, P.RETIRED),
     P.VERIFYING: (P.PREPARING, P.RETIRED),
-    P.PREPARING: (P.SERVING, P.VERIFYING, P.HANDING_OFF),
+    P.PREPARING: (P.SERVING, P.HANDING_OFF),
     # After a failed handoff, the successor may have the jobs nevertheless. The node must ask before it serves them.
     P.HANDING_OFF: (P.VERIFYING, P.RETIRED),
     P.RETIRED: (),
-    # A replica can be dropped in every role.
     B.LOADING: (B.FOLLOWING,),
     B.FOLLOWING: (B.ELECTING, B.OFFERED, B.FROZEN),
     B.RECOVERED: (B.ELECTING, B.FROZEN),
-    B.ELECTING: (B.DEFERRING, B.QUERYING, B.RETURNING, B.FOLLOWING, B.FROZEN),
-    B.DEFERRING: (B.ELECTING, B.RETURNING, B.FOLLOWING, B.FROZEN),
-    B.QUERYING: (B.ELECTING, B.DEFERRING, B.WAITING, B.RETURNING, B.FOLLOWING, B.FROZEN),
-    B.WAITING: (B.ELECTING, B.IMPORTING, B.RETURNING, B.FOLLOWING, B.FROZEN),
-    B.RETURNING: (B.ELECTING, B.FOLLOWING, B.FROZEN),
+    B.ELECTING: (B.DEFERRING, B.QUERYING, B.FOLLOWING, B.FROZEN),
+    B.DEFERRING: (B.ELECTING, B.FOLLOWING, B.FROZEN),
+    B.QUERYING: (B.ELECTING, B.DEFERRING, B.WAITING, B.FOLLOWING, B.FROZEN),
+    B.WAITING: (B.ELECTING, B.IMPORTING, B.FOLLOWING, B.FROZEN),
     B.IMPORTING: (),
-    B.OFFERED: (B.FOLLOWING, B.IMPORTING),
-    B.FROZEN: (B.ELECTING,),  # The node that seemed to continue the shard was its primary, and has died.
+    B.OFFERED: (B.FOLLOWING, B.IMPORTING, B.FROZEN),
+    B.FROZEN: (B.ELECTING, B.IMPORTING),  # No other copy includes the replica.
 }
 """For each role, the roles that may follow it."""
 

@@ -388,13 +388,14 @@ class JobsInDoubt:
 
 @dataclass(slots=True)
 class JobsHeld:
-    """An event: the jobs from an old journal are held, because the cluster may have run them long ago.
+    """An event: the jobs from a journal are held, because they may have finished or been cancelled.
 
     `name` is the name of the member that was their primary, and `jobs` is the number of such jobs.
     """
 
     name: str
     jobs: int
+    reason: str
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ from .ids import JobId
 from .losses import ShardLoss
 from .members import Incarnation, MemberInfo, MemberUpdate, ShardSummary
 from .queues import PoolSlots
-from .values import Pause, TaskSpec
+from .values import Pause, RunReport, TaskSpec
 
 PROTOCOL = 3
 """The protocol version of this release.
@@ -126,11 +126,13 @@ class MemberUpdates:
     Attributes:
         notified: In a leave message, the members to which it has been sent.
         unstarted: In a leave message, the assigned jobs that the node which has left never started.
+        reports: In a leave message, the results of that node's runs that no primary had acknowledged.
     """
 
     updates: list[MemberUpdate]
     notified: list[Incarnation] = field(default_factory=list[Incarnation])
     unstarted: list[JobId] = field(default_factory=list[JobId])
+    reports: list[RunReport] = field(default_factory=list[RunReport])
 
 
 @dataclass(slots=True)

@@ -135,11 +135,13 @@ class ClusterMetadata:
         nodes: The ids of the other members. After a restart, the node waits for these members to return.
         delayed: The id of the shard that holds the cluster's delayed jobs, or None if the id is unknown.
         pauses: The rules that pause or resume jobs.
+        outdated: The replicas whose primaries kept running when this node stopped gracefully.
     """
 
     nodes: list[NodeId]
     delayed: ShardId | None
     pauses: list[Pause] = field(default_factory=list[Pause])
+    outdated: list[ShardId] = field(default_factory=list[ShardId])
 
 
 JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata

@@ -12,6 +12,7 @@ from __future__ import annotations
 from dataclasses import field
 
 from ..lazy_dataclass import dataclass
+from .copies import CopyInfo
 from .entries import Entry
 from .gossip import Gossip
 from .ids import JobId
@@ -326,7 +327,8 @@ class QueryAssignments:
     Attributes:
         next_index: The index of the first log entry that the sender lacks.
         logs: The logs for which the reply must state how many entries the member includes.
-        jobs: The jobs for which the reply must state whether the member has them.
+        jobs: The jobs for which the reply must state whether the member has them. Only zhero 0.3.0 asks this.
+        copy: The sender's copy of the shard, which has the logs `logs`.
     """
 
     ref: int
@@ -334,6 +336,7 @@ class QueryAssignments:
     next_index: int = 0
     logs: list[int] = field(default_factory=list[int])
     jobs: list[JobId] = field(default_factory=list[JobId])
+    copy: CopyInfo | None = None
 
 
 @dataclass(slots=True)
@@ -355,29 +358,24 @@ class ActiveAssignments:
     Attributes:
         into: The shard that now holds the jobs of the queried shard, or None if the member knows of no such shard.
         more: Whether another part of the reply follows.
-        has_replica: Whether the replying member has a copy of the shard `into`.
+        has_replica: Ignored. Release 0.3.0 sends this field, so it keeps its place on the wire.
         has_forgotten: Whether the member's shards no longer remember all the logs that were merged into them.
         knows_primary: Whether the member remembers the queried shard's log, or has seen its primary recently.
         known_logs: A `(log id, last index)` pair for each queried log that the member includes.
         known_jobs: The queried jobs that the member has, or has finished recently.
+        copies: The member's copies that overlap with the queried copy, or None if the member runs zhero 0.3.0.
     """
 
     ref: int
     assignments: list[ActiveAssignment]
     into: ShardId | None
     more: bool
-    # `has_replica` is set in four cases. In the first two, `into` differs from the queried shard:
-    # 1. The primary of `into` is gone too, and the replying member has a replica of `into`.
-    # 2. The replying member is the primary of `into`. It has just come back, and is still checking whether another
-    #    member has taken over that shard.
-    # In the other two, `into` is the queried shard:
-    # 3. The old primary sent the query, and has lost its last log entries. The replying member will send it a replica.
-    # 4. Another member sent the query. The replying member is the primary, and has at least as many log entries.
     has_replica: bool = False
     has_forgotten: bool = False
     knows_primary: bool = False
     known_logs: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
     known_jobs: list[JobId] = field(default_factory=list[JobId])
+    copies: list[CopyInfo] | None = None
 
 
 @dataclass(slots=True)
@@ -422,10 +420,10 @@ class HandoffChunk:
     Attributes:
         last: Whether this is the last piece.
         at_ms: The current time on the sender's clock.
-        last_index: Normally 0. A backup sets this field when it sends its replica to a primary that has lost log
-            entries. The value is the index of the replica's last entry.
+        last_index: Ignored. Release 0.3.0 sends this field, so it keeps its place on the wire.
         replica_index: Normally 0. Any other value means that `chunk` is empty, because the receiver already has a
             replica of the shard. The receiver must use that replica, which must contain the log entry with this index.
+        has_passed_gate: Whether the sender knows of no newer state of the shard, so that the receiver need not ask.
     """
 
     shard_id: ShardId
@@ -434,6 +432,7 @@ class HandoffChunk:
     at_ms: int = 0
     last_index: int = 0
     replica_index: int = 0
+    has_passed_gate: bool = False
 
 
 @dataclass(slots=True)

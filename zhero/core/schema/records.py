@@ -187,6 +187,7 @@ class FinishedJob:
         child_outcomes: For a broadcast job, the outcome on each member.
         number: For a job of a periodic task, the number of the scheduled run; otherwise 0.
         evicted: An older failed job that was deleted to make space when this job became a failed job, or None.
+        is_reported: Whether a merge has copied the outcome from another primary, which has counted and announced it.
     """
 
     record: JobRecord
@@ -195,6 +196,7 @@ class FinishedJob:
     child_outcomes: dict[Incarnation, Outcome] | None
     number: int
     evicted: JobRecord | None = None
+    is_reported: bool = False
 
 
 @dataclass(slots=True)
@@ -368,29 +370,6 @@ class Chunk:
             limiter_states=[item._replace(until_ms=item.until_ms + offset_ms) for item in self.limiter_states],
             limit_histories=[item.shifted(offset_ms) for item in self.limit_histories],
         )
-
-    def with_doubtful_jobs(self, primary: Incarnation) -> Chunk:
-        """Return a copy of the chunk in which the at-most-once jobs are marked as possibly started by `primary`.
-
-        Call this method if `primary` is unreachable but might still be running. Broadcast jobs and jobs of periodic
-        tasks are not marked.
-        """
-        # Jobs of periodic tasks are exempt: each side of a network partition creates its own jobs for a schedule.
-        occurrences = {job for job, _, _ in self.occurrences}
-
-        def is_doubtful(job: JobId, header: Header) -> bool:
-            return header.once and header.scope == "any" and job not in occurrences
-
-        if not any(header.once for header in (*self.headers, *[item.header for item in self.records])):
-            return self
-        chunk = self.with_records(is_doubtful)
-        records = [
-            replace(item, target=primary, state=item.state if item.worker is not None else JobState.DOUBTFUL)
-            if is_doubtful(item.job, item.header) and item.state not in (JobState.DOUBTFUL, JobState.COMPLETED)
-            else item
-            for item in chunk.records
-        ]
-        return replace(chunk, records=records)
 
     def with_records(self, includes: Callable[[JobId, Header], bool]) -> Chunk:
         """Return a copy in which the queued jobs that `includes` selects are stored as `JobRecord` objects."""

@@ -32,7 +32,7 @@ class JournalSummary:
         jobs: The number of jobs, including failed jobs, that the journal's node stored as the primary. None means that
             the journal was too large or too damaged to count them.
         replica_sources: The other nodes of whose jobs the journal has backup copies.
-        has_retained_state: Whether the journal has job results, ids of finished jobs, or schedules.
+        has_retained_state: Whether the journal has schedules, or any record of the jobs that have finished.
     """
 
     jobs: int | None
@@ -71,7 +71,9 @@ def inspect_journal(folder: Path) -> JournalSummary:
             count = len(shard) + len(shard.dead)
             if not segment.is_replica:
                 jobs += count
-                has_retained_state = has_retained_state or bool(shard.schedules or len(shard.results))
+                # The record of merged logs ends the hold on an outdated replica of this shard.
+                has_finished = not count and any(shard.lineage.known.values())
+                has_retained_state = has_retained_state or bool(shard.schedules or len(shard.results) or has_finished)
             elif count:
                 replica_sources.add(segment.shard_id.primary.node)
         return JournalSummary(None if damage else jobs, frozenset(replica_sources), has_retained_state)

@@ -36,6 +36,7 @@ from .expiry import ExpiryChecker
 from .failure_handlers import FailureHandlerChecker
 from .fault_history import FaultHistory
 from .fencing import FencingChecker
+from .holds import HoldChecker
 from .job_history import JobHistories
 from .limits import LimitChecker
 from .loss_reports import LossReportChecker
@@ -50,6 +51,7 @@ from .queues import QueueChecker
 from .quorum import QuorumChecker
 from .replies import ReplyChecker
 from .runs import RunChecker, fault_window_us
+from .stale_starts import StaleStartChecker
 from .staleness import Staleness
 from .unique import UniqueChecker
 
@@ -84,6 +86,8 @@ class ClusterChecker:
         self.quorum_checker = QuorumChecker(limit_checker, scenario, network, coverage)
         self.primary_checker = PrimaryChecker(network.routes)
         self.placement_checker = PlacementChecker(limit_checker, histories, fault_history, coverage)
+        self.hold_checker = HoldChecker(specs, fault_history)
+        self.stale_start_checker = StaleStartChecker(histories, fault_history, network.routes)
         self.origin_checker = OriginChecker()
         self.fencing_checker = FencingChecker()
         staleness = Staleness(fault_history, failover_us)
@@ -120,6 +124,7 @@ class ClusterChecker:
         self._count_moves(node, step)
         self.placement_checker.after_step(node, step)
         self.origin_checker.after_step(node, step)
+        self.stale_start_checker.after_step(node, step)
         self.fencing_checker.after_step(node)
         self.occurrence_checker.check_due_times(node)
         self.loss_report_checker.after_step(node, step.at_us)
@@ -156,6 +161,7 @@ class ClusterChecker:
         self.pause_checker.after_step(node, step)
         self.dynamic_schedule_checker.after_step(step)
         for history in self.histories.finished_in_step:
+            self.hold_checker.on_job_finished(history)
             self.run_checker.on_job_finished(history)
             self.expiry_checker.on_job_finished(history)
             if history.scope == "all" and not history.parent and not history.number:

@@ -112,7 +112,7 @@ class LossReportChecker:
             process
             for process in self._live_processes()
             if any(log_id in log.shard.lineage.known for log in process.engine.shards)
-            or any(other == shard_id and replica.is_candidate for other, replica in process.engine.replicas)
+            or any(other == shard_id and replica.is_complete for other, replica in process.engine.replicas)
         ]
 
 

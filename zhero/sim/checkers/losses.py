@@ -175,8 +175,8 @@ class LossChecker:
         if info.state is JobState.BROADCAST:
             children = log.shard.broadcasts[job].pending
             return not children or any(self._can_progress(live_nodes, primary, child) for child in children)
-        if info.state is JobState.DOUBTFUL:  # only the former primary or an operator can resolve the doubt
-            return info.node is not None and any(node.incarnation.node == info.node.node for node in live_nodes)
+        if info.state is JobState.DOUBTFUL:  # `HoldChecker` covers the primaries that return with a journal.
+            return info.node is not None and any(node.incarnation[:2] == info.node[:2] for node in live_nodes)
         able_nodes = [node for node in live_nodes if info.task in node.observed.specs and node.observed.capacity]
         if info.node is None:
             is_routed = info.scope != "all" and info.task not in (WORKFLOW_TASK, SCHEDULE_TASK)

@@ -1,13 +1,8 @@
-"""Detects two states that no single node can see: a deadlock among primaries, and a job with two primaries.
+"""Detects a job with two primaries, each of which has the other in its member list.
 
-Each step toward such a state looks correct on its own node, and the consequences may appear minutes later or never.
-This checker therefore inspects all nodes together, four times per second, and looks for:
-
-- A *wait cycle*: several restarted primaries wait for each other in a cycle, so that none of them resumes its work.
-- A *duplicate primary*: two nodes are both primary for one job, although each has the other in its member list.
-
-Either state may exist briefly while messages are in flight. The checker fails if the state lasts for `TOLERATED_US`
-while no network traffic is blocked.
+No single node can see this state, and its consequences may appear minutes later or never. The checker therefore
+inspects all nodes together, four times per second. The state may exist briefly while messages are in flight. The
+checker fails if it lasts for `TOLERATED_US` while no network traffic is blocked.
 """
 
 from __future__ import annotations
@@ -15,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ...core.replication.roles import Role
-from ...core.schema.ids import JobId, NodeId
+from ...core.schema.ids import JobId
 from ..environment.routes import SimRoutes
 from ..processes.node import SimNode
 from ..trace import InvariantViolation
@@ -25,7 +20,7 @@ CHECK_INTERVAL_US = 250_000
 
 
 class PrimaryChecker:
-    """A checker that detects deadlocked primaries and jobs with two primaries."""
+    """A checker that detects jobs with two primaries."""
 
     def __init__(self, routes: SimRoutes) -> None:
         self._routes = routes
@@ -33,10 +28,10 @@ class PrimaryChecker:
         self._since_us: dict[tuple[str, ...], int] = {}
 
     def check(self, processes: Iterable[SimNode], now_us: int) -> None:
-        """Look for deadlocked primaries and for jobs with two primaries, at most once per `CHECK_INTERVAL_US`.
+        """Look for jobs with two primaries, at most once per `CHECK_INTERVAL_US`.
 
         Raises:
-            InvariantViolation: One of these two states has lasted too long.
+            InvariantViolation: A job has had two primaries for too long.
         """
         if now_us < self._next_check_us:
             return
@@ -45,33 +40,12 @@ class PrimaryChecker:
         if self._routes.cuts or len(live_nodes) < 2:
             self._since_us.clear()
             return
-        found: dict[tuple[str, ...], JobId | None] = {}
-        cycle = _find_wait_cycle(live_nodes)
-        if cycle:
-            found["P6: primaries wait for each other:", *cycle] = None
-        found |= _find_duplicate_primaries(live_nodes)
+        found = _find_duplicate_primaries(live_nodes)
         self._since_us = {finding: self._since_us.get(finding, now_us) for finding in found}
         for finding, since_us in self._since_us.items():
             if now_us - since_us >= TOLERATED_US:
                 jobs = [job for job in (found[finding],) if job is not None]
                 raise InvariantViolation(f"{' '.join(finding)}, since {since_us / 1000:.0f} ms", *jobs)
-
-
-def _find_wait_cycle(live_nodes: list[SimNode]) -> list[str]:
-    """Return the addresses of primaries that wait for each other in a cycle, or an empty list."""
-    addresses = {node.incarnation.node: node.address for node in live_nodes}
-    waits: dict[NodeId, list[NodeId]] = {}
-    for node in live_nodes:
-        for waiter, awaited in node.engine.wait_edges():
-            if waiter in addresses and awaited in addresses and waiter != awaited:
-                waits.setdefault(waiter, []).append(awaited)
-    for first in waits:
-        path = [first]
-        while (awaited_ids := waits.get(path[-1])) is not None:
-            if awaited_ids[0] in path:
-                return sorted(addresses[node_id] for node_id in path[path.index(awaited_ids[0]) :])
-            path.append(awaited_ids[0])
-    return []
 
 
 def _find_duplicate_primaries(live_nodes: list[SimNode]) -> dict[tuple[str, ...], JobId | None]:

@@ -5,7 +5,8 @@
 - A job does not run before its due time. A small error is allowed, because the clocks of the nodes drift.
 - A job starts again only if it is retried, if it postponed itself by raising `Snooze`, or after a fault. The fault must
   be recent and must have affected the job's worker or one of its primaries.
-- Without such a fault, the fencing token (epoch, attempt) increases with each run of a job.
+- Without such a fault, the fencing token (epoch, attempt) increases with each run of a job. No fault allows two runs
+  to have the same token.
 - An at-most-once job may run again in only three cases: a disk lost data, a primary restarted from its journal without
   reaching its peers, or an operator retried the job while it was unknown whether the job had run.
 - The cluster remembers caller-chosen ids and the ids of at-most-once jobs for a limited time. After the cluster has
@@ -77,6 +78,7 @@ class RunChecker:
             self._check_cleanup(history, [node, *primaries])
         if history.enqueues and not history.pending_count and not history.accepted_us:
             raise InvariantViolation("P3: a job started although its enqueue call was refused", run.job)
+        self._check_token(history, run)
         reason = self._find_objection(history, run, node, at_us)
         violation = reason.partition(",")[0]
         if reason.startswith("P2") and self._is_id_forgotten(history, history.runs[-1].ended_us, at_us):
@@ -99,6 +101,12 @@ class RunChecker:
             count_exemption(self._coverage, violation, exemption)
         if not history.runs and history.acceptor is not None and history.acceptor is not node:
             self._coverage["job ran elsewhere"] += 1
+
+    def _check_token(self, history: JobHistory, run: Run) -> None:
+        # A second enqueue call, or a schedule in a second cluster, creates a new job that has only its id in common.
+        is_one_job = len(self._get_enqueues(history)) == 1
+        if is_one_job and any(earlier.fence == (run.epoch, run.attempt) for earlier in history.runs):
+            raise InvariantViolation("P2: two runs have the same fencing token", run.job)
 
     def _check_cleanup(self, history: JobHistory, nodes: list[SimNode]) -> None:
         unfinished = find_unfinished_run(self._histories, history)
@@ -250,9 +258,9 @@ class RunChecker:
         since_us = min(since_us, min_us) - self._fault_window_us
         fault_history = self._fault_history
         exemption = fault_history.find_fault(involved, since_us) or fault_history.find_partitioned_owners(since_us)
-        # A node that starts before the last node of a stopped cluster cannot know what that node did alone. See "Known
-        # defects" in docs/internals/faults.md.
-        if not exemption and any(fault_history.has_left_alone(finish.node) for finish in history.finishes):
+        # A backup that has stopped gracefully knows that its replica is outdated. One that was killed does not.
+        has_left_alone = any(fault_history.has_left_alone(finish.node) for finish in history.finishes)
+        if not exemption and has_left_alone and fault_history.find_any_fault(history.stored_since_us):
             return "the job had finished on a node that then left alone with its journal"
         return exemption
 

@@ -185,6 +185,10 @@ class SimLoop:
         """Whether the process is suspended or has been blocked for so long that peers are right to declare it dead."""
         return self.is_paused or (self.is_blocked and self._simulation.now_us - self.last_run_at_us >= _STUCK_US)
 
+    def has_stalled_since(self, since_us: int) -> bool:
+        """Return whether the loop was paused or blocked at any time since `since_us`."""
+        return not self.is_running or any(until_us >= since_us for _, until_us in self._stalls)
+
     def ran_between(self, from_us: int, until_us: int) -> bool:
         """Return whether the event loop was able to run at some time between `from_us` and `until_us`."""
         is_late = self.is_stalled and self.last_run_at_us <= from_us

@@ -1,4 +1,4 @@
-"""The fencing gate rejects the messages of a superseded primary, and that primary steps down."""
+"""Fencing rejects the messages of a superseded primary, and that primary steps down."""
 
 from __future__ import annotations
 

@@ -6,9 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 from tests.support.engine_cluster import ONCE, Cluster, Peer, form_cluster
-from zhero.core.failover.in_doubt import HANDOFF_WAIT_MS, InDoubtJobs
 from zhero.core.limits import Limits
-from zhero.core.membership.member_list import MemberList
 from zhero.core.schema.events import JobFinished, JobsInDoubt
 from zhero.core.schema.gossip import MemberUpdates
 from zhero.core.schema.ids import JobId
@@ -107,7 +105,7 @@ def test_operator_can_retry_or_cancel_jobs_that_may_already_have_started() -> No
     assert state(successor, third) is JobState.DOUBTFUL
 
 
-def test_at_most_once_jobs_get_status_lost_if_the_primary_restarts_without_data() -> None:
+def test_at_most_once_jobs_stay_held_if_the_primary_restarts_without_data() -> None:
     cluster = form_cluster("a", "b", "c", run_duration_ms=20)
     remove_capacity(cluster, "a", "b", "c")
     jobs = cluster.peers["a"].put("once", 3)
@@ -119,10 +117,8 @@ def test_at_most_once_jobs_get_status_lost_if_the_primary_restarts_without_data(
     node = cluster.peers["a"].incarnation.node
     cluster.peers["a"].running = False
     cluster.start("a", "b", "c", node=node)
-    cluster.run(HANDOFF_WAIT_MS // 2)
-    assert state(successor, jobs[0]) is JobState.DOUBTFUL
-    cluster.run(HANDOFF_WAIT_MS)
-    assert successor.outcomes(jobs) == {"lost": 3}
+    cluster.run(60_000)
+    assert [state(successor, job) for job in jobs] == [JobState.DOUBTFUL] * 3
     assert not cluster.runs_of(jobs)
 
 
@@ -152,16 +148,6 @@ def test_job_that_its_primary_finished_long_ago_is_not_reported_as_lost() -> Non
     cluster.heal()
     cluster.until(lambda: successor.engine.shards.find_job(job) is None, 90_000)
     assert not [event for event in successor.events_of(JobFinished) if event.job == job]
-
-
-def test_unchanged_jobs_in_doubt_need_no_further_check() -> None:
-    cluster = form_cluster("a", "b", "c")
-    successor, _ = taken_over(cluster, 2)
-    members = MemberList(successor.engine.me)
-    in_doubt = InDoubtJobs(members, successor.engine.shards)
-    for _ in range(2):  # One step of the engine can call the component several times.
-        in_doubt.process_pending(successor.clock_ms)
-    assert in_doubt.deadline_ms() is None
 
 
 def replicate_jobs() -> tuple[Cluster, list[JobId]]:

@@ -8,13 +8,13 @@ from random import Random
 
 import pytest
 
-from tests.support.engine_cluster import ONCE, TICK, T, form_cluster
+from tests.support.engine_cluster import ONCE, TICK, Cluster, T, form_cluster
 from tests.support.restarts import restart
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard
 from zhero.core.schema.entries import Put
 from zhero.core.schema.events import AtMostOnceJobsHeld, JobFinished
-from zhero.core.schema.ids import NodeId
+from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.messages import Frame, ShardMoved
 from zhero.core.schema.requests import ActionResult, Leave, RetryFailedJob, StopTask
 
@@ -90,7 +90,13 @@ def test_at_most_once_jobs_that_only_a_returning_backup_has_are_held() -> None:
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
 
-def test_jobs_in_a_damaged_replica_are_kept_if_the_restarted_primary_lacks_them() -> None:
+def release_held(cluster: Cluster, jobs: list[JobId]) -> None:
+    for job in jobs:
+        cluster.peers["a"].ask(RetryFailedJob(job))
+    cluster.run(5_000)
+
+
+def test_jobs_in_a_damaged_replica_are_held_if_the_restarted_primary_lacks_them() -> None:
     cluster = form_cluster("a", "b", disks=True, slots=0)
     primary, backup = cluster.peers.values()
     incomplete_disk, jobs = deepcopy(primary.disk), []
@@ -105,6 +111,8 @@ def test_jobs_in_a_damaged_replica_are_kept_if_the_restarted_primary_lacks_them(
         peer.run_duration_ms = 5
         peer.define(T)
     cluster.run(70_000)
+    assert not cluster.runs_of(jobs)
+    release_held(cluster, jobs)
     assert len(cluster.runs_of(jobs)) >= 25
     assert cluster.repeated_jobs(jobs) == set()
 
@@ -193,6 +201,8 @@ def test_gaps_in_a_damaged_replica_do_not_make_later_jobs_look_finished(seed: in
         peer.run_duration_ms = 5
         peer.define(T)
     cluster.run(70_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs[:20]
+    release_held(cluster, jobs)
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == sorted({*jobs[:20], *readable})
 
 
@@ -215,7 +225,7 @@ def test_backup_drops_the_replica_of_a_shard_that_its_primary_continues_under_a_
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
 
 
-def test_salvaged_jobs_are_remembered_in_case_another_copy_returns_later() -> None:
+def test_merged_jobs_are_remembered_in_case_another_copy_returns_later() -> None:
     cluster = form_cluster("a", "b", disks=True, slots=0)
     primary, backup = cluster.peers.values()
     primary.put("t", 3)

@@ -2,25 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from random import Random
-
-import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, Cluster, Peer, T, form_cluster
 from tests.support.journal_contents import A, B, journal_of, shard_with_jobs
 from tests.support.restarts import crash
-from zhero.core.failover.rejoin import Rejoin
-from zhero.core.failover.returns import ReturnedShards
-from zhero.core.failover.takeover import RETURN_TIMEOUT_MS, Takeover
-from zhero.core.jobs.snapshot import export_all, export_schedules
 from zhero.core.limits import Limits
-from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.roles import Role
 from zhero.core.schema.events import TakeoverCompleted
 from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation, MemberInfo, ShardId
-from zhero.core.schema.messages import HandoffChunk
 from zhero.core.schema.requests import Accepted
 from zhero.sim.environment.disk import SimDisk
 
@@ -73,26 +63,25 @@ def test_two_primaries_do_not_deadlock_when_each_must_recover_jobs_from_the_othe
     cluster.until(lambda: len(cluster.runs_of(jobs)) == 6, 10_000)
     assert a.outcomes(jobs) == b.outcomes(jobs) == {"succeeded": 6}
     assert cluster.repeated_jobs(jobs) == set()
-    assert a.events_of(TakeoverCompleted) + b.events_of(TakeoverCompleted) == []
 
 
-def test_primary_recovers_lost_journal_entries_from_backup() -> None:
+def test_lost_journal_entries_are_recovered_from_the_backup() -> None:
     cluster, a, b, jobs = restart_with_truncated_journal()
-    cluster.until(lambda: primaries(cluster, jobs) == {"a"}, 5_000)
-    assert b.events_of(TakeoverCompleted) == []
-    assert a.engine.shards.jobs_count == 20
+    cluster.until(lambda: bool(primaries(cluster, jobs)), 5_000)
+    cluster.run(1_000)
+    assert a.engine.shards.jobs_count + b.engine.shards.jobs_count == 20
     crash(cluster, "a", "b")
     cluster.started_runs.clear()
     for name in "ab":
         start(cluster, name, *"ab".replace(name, ""))
-    assert cluster.peers["b"].outcomes(jobs, 60_000) == {"succeeded": 20}  # the jobs are in the journal of `a`
+    assert cluster.peers["b"].outcomes(jobs, 60_000) == {"succeeded": 20}
     assert cluster.repeated_jobs(jobs) == set()
 
 
-def test_backup_keeps_its_replica_until_the_restarted_primary_has_journaled_the_jobs() -> None:
+def test_jobs_survive_a_restarted_primary_that_cannot_write_and_then_dies() -> None:
     cluster, a, b, jobs = restart_with_truncated_journal()
     a.can_write = False
-    cluster.until(lambda: any(jobs[0] in shard_log.shard for shard_log in a.engine.shards), 5_000)
+    cluster.until(lambda: bool(primaries(cluster, jobs)), 5_000)
     cluster.run(1_000)
     cluster.kill("a")
     b.run_duration_ms = 20
@@ -101,38 +90,14 @@ def test_backup_keeps_its_replica_until_the_restarted_primary_has_journaled_the_
 
 def test_backup_takes_over_if_the_restarted_primary_dies_before_it_resumes() -> None:
     cluster, a, b, jobs = restart_with_truncated_journal()
-    cluster.until(
-        lambda: any(isinstance(sent_message, HandoffChunk) for sent_message in cluster.sent(HandoffChunk)), 5_000
-    )
+    for _ in range(5_000):
+        if a.engine.shards.own.role is Role.RECOVERED:
+            cluster.run(1)
+    assert a.engine.shards.own.role is Role.VERIFYING
     cluster.kill("a")
     b.run_duration_ms = 20
     assert b.outcomes(jobs, 60_000) == {"succeeded": 20}
     assert a.runs == []
-
-
-def test_backup_becomes_primary_if_the_restarted_primary_ignores_the_offered_replica(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(ReturnedShards, "handle_chunk", lambda *args: None)
-    monkeypatch.setattr(Rejoin, "claim_shard", lambda *args: False)
-    cluster, a, b, jobs = restart_with_truncated_journal()
-    cluster.until(lambda: primaries(cluster, jobs) == {"b"}, RETURN_TIMEOUT_MS + 5_000)
-    assert len(b.events_of(TakeoverCompleted)) == 1
-    a.run_duration_ms = b.run_duration_ms = 20
-    assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
-
-
-def test_backup_that_runs_an_older_release_takes_over_from_a_restarted_primary(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(
-        Takeover, "return_replica", lambda self, shard_id, primary, now_ms: self.start(shard_id, now_ms)
-    )
-    cluster, a, b, jobs = restart_with_truncated_journal()
-    cluster.until(lambda: primaries(cluster, jobs) == {"b"}, 10_000)
-    a.run_duration_ms = b.run_duration_ms = 20
-    assert a.outcomes(jobs, 60_000) == {"succeeded": 20}
-    assert cluster.repeated_jobs(jobs) == set()
 
 
 def test_backup_does_not_take_over_while_a_restarted_primary_waits_for_peers() -> None:
@@ -168,30 +133,3 @@ def test_each_job_gets_one_primary_when_damaged_journals_contain_the_same_jobs()
     cluster.run(20_000)
     assert len(primaries(cluster, jobs)) == 1
     assert a.engine.shards.jobs_count + b.engine.shards.jobs_count >= 25
-
-
-def returned(chunks: list[HandoffChunk]) -> ReturnedShards:
-    """Return the state of a node that has received these chunks."""
-    returns = ReturnedShards(MemberList(MemberInfo(next_boot(A), "a", "", 1, "0")), Limits())
-    for chunk in chunks:
-        returns.handle_chunk(B, chunk)
-    return returns
-
-
-def next_boot(incarnation: Incarnation) -> Incarnation:
-    return Incarnation(incarnation.node, incarnation.boot + 1, 0)
-
-
-def test_restarted_primary_accepts_only_a_complete_and_valid_replica_from_its_backup() -> None:
-    shard, shard_id = shard_with_jobs(A, 1, 3), ShardId("own", A, 1)
-    chunk = HandoffChunk(shard_id, next(export_all(shard)), False, 0, 3)
-    last = replace(chunk, chunk=export_schedules(shard), last=True)
-    assert returned([chunk]).pop(shard_id) is None
-    complete = returned([chunk, last]).pop(shard_id)
-    assert complete is not None
-    assert (complete.last_index, [stored_chunk.jobs for stored_chunk in complete.chunks]) == (3, [[1, 2, 3], []])
-    assert returned([chunk, last]).pop(ShardId("own", B, 1)) is None
-    with pytest.raises(Exception, match="already in this shard"):
-        returned([chunk, chunk, last])
-    with pytest.raises(ValueError, match="a replica with invalid contents"):
-        returned([chunk, replace(last, last_index=-1)])

@@ -1,0 +1,68 @@
+"""This node's copies of shards, and how two copies are compared.
+
+The *position* of a copy is the last index that it has of each log (see `jobs/lineage.py`). A copy *includes* another if
+it has the last entry of the other's log. Two copies *overlap* if they share a log, or if both are delayed shards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+
+from ..jobs.lineage import log_id_of
+from ..lazy_dataclass import dataclass
+from ..replication.backup import Replica
+from ..replication.log import ShardLog
+from ..replication.roles import BackupRole, Role
+from ..schema.copies import CopyInfo, CopyState
+from ..schema.members import ShardId
+from .context import FailoverContext
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """A local shard or replica at one moment."""
+
+    info: CopyInfo
+    position: dict[int, int]
+
+    @classmethod
+    def of_shard(cls, log: ShardLog) -> Copy:
+        is_committed = log.commit_index(log.shard.limits.backups) >= log.merged_index
+        state = CopyState.SETTLED if is_committed and not (log.is_gated or log.arriving) else CopyState.SERVED
+        info = CopyInfo(log.id, state if log.role is Role.SERVING else CopyState.UNSERVED, log.final_index)
+        return cls(info, {**log.shard.lineage.known, **log.arriving, log_id_of(log.id): log.final_index})
+
+    @classmethod
+    def of_replica(cls, shard_id: ShardId, replica: Replica) -> Copy:
+        state = CopyState.FROZEN if replica.role is BackupRole.FROZEN else CopyState.FOLLOWING
+        info = CopyInfo(shard_id, CopyState.ORPHANED if replica.is_orphaned else state, replica.last_index)
+        info.is_damaged = replica.is_damaged
+        return cls(info, {**replica.shard.lineage.known, log_id_of(shard_id): replica.last_index})
+
+    def includes(self, other: CopyInfo) -> bool:
+        return not other.is_damaged and self.position.get(log_id_of(other.shard_id), 0) >= other.last_index
+
+    def shares_log(self, logs: Collection[int]) -> bool:
+        return not self.position.keys().isdisjoint(logs)
+
+    def overlaps(self, other: CopyInfo, logs: Collection[int]) -> bool:
+        """Return whether this copy overlaps with `other`, which has the logs `logs`."""
+        name = self.info.shard_id.name
+        return name == other.shard_id.name and (name == "delayed" or self.shares_log(logs))
+
+
+def local_copies(context: FailoverContext) -> Iterator[Copy]:
+    """Yield this node's shards and complete replicas."""
+    yield from map(Copy.of_shard, context.shards)
+    yield from (Copy.of_replica(*item) for item in context.replicas if item[1].is_complete)
+
+
+def overlapping_copies(context: FailoverContext, queried: CopyInfo, logs: Collection[int]) -> list[CopyInfo]:
+    """Describe the local copies that overlap with the queried copy, which has the logs `logs`."""
+    log_id = log_id_of(queried.shard_id)
+    return [
+        replace(copy.info, included_index=copy.position.get(log_id))
+        for copy in local_copies(context)
+        if copy.overlaps(queried, logs)
+    ]

@@ -1,0 +1,159 @@
+"""The gate rule: a shard starts no job while a member that answers may have newer state of it.
+
+The gate of a shard closes when the shard is founded, resumed or merged, and when this node learns of a conflicting
+copy. It opens after one *clean round*: a query in which no member, this node included, has such a copy. The conflicting
+copies disappear because they are merged (see `join.py`, `duplicates.py` and `owner.py`).
+"""
+
+from __future__ import annotations
+
+from dataclasses import field
+from functools import partial
+
+from ..lazy_dataclass import dataclass
+from ..replication.log import ShardLog
+from ..replication.roles import Role
+from ..schema.copies import CopyInfo, CopyState
+from ..schema.ids import NodeId
+from ..schema.members import Incarnation
+from ..schema.timestamps import earliest
+from .context import FailoverContext
+from .copies import Copy, local_copies
+from .duplicates import Duplicates
+from .recovery_query import RETRY_MS, RecoveryQueries, RecoveryQuery, Survey
+from .workers import requeue_orphans
+
+
+@dataclass(slots=True)
+class _Round:
+    """The current or next query about a gated shard.
+
+    Attributes:
+        due_at_ms: When to send the query, or None if it has been sent.
+        required: The members that had a conflicting copy in the previous round. They get unlimited time to reply.
+        is_stale: Whether a copy may have appeared or moved since the query was sent.
+    """
+
+    due_at_ms: int | None
+    merged_index: int
+    required: list[Incarnation] = field(default_factory=list[Incarnation])
+    is_stale: bool = False
+
+
+def conflicts(shard: Copy, other: CopyInfo) -> bool:
+    """Return whether an overlapping copy has state that `shard` lacks, or can get such state at any time."""
+    return other.shard_id != shard.info.shard_id and (other.is_served or not shard.includes(other))
+
+
+class Gate:
+    """The component that decides whether this node may start the jobs of its shards.
+
+    Attributes:
+        absent: The former peers without which this node has continued. Any new member may bring their state.
+    """
+
+    def __init__(self, context: FailoverContext, queries: RecoveryQueries, duplicates: Duplicates) -> None:
+        self._context = context
+        self._members = context.members
+        self._queries = queries
+        self._duplicates = duplicates
+        self._rounds: dict[ShardLog, _Round] = {}
+        self.absent: set[NodeId] = set()
+        self._peers_at_stall: set[NodeId] = set()
+        self._stall_ends_at_ms: int | None = None  # Until then, a node that finds itself alone waits for its peers.
+
+    def _gated_logs(self) -> list[ShardLog]:
+        return [log for log in self._context.shards.logs if log.is_gated and log.role is Role.SERVING]
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether this node must not assign jobs or start scheduled runs."""
+        return bool(self._gated_logs()) or (self._stall_ends_at_ms is not None and not self._members.peers)
+
+    @property
+    def is_idle(self) -> bool:
+        return self._stall_ends_at_ms is None and not self._gated_logs()
+
+    # --- closing ------------------------------------------------------------------------------------------------------
+
+    def handle_copy(self, other: CopyInfo, logs: list[int]) -> None:
+        """Close the gate of each shard that conflicts with a copy that a member has described."""
+        for log in self._context.shards:
+            if (copy := Copy.of_shard(log)).overlaps(other, logs) and conflicts(copy, other):
+                log.is_gated = True
+                self.handle_change()
+
+    def handle_change(self) -> None:
+        """Record that the current rounds may miss a copy, because a shard has moved or the members have changed."""
+        for current in self._rounds.values():
+            current.is_stale = True
+
+    def handle_member_added(self, member: Incarnation) -> None:
+        """Describe to a new member the copies that nobody serves. An ordinary join therefore closes no gate."""
+        self.handle_change()
+        for log in self._context.shards if self.absent else ():
+            log.is_gated = True
+        for copy in local_copies(self._context):
+            if (copy.info.last_index or copy.info.is_damaged) and not (
+                copy.info.is_served or copy.info.state is CopyState.FOLLOWING
+            ):
+                self._queries.announce(member, copy)
+
+    def handle_member_removed(self, node: NodeId) -> None:
+        self.handle_change()
+        if node in self._peers_at_stall:
+            self.absent.add(node)
+
+    def handle_stall(self, now_ms: int) -> None:
+        """Record a stall that was long enough for the peers to have continued without this node."""
+        self.handle_change()
+        self._peers_at_stall |= {member.incarnation.node for member in self._members.peers}
+        self._stall_ends_at_ms = now_ms + self._context.limits.solo_after_ms
+
+    # --- opening ------------------------------------------------------------------------------------------------------
+
+    def process_pending(self, now_ms: int) -> None:
+        """Start a round for each gated shard that needs one."""
+        if self._stall_ends_at_ms is not None and now_ms >= self._stall_ends_at_ms:
+            self._stall_ends_at_ms, self._peers_at_stall = None, set()
+        self._rounds = {log: self._rounds.get(log) or _Round(now_ms, log.merged_index) for log in self._gated_logs()}
+        for log, current in list(self._rounds.items()):
+            if log.name == "own" and not (len(log.shard) or log.shard.dead or log.arriving):
+                self._open(log, now_ms)  # No other copy can know more about jobs that are yet to be enqueued.
+            elif current.merged_index != log.merged_index or (
+                current.due_at_ms is not None and now_ms >= current.due_at_ms
+            ):
+                started = self._rounds[log] = _Round(None, log.merged_index, current.required)
+                on_done = partial(self._handle_result, log, started)
+                self._queries.survey(Survey.GATE, Copy.of_shard(log), on_done, now_ms, required=current.required)
+
+    def _handle_result(self, log: ShardLog, current: _Round, query: RecoveryQuery, now_ms: int) -> None:
+        if self._rounds.get(log) is not current:
+            return
+        copy = Copy.of_shard(log)
+        found = [(member, other) for member, other in query.copies if conflicts(copy, other)]
+        unanswered = [member for member in current.required if member in query.awaiting]
+        current.required = [*dict.fromkeys([*dict(found), *unanswered, *query.undescribed])]
+        if current.required:
+            current.due_at_ms = now_ms + RETRY_MS
+            for member, other in found:
+                if other.is_served and log.name == "own":
+                    self._duplicates.resolve(member, now_ms)
+        elif current.is_stale or current.merged_index != log.merged_index or log.role is not Role.SERVING:
+            current.due_at_ms = now_ms
+        else:
+            self.absent -= {member.node for member in query.assignments}
+            self._open(log, now_ms)
+
+    def _open(self, log: ShardLog, now_ms: int) -> None:
+        del self._rounds[log]
+        log.is_gated = False
+        requeue_orphans(self._context, log, now_ms)
+
+    def restart_rounds(self) -> None:
+        """Forget the rounds, because a rejoin has cancelled their queries."""
+        self._rounds.clear()
+
+    def deadline_ms(self) -> int | None:
+        due_times = [self._rounds[log].due_at_ms if log in self._rounds else 0 for log in self._gated_logs()]
+        return earliest(self._stall_ends_at_ms, *due_times)

@@ -1,0 +1,45 @@
+"""The description of a copy of a shard, which the members exchange to apply the rules of failover."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from ..lazy_dataclass import dataclass
+from .members import ShardId
+
+
+class CopyState(Enum):
+    """What a node does with its copy of a shard."""
+
+    SETTLED = "settled"  # The node serves it, has passed the gate, and has committed everything that it has merged.
+    SERVED = "served"  # The node serves it, but it is not settled yet.
+    UNSERVED = "unserved"  # The node was its primary, and is about to resume it or to hand it off.
+    FOLLOWING = "following"  # It is a replica that its primary keeps up to date.
+    ORPHANED = "orphaned"  # It is a replica for which a takeover is expected or in progress.
+    FROZEN = "frozen"  # It is a replica of a shard that another node seems to continue.
+
+
+@dataclass(slots=True)
+class CopyInfo:
+    """One node's copy of a shard.
+
+    Attributes:
+        last_index: The index of the last entry that the copy has of the log of `shard_id`.
+        included_index: In a reply, the last entry that this copy has of the queried copy's log, or None if it does not
+            know that log.
+        is_damaged: Whether the copy comes from a damaged journal, so that no other copy can be shown to include it.
+    """
+
+    shard_id: ShardId
+    state: CopyState
+    last_index: int
+    included_index: int | None = None
+    is_damaged: bool = False
+
+    @property
+    def is_served(self) -> bool:
+        return self.state in (CopyState.SETTLED, CopyState.SERVED)
+
+    def includes(self, last_index: int) -> bool:
+        """Return whether this copy has all entries of the queried copy, which ends at `last_index`."""
+        return self.included_index is not None and self.included_index >= last_index

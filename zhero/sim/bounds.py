@@ -1,0 +1,38 @@
+"""Small values for the bounds of the core, which a real cluster reaches only after weeks or under extreme load."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from contextlib import ExitStack, contextmanager
+from random import Random
+from unittest.mock import patch
+
+SMALL_BOUNDS: dict[str, tuple[int, ...]] = {
+    "jobs.lineage.LOGS_MAX_COUNT": (4, 8, 16),
+    "journal.writer.COMPACT_AFTER_COUNT": (1, 5),
+    "journal.writer.IMPORTED_MAX_COUNT": (1, 4),
+    "failover.placement.ANNOUNCED_MAX_COUNT": (1, 4),
+    "dispatch.shard_moves.MOVES_MAX_COUNT": (16, 32),
+    "dispatch.assignments.ASSIGNMENTS_PER_MESSAGE": (1,),
+    "dispatch.assignments.FENCED_MAX_COUNT": (16,),
+    "dispatch.dispatcher.ASSIGN_MAX_COUNT": (2,),
+    "dispatch.scheduler.DUE_MAX_COUNT": (8,),
+    "replication.backup.REPLICAS_MAX_COUNT": (4,),
+}
+"""The constants of `zhero.core` that a simulation can lower. `SimOptions` draws the bounds that are in `Limits`."""
+
+_PROBABILITY = 0.2
+
+
+def draw_bounds(rng: Random) -> dict[str, int]:
+    """Choose small values for some of the bounds."""
+    return {name: rng.choice(values) for name, values in SMALL_BOUNDS.items() if rng.random() < _PROBABILITY}
+
+
+@contextmanager
+def applied_bounds(bounds: Mapping[str, int]) -> Generator[None]:
+    """Give the constants these values, for all engines of the process."""
+    with ExitStack() as stack:
+        for name, value in bounds.items():
+            stack.enter_context(patch(f"zhero.core.{name}", value))
+        yield
