@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from itertools import permutations
+
 import pytest
 
-from tests.support.scripts import Script
+from tests.support.scripts import FailsOnce, Script
 from zhero.core.jobs import lineage
+from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue
-from zhero.core.schema.values import TaskSpec
+from zhero.core.schema.requests import Enqueue, Leave, RetryFailedJob
+from zhero.core.schema.values import JobState, TaskSpec
+from zhero.sim.runner import run_seed
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(20_000, 20_000))
+TICK = SimTask(TaskSpec("tick", frequency_ms=2_000), run_ms=(500, 500))
+NO_BACKUPS = Limits(backups=0)
 
 REPEATED = "P2: a job started again after it finished"
 
@@ -65,12 +72,15 @@ def test_gracefully_stopped_backup_does_not_run_a_cancelled_job() -> None:
     script.expect(not script.runs_of(job), "P7: a job started after its cancellation was confirmed", job)
 
 
-def test_old_cluster_keeps_a_job_that_only_a_late_backup_has(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("earlier_delay_s", [0, 0.1])
+def test_old_cluster_keeps_a_job_that_only_a_late_backup_has(
+    monkeypatch: pytest.MonkeyPatch, earlier_delay_s: float
+) -> None:
     monkeypatch.setattr(lineage, "LOGS_MAX_COUNT", 2)  # Two restarts then fill the record, instead of thousands.
     script = Script("a", "b", tasks=[QUICK])
     for _ in range(2):
         script.form_cluster("a")
-        script.enqueue("a", QUICK, delay_s=0.1)
+        script.enqueue("a", QUICK, delay_s=earlier_delay_s)
         script.wait(seconds=1)
         script.stop("a")
     script.form_cluster("a", "b")
@@ -97,3 +107,154 @@ def test_runs_after_a_takeover_and_after_a_restart_have_different_tokens() -> No
     script.wait(seconds=15)
     tokens = [(started.run.epoch, started.run.attempt) for started in script.runs_of(job)]
     script.expect(len(set(tokens)) == len(tokens), "P2: two runs have the same fencing token", job)
+
+
+def test_scheduled_run_is_not_repeated_when_a_journal_returns_after_the_result_has_expired() -> None:
+    script = Script("a", "b", tasks=[FailsOnce(TICK.spec)], limits=NO_BACKUPS)
+    script.set_clock("b", ahead_s=-15)  # A new schedule takes its run numbers from the clock, so b repeats those of a.
+    script.form_cluster("a", "b")
+    script.wait_until(lambda: script.runs[-1].run.attempt == 2)
+    script.wait_until(lambda: script.runs[-1].run.attempt == 1)
+    job = script.runs[-1].run.job
+    script.wait(seconds=0.5)
+    script.kill("a")  # The retry is only in its journal.
+
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait_until_healthy()
+    script.skip(hours=9)
+    script.wait_until_healthy()
+    runs_count = len(script.runs_of(job))
+
+    script.start("a")
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == runs_count, REPEATED, job)
+
+
+def test_scheduled_run_is_not_repeated_when_a_journal_returns_after_the_result_was_evicted() -> None:
+    script = Script("a", "b", tasks=[TICK, QUICK], limits=replace(NO_BACKUPS, results_max_count=3))
+    script.set_workers("a", 0)
+    script.form_cluster("a", "b")
+    script.wait_until(lambda: script.runs[-1].report is None)
+    # With a longer period, a new schedule continues from the last run number that its node has seen.
+    for name in ("a", "b"):
+        script.node(name).define([replace(TICK.spec, frequency_ms=30_000), QUICK.spec])
+    script.set_workers("a", 1)
+    script.set_workers("b", 0)
+    script.wait_until(lambda: script.runs[-1].node == "a")
+    job = script.runs[-1].run.job
+    script.wait(seconds=0.1)
+    script.kill("a")  # The unfinished run is only in its journal.
+
+    script.set_workers("b", 1)
+    script.wait_until(lambda: script.has_succeeded(job))
+    for _ in range(3):
+        script.enqueue("b", QUICK, delay_s=0.1)
+    script.wait(seconds=1)
+
+    script.start("a")
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 2, REPEATED, job)
+
+
+@pytest.mark.parametrize(("route", "one_way"), [("ab", False), ("ab", True), ("ba", True)])
+def test_job_finishes_while_the_link_between_its_primary_and_its_worker_is_cut(route: str, one_way: bool) -> None:
+    script = Script("a", "b", "c", tasks=[TICK])
+    script.form_cluster("a", "b", "c")
+    script.wait_until(lambda: script.runs[-1].node == "b" and script.runs[-1].report is None)
+    script.cut(*route, one_way=one_way)
+    script.wait(seconds=30)
+    script.expect(script.runs[-1].at_s > script.now_s - 10, "P6: a job waits behind a cut link")
+
+
+def start_outdated_backup() -> tuple[Script, JobId]:
+    """Start only the backup b, which had stopped before its primary. Return the script and a job that has not run."""
+    script, job = stop_backup_before_its_primary()
+    script.stop("a")
+    script.start("b")
+    script.wait(seconds=20)
+    script.require(script.delayed_queue("b").shard.jobs.state(job) is JobState.DOUBTFUL, "the job is held")
+    return script, job
+
+
+def test_hold_ends_when_the_primary_returns() -> None:
+    script, job = start_outdated_backup()
+    script.start("a")
+    script.finish()
+    script.expect(len(script.runs_of(job)) == 1, "P6: a held job did not run once", job)
+
+
+def test_job_that_an_operator_has_released_does_not_run_again_when_the_primary_returns() -> None:
+    script, job = start_outdated_backup()
+    script.call("b", RetryFailedJob(job))
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.start("a")
+    script.finish()
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
+def test_held_jobs_keep_their_turns_under_strict_fifo() -> None:
+    serial = SimTask(TaskSpec("serial", limits=(LimitSpec("serial()", 1, in_order=True),)), run_ms=(50, 50))
+    script = Script("a", "b", tasks=[serial], workers=0)
+    script.form_cluster("a", "b")
+    jobs = [script.enqueue("a", serial) for _ in range(3)]
+    script.stop("b")
+    script.stop("a")
+
+    script.set_workers("b", 1)
+    script.form_cluster("b")
+    jobs.append(script.enqueue("b", serial))
+    script.wait(seconds=5)
+    script.start("a")
+    script.wait(seconds=10)
+    script.expect([started.run.job for started in script.runs] == jobs, "P3: the jobs did not run in order", *jobs)
+
+
+@pytest.mark.parametrize("starts", ["".join(order) for order in permutations("abc")])
+def test_nodes_that_stop_and_start_one_by_one_run_each_job_once(starts: str) -> None:
+    script = Script("a", "b", "c", tasks=[QUICK])
+    script.form_cluster("a", "b", "c")
+    jobs = [script.enqueue("a", QUICK, delay_s=delay_s) for delay_s in (1, 3, 10)]
+    for name in "bac":
+        script.stop(name)
+        script.wait(seconds=2)
+    for name in starts:
+        script.start(name)
+        script.wait(seconds=12)
+    script.expect([len(script.runs_of(job)) for job in jobs] == [1, 1, 1], "P2: a job did not run once", *jobs)
+
+
+def test_result_survives_when_worker_and_primary_stop_while_the_successor_is_blocked() -> None:
+    task = SimTask(TaskSpec("task"), run_ms=(2_000, 2_000))
+    script = Script("a", "b", "c", tasks=[task], journals=False, workers=0)
+    script.set_workers("c", 1)
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("a", task, delay_s=0.1)
+    script.wait_until(lambda: script.runs_of(job))
+    script.set_workers("b", 1)
+    script.block_loop("b", seconds=4.5)
+    for name in "ac":
+        script.send(name, Leave(3_000))
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
+def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
+    script = Script("a", "b", "c", tasks=[QUICK], workers=0)
+    script.set_workers("c", 1)
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("a", QUICK, delay_s=1)
+    script.wait(seconds=0.9)
+    script.cut("a", "c", one_way=True)
+    script.wait_until(lambda: script.delayed_queue("a").shard.jobs.is_assigned(job))
+    script.disk("a").is_full = True
+    script.send("a", Enqueue("quick", [(script.new_job("a"), NO_PARAMS)]))
+    script.wait_until(lambda: script.owners() == ["b"])
+    script.heal_network()
+    script.wait(seconds=3)
+    script.expect(script.has_succeeded(job), "P6: a refused job waits for the periodic check", job)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_small_profile_keeps_all_invariants(seed: int) -> None:
+    result = run_seed(seed, profile="small")
+    assert not result.violation, result.format_failure()

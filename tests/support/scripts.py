@@ -15,6 +15,7 @@ import re
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
+from random import Random
 from typing import TypeVar
 
 import pytest
@@ -44,6 +45,14 @@ STEP_MAX_S = 60
 """The virtual time after which a step that waits for something raises `ScriptError`."""
 _STEADY_NETWORK = NetworkQuality(delay_us=(5_000, 5_000), slow_share=0.0, drop_share=0.0)
 _SHUTDOWN_MS = 10_000
+
+
+class FailsOnce(SimTask):
+    """A task whose jobs fail in their first attempt, and then succeed."""
+
+    def draw_run(self, run: Run, rng: Random) -> tuple[int, RunReport]:
+        end = "raise" if run.attempt == 1 else "done"
+        return SimTask(self.spec, self.run_ms, ((end, 1),), retries=1, backoff_ms=(1_000, 1_000)).draw_run(run, rng)
 
 
 class ScriptError(Exception):

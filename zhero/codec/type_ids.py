@@ -43,6 +43,8 @@ TYPE_IDS: dict[type, int] = {
     messages.HandoffRefused: 75,
     messages.KnownLogs: 76,
     messages.RequestHandoff: 79,
+    messages.Relayed: 125,
+    messages.JobsRejected: 126,
     messages.AssignJobs: 80,
     messages.RunsStarted: 81,
     messages.RunsFinished: 82,

@@ -61,7 +61,6 @@ from .schema.messages import Frame
 from .schema.queues import ANY_QUEUE
 from .schema.requests import Call, Enqueue, Leave, MemberStatus
 from .schema.timestamps import earliest
-from .schema.validation import misbehavior_event
 from .schema.values import Progress, RunReport, TaskSpec
 
 _Args = TypeVarTuple("_Args")
@@ -277,19 +276,8 @@ class Engine:
     def receive(self, frame: Frame, now_ms: int, *, more: bool = False) -> list[Effect]:
         """Handle a frame from another process. This method does not raise an exception if the frame is invalid."""
         self._detect_pause(now_ms)
-        member_list, router, sender = self._context.members, self._router, frame.sender
-        for message in self._context.membership.receive(frame, now_ms):
-            if member_list.new_arrivals or member_list.new_departures:
-                self._components.apply_member_changes(now_ms)
-            if sender in member_list.members:
-                handler = router.handlers.get(type(message), router.handle_unexpected)
-            else:
-                handler = router.handle_client_message
-            try:
-                handler(sender, message, now_ms)
-            except Exception as error:  # Continue with the other messages of the frame, which will not be sent again.
-                self._context.outbox.emit(misbehavior_event(sender, message, error))
-                self._pending_work.cluster = True
+        member_list, sender = self._context.members, frame.sender
+        self._router.deliver(sender, self._context.membership.receive(frame, now_ms), now_ms)
         if not self._pending_work.cluster:
             return self._defer_processing() if more else self.process_pending(now_ms)
         if self._context.membership.has_leave_messages:

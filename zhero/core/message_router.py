@@ -20,11 +20,13 @@ from .schema.messages import (
     CannotStop,
     CheckAssignments,
     DropReplica,
+    JobsRejected,
     JobsTransferred,
     Message,
     NoWork,
     PrimaryMessage,
     RecallJobs,
+    Relayed,
     ReplicaAck,
     ReportsAcked,
     ReturnJobs,
@@ -39,12 +41,13 @@ from .schema.messages import (
     WorkAvailable,
 )
 from .schema.requests import AbandonRequest, ClientRequest, Hello, Leave, PeerRequest, PeerResponse, Welcome
+from .schema.validation import misbehavior_event
 
 _Handler = Callable[[Incarnation, Any, int], None]
 
 
 class MessageRouter:
-    """The handlers of incoming messages. `Engine.receive` looks them up and calls them.
+    """The handlers of incoming messages.
 
     Attributes:
         handlers: The handler for each type of message that a member may send, except membership messages.
@@ -53,9 +56,26 @@ class MessageRouter:
     def __init__(self, components: Components) -> None:
         self._context = components.context
         self._outbox = components.context.outbox
+        self._apply_member_changes = components.apply_member_changes
         self._calls = components.calls
         self._draining = components.draining
         self.handlers = self._build_handlers(components.context, components.calls)
+
+    def deliver(self, sender: Incarnation, messages: list[Message], now_ms: int) -> None:
+        """Pass the messages of one frame to their handlers."""
+        member_list = self._context.members
+        for message in messages:
+            if member_list.new_arrivals or member_list.new_departures:
+                self._apply_member_changes(now_ms)
+            if sender in member_list.members:
+                handler = self.handlers.get(type(message), self._handle_unexpected)
+            else:
+                handler = self._handle_client_message
+            try:
+                handler(sender, message, now_ms)
+            except Exception as error:  # Continue with the other messages of the frame, which will not be sent again.
+                self._outbox.emit(misbehavior_event(sender, message, error))
+                self._outbox.pending_work.cluster = True
 
     def _build_handlers(self, context: Context, calls: Calls) -> dict[type[Any], _Handler]:
         replicas, assignments = context.replicas, context.assignments
@@ -70,6 +90,8 @@ class MessageRouter:
             CheckAssignments: lambda sender, message, now_ms: assignments.handle_check(sender, message),
             CannotStop: context.reports.handle_cannot_stop,
             AssignmentsMissing: context.reports.handle_missing,
+            JobsRejected: context.dispatcher.handle_jobs_rejected,
+            Relayed: self._handle_relayed,
             TransferJobs: calls.transfers.handle_jobs,
             JobsTransferred: calls.transfers.handle_transferred,
         }
@@ -110,10 +132,13 @@ class MessageRouter:
         self._outbox.pending_work.cluster = True
         handler(sender, message, now_ms)
 
-    def handle_unexpected(self, sender: Incarnation, message: Message, now_ms: int) -> None:
+    def _handle_relayed(self, sender: Incarnation, message: Relayed, now_ms: int) -> None:
+        self.deliver(message.source, self._context.membership.receive_relayed(sender, message, now_ms), now_ms)
+
+    def _handle_unexpected(self, sender: Incarnation, message: Message, now_ms: int) -> None:
         self._outbox.emit(PeerMisbehaved(sender, f"the peer sent an unexpected {type(message).__name__} message"))
 
-    def handle_client_message(self, sender: Incarnation, message: Message, now_ms: int) -> None:
+    def _handle_client_message(self, sender: Incarnation, message: Message, now_ms: int) -> None:
         """Handle a message from a process that is not a member."""
         if isinstance(message, ClientRequest):
             if isinstance(message.call, Leave):
@@ -128,4 +153,4 @@ class MessageRouter:
         elif isinstance(message, AbandonRequest):
             self._calls.abandon((sender, message.ref))
         elif sender not in self._context.members.departed:  # Late messages from a departed member are expected.
-            self.handle_unexpected(sender, message, now_ms)
+            self._handle_unexpected(sender, message, now_ms)

@@ -31,6 +31,7 @@ from ..schema.messages import (
     AssignmentsMissing,
     CannotStop,
     CheckAssignments,
+    JobsRejected,
     RecallJobs,
     ReportsAcked,
     ReturnJobs,
@@ -39,6 +40,7 @@ from ..schema.messages import (
     RunsStarted,
     ShardMoved,
 )
+from ..schema.releases import is_previous_release
 from ..schema.values import Progress, Run, RunReport
 from .flow_control import FlowControl
 from .shard_moves import ShardMoves
@@ -323,11 +325,25 @@ class Assignments:
         runs = message.runs
         self.take_rejected([run.job for run in runs])
         self._remember_rejected(runs, [run.job for run in runs])
+        self._request_check(self.moves.resolve(message.shard_id))
         flow_control = self.flow_of(message.pool)
         flow_control.offered.pop(sender, None)
         if self.accepts_jobs:
             flow_control.waiting[sender] = None
         self._pending_work.assignments = True
+
+    def _request_check(self, shard_id: ShardId) -> None:
+        """Ask the new primary of a shard to check the jobs that this worker has refused most recently."""
+        # Returning them directly would be unsafe: that primary may be assigning them to this worker again.
+        primary = self._member_list.get(shard_id.primary)
+        if (
+            self._rejected
+            and primary
+            and primary is not self._member_list.local
+            and not is_previous_release(primary.info)
+        ):
+            jobs = self.rejected_jobs[-ASSIGNMENTS_PER_MESSAGE:]
+            self._outbox.send_reliable(shard_id.primary, JobsRejected(shard_id, jobs), 60 + 20 * len(jobs))
 
     def _remember_rejected(self, runs: Sequence[Run], returned: Collection[JobId]) -> None:
         """Remember that this worker sent the jobs in `returned` back to their primary without starting them."""
@@ -688,6 +704,7 @@ class Assignments:
         earlier = [item for item in held if item and item != destination and self.moves.resolve(item) == destination]
         for shard_id in dict.fromkeys([source, *earlier]):
             self._redirect(shard_id, destination)
+        self._request_check(destination)
 
     def _redirect(self, source: ShardId, destination: ShardId) -> None:
         self._repeat_starts(source)

@@ -43,7 +43,15 @@ from ..schema.entries import Assigned, Done, Unassigned
 from ..schema.events import FunctionMissing
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
-from ..schema.messages import AssignJobs, AssignmentBatch, CheckAssignments, NoWork, WindowUpdate, WorkAvailable
+from ..schema.messages import (
+    AssignJobs,
+    AssignmentBatch,
+    CheckAssignments,
+    JobsRejected,
+    NoWork,
+    WindowUpdate,
+    WorkAvailable,
+)
 from ..schema.payloads import params_bytes
 from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES, InFlightBatch, JobRecord
@@ -648,6 +656,13 @@ class Dispatcher:
                             incarnation, CheckAssignments(log.id, jobs[first : first + ASSIGN_MAX_COUNT]), 20_000
                         )
         return lost
+
+    def handle_jobs_rejected(self, sender: Incarnation, message: JobsRejected, now_ms: int) -> None:
+        """Check at once those of the listed jobs that are recorded as assigned to the sender."""
+        log = self._shards.get_active(message.shard_id)
+        records = [] if log is None else [log.shard.jobs.record(job) for job in message.jobs if job not in self._unsent]
+        if jobs := [record.job for record in records if record is not None and record.worker == sender]:
+            self._outbox.send_reliable(sender, CheckAssignments(message.shard_id, jobs), 60 + 20 * len(jobs))
 
     def take_rejected(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
         """Yield the jobs that this node has refused to run, but that its shards still list as assigned to it.

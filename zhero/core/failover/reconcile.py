@@ -29,7 +29,7 @@ from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, FinishedJob, JobProgress, JobRecord, broadcast_outcome
 from ..schema.values import JobState, Outcome, Status
 from .job_merge import is_outdated_run, merge_cancel_requests, merge_changes, merge_successors, merge_transfers
-from .schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
+from .schedule_merge import drop_duplicate_occurrences, find_passed_runs, prepare_schedule_import
 
 _LOST = Outcome(Status.LOST)
 _WAITING = (JobState.READY, JobState.DELAYED, JobState.WAITING)
@@ -129,9 +129,11 @@ def merge(
     live = set(new_part.jobs)
     new_part.broadcasts = [_with_local_outcomes(log, item, live) for item in new_part.broadcasts]
     new_part.keyed = [job for job in new_part.keyed if job in live]
+    passed = find_passed_runs(shard, chunk) if chunk.schedules else []
     prepare_schedule_import(log, chunk, new_part, live)
     new_part.progress = [item for item in progress if shard.jobs.is_live(item.job)]
     log.append(Imported(source, new_part))
+    drop_silently(log, [job for job in passed if shard.jobs.state(job) in _WAITING])
     drop_duplicate_occurrences(log, chunk.schedules)
     for item in new_part.broadcasts:
         if not item.pending:

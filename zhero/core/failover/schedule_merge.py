@@ -12,7 +12,7 @@
 After the merge, the owner applies the current task definition to the schedule.
 
 The other functions choose which job is the current run of the merged schedule. If one copy is at an earlier run than
-the other, that earlier run is removed unless it has started.
+the other, that earlier run is removed unless a worker has it.
 """
 
 from __future__ import annotations
@@ -66,6 +66,22 @@ def _numbering(schedule: ScheduleState) -> tuple[Version, bool]:
 def _is_behind(schedule: ScheduleState, other: ScheduleState) -> bool:
     """Return whether `other` has reached a later run of the periodic task than `schedule` has."""
     return not other.is_new and (_numbering(schedule), schedule.number) < (_numbering(other), other.number)
+
+
+def find_passed_runs(shard: Shard, chunk: Chunk) -> list[JobId]:
+    """Return the scheduled runs that only one side has, although the other side's schedule has reached them.
+
+    That side has created the same run itself and finished it, or has gone on to later runs. Call this before the merge.
+    """
+    theirs, their_runs = {item.task: item for item in chunk.schedules}, {job for job, _, _ in chunk.occurrences}
+    runs = [(*run, theirs, shard.schedules) for run in chunk.occurrences if run[0] not in shard.occurrences]
+    runs += [(job, *run, shard.schedules, theirs) for job, run in shard.occurrences.items() if job not in their_runs]
+    return [
+        job
+        for job, task, number, own, other in runs
+        if task in own and task in other and own[task].is_cron == other[task].is_cron
+        if not other[task].is_new and number <= other[task].number
+    ]
 
 
 def prepare_schedule_import(log: ShardLog, chunk: Chunk, new_part: Chunk, live: Container[JobId]) -> None:

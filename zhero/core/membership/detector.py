@@ -274,13 +274,16 @@ class FailureDetector:
             ref = self._start_relayed_check(sender, message.ref, message.target, True, now_ms, self._profile.ping_ms)
             self._outbox.send(target.incarnation, Ping(ref))
 
-    def handle_indirect_pong(self, sender: Incarnation, message: IndirectPong, now_ms: int) -> None:
+    def handle_indirect_pong(self, message: IndirectPong, now_ms: int) -> bool:
+        """End the check of a member that another member has reached. Return whether the direct link seems to be cut."""
         member, check = self._member_list.get(message.target), self._ping_checks.get(message.target)
-        if member is None or check is None or check.ref != message.ref or check.rival is not None:
-            return
-        if message.is_reachable:
-            member.last_seen_at_ms = max(member.last_seen_at_ms, now_ms)
-            del self._ping_checks[message.target]
+        if member is None or check is None or check.ref != message.ref or check.rival or not message.is_reachable:
+            return False
+        # One indirect reply may only have overtaken the direct one. Two in a row, with nothing in between, have not.
+        is_cut = member.vouched_at_ms == member.last_seen_at_ms
+        member.vouched_at_ms = member.last_seen_at_ms = max(member.last_seen_at_ms, now_ms)
+        del self._ping_checks[message.target]
+        return is_cut
 
     def _start_relayed_check(
         self, requester: Incarnation, ref: int, target: Incarnation, is_ping: bool, now_ms: int, timeout_ms: int

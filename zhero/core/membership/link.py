@@ -35,7 +35,7 @@ from ..limits import (
 from ..schema.effects import Outbox, Send
 from ..schema.gossip import SyncMembers
 from ..schema.members import Incarnation, MemberState
-from ..schema.messages import Frame, Message, ReportsAcked
+from ..schema.messages import Frame, Message, Relayed, ReportsAcked
 
 ACK_DELAY_MS = 20
 """Maximum time for which an acknowledgement is delayed so that it can be sent together with other messages."""
@@ -77,6 +77,7 @@ class _Session:
         resend_factor: The current backoff, as a multiple of the ack timeout.
         received: The highest sequence number received in order from the peer.
         last_ack_sent: The value of `received` in the last frame to the peer.
+        relay: The member through which a copy of each frame goes until `relay_until_ms` (see `relays.py`), or None.
     """
 
     acked: int = 0
@@ -92,6 +93,8 @@ class _Session:
     received: int = 0
     last_ack_sent: int = 0
     ack_at_ms: int | None = None
+    relay: Incarnation | None = None
+    relay_until_ms: int = 0
 
     def record_send(self, now_ms: int, resend_ms: int) -> None:
         """Record that the oldest unacknowledged message is being sent, and set the timer for sending it again."""
@@ -183,6 +186,14 @@ class Link:
         self.active_peers.clear()
         self._outbox.reliable.clear()
 
+    def use_relay(self, peer: Incarnation, relay: Incarnation, now_ms: int, until_ms: int) -> None:
+        """Send the reliable messages and acks for `peer` through `relay` too, beginning with those that are overdue."""
+        session = self._sessions[peer]
+        if session.relay != relay:
+            session.ack_at_ms, self.active_peers[peer] = now_ms, None
+            session.resend_factor, session.resend_at_ms = 1, now_ms if session.in_flight else None
+        session.relay, session.relay_until_ms = relay, until_ms
+
     def backlog(self, peer: Incarnation) -> int:
         """Return how many messages to `peer` are waiting to be sent until earlier messages are acknowledged."""
         session = self._sessions.get(peer)
@@ -259,6 +270,8 @@ class Link:
                 self.active_peers[peer] = None
         for peer in [*self.active_peers]:
             session = self._sessions[peer]
+            if session.relay is not None and (now_ms >= session.relay_until_ms or session.relay not in self._sessions):
+                session.relay = None
             if peer in reliable:
                 new = reliable[peer]
                 messages, session.piggybacked = session.piggybacked + new, []
@@ -339,6 +352,13 @@ class Link:
             ack = session.last_ack_sent = session.received
             session.ack_at_ms = None
         self._outbox.add_effect(Send(peer, Frame(self._local, peer, unreliable, numbered, first, ack)))
+        if session is not None and session.relay is not None and peer in self.active_peers:
+            direct = [message for message in numbered if not isinstance(message, Relayed)]
+            self.send_alone(session.relay, Relayed(self._local, peer, direct, first, ack))
+
+    def send_alone(self, peer: Incarnation, message: Relayed) -> None:
+        """Send an unreliable message in its own frame, because it can be as large as a frame."""
+        self._outbox.add_effect(Send(peer, Frame(self._local, peer, [message], ack=self._sessions[peer].received)))
 
     # --- time -----------------------------------------------------------------------------------------------------
 

@@ -89,6 +89,7 @@ class Member:
         refute_count: How many times the member has denied a suspicion that it is dead.
         join_number: Position in the order of joining, from 1, or 0 if the member has not joined yet.
         last_seen_at_ms: Time of the last sign that the member is alive, direct or through another member.
+        vouched_at_ms: When an indirect ping of the member last succeeded, or None.
         reappeared_at_ms: When contact with the member last resumed after a long silence or a local pause, or None.
         awaits_return_pong: Whether the member has pinged this node, and has not answered this node's ping since.
         heartbeat_count: Sequence number of the last heartbeat, or 0 if none has arrived yet.
@@ -121,6 +122,7 @@ class Member:
     join_number: int = 0
     last_seen_at_ms: int = 0
     reappeared_at_ms: int | None = None
+    vouched_at_ms: int | None = None
     awaits_return_pong: bool = False
     heartbeat_count: int = 0
     view_hash: int = 0

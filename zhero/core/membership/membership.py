@@ -44,7 +44,7 @@ from ..schema.gossip import (
 )
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ProbeResult
-from ..schema.messages import Frame, Message
+from ..schema.messages import Frame, Message, Relayed
 from ..schema.requests import AbandonRequest, ClientRequest, Hello, MemberStatus
 from ..schema.timestamps import earliest
 from ..schema.validation import (
@@ -65,6 +65,7 @@ from .link import Link
 from .majority import Majority
 from .member_list import Member, MemberList
 from .reachability import Reachability
+from .relays import Relays
 from .release_gate import ReleaseGate
 from .responsiveness import Responsiveness
 from .swim import Swim
@@ -120,6 +121,7 @@ class Membership:
         self.joining = Joining(member_list, self._swim, self.detector, profile, outbox, rng, on_joined, limits)
         self._release_gate = ReleaseGate(self.joining, outbox)
         self.departures = Departures(member_list, self._swim, self.link, outbox)
+        self.relays = Relays(member_list, self._swim, self.link, profile)
         self.founding = self.joining.founding
         self._request_tasks_at_ms: dict[Incarnation, int] = {}
         self._leave_messages: list[tuple[Incarnation, MemberUpdates]] = []
@@ -127,7 +129,7 @@ class Membership:
             Ping: self.detector.handle_ping,
             Pong: self._handle_pong,
             IndirectPing: self.detector.handle_indirect_ping,
-            IndirectPong: self.detector.handle_indirect_pong,
+            IndirectPong: self._handle_indirect_pong,
             IndirectProbe: self.detector.handle_indirect_probe,
             IndirectProbeResult: self.detector.handle_indirect_probe_result,
             MemberUpdates: self._handle_updates,
@@ -192,6 +194,15 @@ class Membership:
             self.reachability.handle_frame(sender, frame, now_ms)
 
     def _handle_gossip(self, member: Member, messages: list[Message], now_ms: int) -> list[Message]:
+        other_messages = self._apply_gossip(member, messages, now_ms)
+        if member.incarnation in self._member_list:
+            self.detector.record_contact(member, now_ms)
+        contested, self._swim.disputed_deaths = self._swim.disputed_deaths, []
+        for incarnation in contested:
+            self.handle_connection_lost(incarnation, now_ms)
+        return other_messages
+
+    def _apply_gossip(self, member: Member, messages: list[Message], now_ms: int) -> list[Message]:
         """Handle the membership messages among `messages`, and return the remaining messages."""
         # Most heartbeats change nothing, so their handler sets the flag itself.
         if self._swim.disputed_deaths or {*map(type, messages)} != {Heartbeat}:
@@ -211,11 +222,6 @@ class Membership:
                     handler(member.incarnation, message, now_ms)
                 except Exception as error:  # a bad message must not stop this node
                     self._outbox.emit(misbehavior_event(member.incarnation, message, error))
-        if member.incarnation in self._member_list:
-            self.detector.record_contact(member, now_ms)
-        contested, self._swim.disputed_deaths = self._swim.disputed_deaths, []
-        for incarnation in contested:
-            self.handle_connection_lost(incarnation, now_ms)
         return other_messages
 
     def _receive_from_non_member(self, frame: Frame, now_ms: int) -> list[Message]:
@@ -234,10 +240,23 @@ class Membership:
                 self._handle_leave_of_non_member(frame.sender, message, now_ms)
             elif isinstance(message, IdentityInUse):
                 self._handle_identity_in_use(frame.sender, message, now_ms)
-            elif type(message) not in self._handlers:
+            elif type(message) not in self._handlers and type(message) is not Relayed:
                 self._outbox.emit(PeerMisbehaved(frame.sender, f"sent a {type(message).__name__}"))
         self._handle_updates_about_self(frame, now_ms)
         return other_messages
+
+    def _handle_indirect_pong(self, sender: Incarnation, message: IndirectPong, now_ms: int) -> None:
+        if self.detector.handle_indirect_pong(message, now_ms):
+            self.relays.request(message.target, sender)
+
+    def receive_relayed(self, sender: Incarnation, message: Relayed, now_ms: int) -> list[Message]:
+        """Handle a relayed frame, and return the new messages of its source that are not about membership."""
+        frame = None if self._swim.has_left else self.relays.handle(sender, message, now_ms)
+        if frame is None:
+            return []
+        # The frame does not count as contact, so the pings continue and renew the relay.
+        messages = self._release_gate.screen_gossip(self.link.receive(frame, now_ms))
+        return self._apply_gossip(self._member_list.members[frame.sender], messages, now_ms)
 
     def _handle_sync(self, sender: Incarnation, message: SyncMembers, now_ms: int) -> None:
         if self._swim.has_left:

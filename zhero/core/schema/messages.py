@@ -307,6 +307,14 @@ class CheckAssignments:
 
 
 @dataclass(slots=True)
+class JobsRejected:
+    """Ask the new primary of a shard to check these jobs now. The worker has refused them from an earlier primary."""
+
+    shard_id: ShardId
+    jobs: list[JobId]
+
+
+@dataclass(slots=True)
 class AssignmentsMissing:
     """Reply to `CheckAssignments`: the worker does not have these jobs."""
 
@@ -502,7 +510,7 @@ class Rejected:
     reason: str
 
 
-Message = (
+DirectMessage = (
     RequestMessage
     | Gossip
     | Rejected
@@ -537,7 +545,28 @@ Message = (
     | TransferJobs
     | JobsTransferred
     | KnownLogs
+    | JobsRejected
 )
+
+
+@dataclass(slots=True)
+class Relayed:
+    """The reliable part of a `Frame` from `source` to `target`, which a third member passes on.
+
+    Attributes:
+        is_request: Whether `source` receives nothing from `target`, and asks it to use the same third member.
+    """
+
+    source: Incarnation
+    target: Incarnation
+    reliable: list[DirectMessage] = field(default_factory=list["DirectMessage"])
+    first_sequence: int = 0
+    ack: int = 0
+    is_request: bool = False
+
+
+Message = DirectMessage | Relayed
+
 PrimaryMessage = (
     StartReplica
     | SnapshotChunk
@@ -552,7 +581,7 @@ PrimaryMessage = (
     | OwnerAnnouncement
     | KnownLogs
 )
-"""The messages that only the primary of their shard may send. They pass through the fencing gate."""
+"""The messages that only the primary of their shard may send. They pass through `failover/fencing.py`."""
 
 
 @dataclass(slots=True)

@@ -22,13 +22,18 @@ def is_supported(member: MemberInfo) -> bool:
     return not member.version.startswith(("0.1.", "0.2."))
 
 
+def is_previous_release(member: MemberInfo) -> bool:
+    """Return whether a node runs zhero 0.3.0, which drops every frame that has a newer type of message."""
+    return member.version.startswith("0.3.")
+
+
 # zhero 0.3.0 has no `ChangeSchedule`, and uses a marked `Enqueue` in its place. The functions below translate at the
 # edges, so that all other code sees only the new call. Delete them when 0.3.0 is no longer supported.
 
 
 def call_for(receiver: MemberInfo, call: Call) -> Call:
     """Return a call in the form that its receiver understands."""
-    if type(call) is not ChangeSchedule or not receiver.version.startswith("0.3."):
+    if type(call) is not ChangeSchedule or not is_previous_release(receiver):
         return call
     jobs = [(call.row, call.request)]
     return Enqueue(SCHEDULE_TASK, jobs, key=call.name, replaces=True, follows=call.follows or call.row)
