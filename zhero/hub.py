@@ -50,6 +50,7 @@ from .queries.workflows import WorkflowView, load_workflow
 from .tasks import parsers, schedules
 from .tasks.enqueue import prepare, submit
 from .tasks.job import Job
+from .tasks.job_context import StoredContext, report_missing_context
 from .tasks.job_options import JobKeywords
 from .tasks.schedules import Plan
 from .tasks.task import Task
@@ -267,7 +268,7 @@ class Hub(HubBase):
             return (await jobs.find_finished(channel, job_id, error))[0]
 
     async def run_again(self, job_id: str, **options: Unpack[JobKeywords]) -> Job[Any]:
-        """Enqueue a new job with the task, the arguments and the queue of a finished job from the history.
+        """Enqueue a new job with the task, the arguments, the headers and the queue of a job from the history.
 
         Args:
             job_id: The id of the finished job.
@@ -278,11 +279,11 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: The job is unknown, or is no longer in the history.
-            ParamsInvalid: The job has not finished, or the history does not have its complete arguments.
+            ParamsInvalid: The job has not finished, or the history does not have its arguments or headers.
             ZheroError: Any other error that `enqueue` raises.
         """
         try:
-            view, queue = await jobs.find_finished(
+            view, found = await jobs.find_finished(
                 self._channel, job_id, JobNotFound(f"job {job_id!r} is not in the history")
             )
         except JobNotFound:
@@ -291,8 +292,13 @@ class Hub(HubBase):
             raise ParamsInvalid(f"job {job_id} has not finished, so it cannot run again yet") from None
         if not view.can_run_again:
             raise ParamsInvalid(f"job {job_id} cannot run again: {history_queries.why_not_again(view)}")
-        template = template_for(view.name, self).with_options({"queue": queue, "extra": bool(view.number)})
-        (job,) = await submit(self, prepare(self, template.with_options(options), [view.params]))
+        template, headers = template_for(view.name, self), found.headers()
+        if headers is None and options.get("headers") is None:
+            report_missing_context(job_id, self._enqueue_middleware + template.middleware)
+        original = {"queue": found.own_queue(), "extra": bool(view.number), "headers": dict(headers or ())}
+        prepared = prepare(self, template.with_options(original).with_options(options), [view.params])
+        prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
+        (job,) = await submit(self, prepared)
         return job
 
     async def queued_job(self, job_id: str) -> JobView:
@@ -522,6 +528,7 @@ class Hub(HubBase):
         times: int | None = None,
         priority: int | None = None,
         announce: bool | None = None,
+        headers: Mapping[str, str] | None = None,
         **unsupported: Never,
     ) -> Plan:
         """Create or update a named schedule that enqueues a job repeatedly.
@@ -540,7 +547,7 @@ class Hub(HubBase):
 
         Args:
             name: The name of the schedule, at most 200 characters.
-            task: A task or its name. The options `priority` and `announce` of `Task.options` apply to each job.
+            task: A task or its name. Its options `priority`, `announce` and `headers` apply to each job.
             params: The keyword arguments of each job. Sensitive arguments are not allowed.
             cron: A cron expression, as for the task option `cron`.
             tz: The time zone of `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
@@ -551,6 +558,7 @@ class Hub(HubBase):
             times: The number of jobs after which the schedule ends.
             priority: The priority of each job, in place of the task's.
             announce: Whether to log the start and the end of each job, in place of the task's option.
+            headers: The headers of each job. The current values of the `Carry` variables are added to them.
             **unsupported: Any other option, such as `max_late` or `jitter`, is rejected.
 
         Returns:
@@ -562,7 +570,9 @@ class Hub(HubBase):
         """
         schedules.refuse_unsupported(name, unsupported)
         timing = schedules.parse_timing(name, cron, tz, frequency, until, times, self._channel.time_of_day_ms())
-        template = template_for(task, self).with_options({"priority": priority, "announce": announce})
+        template = template_for(task, self).with_options(
+            {"priority": priority, "announce": announce, "headers": headers}
+        )
         return await schedules.set_schedule(self, name, template, params, timing, until)
 
     async def plans(self) -> list[Plan]:

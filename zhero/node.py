@@ -39,6 +39,7 @@ from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
 from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.driver_setup import DriverSetup, open_journal_in
+from .runtime.execution.children.carried import CarriedContext
 from .runtime.execution.context import RUNNING, current_notes, redact_current
 from .runtime.execution.forks import watch_forks
 from .runtime.execution.greenlets import refuse_greenlets
@@ -59,6 +60,7 @@ from .tasks import parsers
 from .tasks.decorator import task
 from .tasks.draft import Draft
 from .tasks.from_clients import validate_client_call
+from .tasks.job_context import context_for_children
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import is_collection, load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
@@ -168,7 +170,7 @@ class Node(Hub):
         allow: The public keys of all permitted nodes and clients, or files that contain one key per line.
         middleware: `zhero.Middleware` objects, or functions that return a context manager, which wrap each enqueue call
             and each run of a job. The first middleware is the outermost. Runs in child processes (`executor="process"`)
-            use only the task's own middleware.
+            use only `Carry` and the task's own middleware.
 
     Raises:
         ConfigError: A setting is invalid.
@@ -269,6 +271,9 @@ class Node(Hub):
             else:  # only the loop may use the engine; later enqueues from this thread are ordered after this call
                 with contextlib.suppress(RuntimeError):  # the loop is closed
                     driver.loop.call_soon_threadsafe(self._install_tasks, handlers, specs)
+
+    def _describe_context(self) -> CarriedContext:
+        return context_for_children(self._middleware)
 
     def _install_tasks(self, handlers: dict[str, Handler], specs: list[TaskSpec]) -> None:
         self._handlers.clear()

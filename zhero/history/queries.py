@@ -15,6 +15,7 @@ from typing import NamedTuple
 from ..concurrency.blocking import in_thread
 from ..core.schema.ids import JobId, format_job_id, parse_job_id
 from ..core.schema.members import MemberInfo
+from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
 from ..runtime.execution.failures import escape_surrogates
@@ -144,6 +145,11 @@ class Found(NamedTuple):
         """Return the queue that was chosen for the finished job itself, or None if the job followed its task."""
         ending = next(row for row in self.rows if row.status)
         return ending.queue if records.unpack_details(ending.details).has_own_queue else None
+
+    def headers(self) -> CarriedHeaders | None:
+        """Return the context of the finished job, or None if it was not stored."""
+        details: records.Details = records.unpack_details(next(row for row in self.rows if row.status).details)
+        return details.headers
 
     def complete(self, view: JobView) -> JobView:
         """Return the view with the job's attempts and origin."""

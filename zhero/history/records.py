@@ -9,6 +9,7 @@ from dataclasses import field
 
 from ..codec.records import packer
 from ..core.lazy_dataclass import dataclass
+from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.values import Failure, Scope
 from ..core.schema.workflows import StepSpec
 
@@ -74,6 +75,7 @@ class Details:
         is_exact: Whether `params` are the job's real arguments, neither shortened nor redacted.
         number: The number of the scheduled run of a periodic task.
         sensitive: The names of the arguments that were redacted.
+        headers: The job's context. None if the job cannot run again, or if zhero 0.3.0 has written the row.
     """
 
     attempt: int
@@ -94,6 +96,7 @@ class Details:
     step: StepSpec | None
     has_own_queue: bool
     sensitive: tuple[str, ...]
+    headers: CarriedHeaders | None = None
 
 
 @dataclass(slots=True)

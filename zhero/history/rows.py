@@ -14,7 +14,7 @@ from ..codec.texts import text_of
 from ..codec.values import decode, decode_dict, encode
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId
-from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS
+from ..core.schema.payloads import ENCODED_NONE, NO_PARAMS, context_headers
 from ..core.schema.records import JobRecord
 from ..core.schema.scheduled_runs import scheduled_run_of
 from ..core.schema.values import Disposition, Failure, Header, Outcome, Run, Status
@@ -100,6 +100,7 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
     source, header, step = facts.source, facts.source.header, facts.source.header.step
     lacks_inputs = step is not None and bool(step.inputs) and not source.attempt  # A step gets them when it starts.
     result = shown.result(header, facts.outcome) if facts.is_ending else b""
+    is_exact = params is source.params and not lacks_inputs
     return Details(
         source.attempt,
         source.tries,
@@ -113,12 +114,13 @@ def _details_of(facts: _Facts, shown: _Shown, params: bytes) -> Details:
         params,
         result,
         shown.is_cut,
-        params is source.params and not lacks_inputs,
+        is_exact,
         shown.failure(facts.outcome.failure),
         [shown.log_line(line) for line in facts.lines],
         step and StepSpec(step.flow, step.number, step.needs, (), step.each, step.is_element, step.is_cleanup),
         header.has_own_queue,
         facts.sensitive,
+        context_headers(header.carried) if is_exact else None,
     )
 
 

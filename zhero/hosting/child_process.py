@@ -12,8 +12,11 @@ from ..channel import Channel, set_parent_node
 from ..core.schema.requests import Answer, Call
 from ..hub import Hub
 from ..runtime.execution.children import fork_server
+from ..runtime.execution.children.carried import found_variables
 from ..runtime.execution.children.link import Link
 from ..runtime.execution.children.program import Program
+from ..tasks.job_context import InheritedContext
+from ..tasks.middleware import Carry, Middleware
 from ..tasks.running_nodes import running_nodes
 
 
@@ -24,6 +27,11 @@ class ParentNode(Hub):
         self.name = program.node_name
         self._payload_max_bytes = program.payload_max_bytes
         self._own_channel = _ParentChannel(link)
+        self._inherited = (InheritedContext(),) if program.context.inherits_headers else ()
+
+    @property
+    def _enqueue_middleware(self) -> tuple[Middleware, ...]:  # type: ignore[override]  # pyright: ignore[reportIncompatibleVariableOverride]
+        return (*self._inherited, *map(Carry, found_variables.values()))
 
     @property
     def _channel(self) -> Channel:

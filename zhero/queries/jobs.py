@@ -26,8 +26,9 @@ from ..core.schema.requests import (
     Refusal,
     Refused,
 )
+from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.search import STATES_BY_STAGE
-from ..core.schema.values import JobInfo, SortKey
+from ..core.schema.values import JobInfo, JobState, SortKey
 from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history import queries as history_queries
 from ..views.models import JobView, JobViews, as_finished, to_job_view
@@ -174,6 +175,10 @@ async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Ca
 async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP_WAIT_S) -> JobId | None:
     """Return the internal id of the job whose application-chosen id is `key`, or None if no job has that id."""
     jobs = await find(channel, FindJob(NO_JOB, key), wait_s)
+    # The run of a dynamic schedule shares its id with the internal job that has enqueued it.
+    jobs = [
+        info for info in jobs if info.task != SCHEDULE_TASK or (info.key and info.state is not JobState.ABSENT)
+    ] or jobs
     if len(jobs) > 1:
         candidates = ", ".join(f"{format_job_id(info.job)} ({info.task})" for info in jobs)
         raise ParamsInvalid(
@@ -182,8 +187,8 @@ async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP
     return jobs[0].job if jobs else None
 
 
-async def find_finished(channel: Channel, job_id: str, not_found: JobNotFound) -> tuple[JobView, str | None]:
-    """Return a job from the history and the queue that was chosen for it, or raise `not_found`."""
+async def find_finished(channel: Channel, job_id: str, not_found: JobNotFound) -> tuple[JobView, history_queries.Found]:
+    """Return a job from the history together with its rows, or raise `not_found`."""
     _check_job_id(job_id)
     found = await _find_in_history(channel, parse_job_id(job_id), job_id)
     # The history does not have a custom id that is very long or contains a sensitive value.
@@ -193,7 +198,7 @@ async def find_finished(channel: Channel, job_id: str, not_found: JobNotFound) -
     if view is None:
         _require_all_histories(found, job_id)
         raise not_found
-    return view, found.own_queue()
+    return view, found
 
 
 async def list_jobs(

@@ -26,6 +26,7 @@ from ..codec.values import encode_all
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, PAYLOAD_MAX_BYTES, Limits
 from ..core.schema.ids import JobId, keyed_id, step_id
+from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.requests import Accepted, Answer, Enqueue, NewStep
 from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.workflows import StepSpec
@@ -33,8 +34,9 @@ from ..diagnostics.logger import LOG
 from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound
 from ..views.redaction import Redactor
 from .job import Job, ResultLoader
+from .job_context import StoredContext
 from .job_options import NO_OPTIONS
-from .middleware import check_carried, run_enqueue_hooks
+from .middleware import run_enqueue_hooks, with_carried
 from .shell_values import guess_values
 from .template import HubBase, JobTemplate
 
@@ -60,6 +62,7 @@ class Prepared:
         texts: Arguments from a command line, which the node that has the task parses.
         flow: The steps, if the only job represents a workflow.
         variables: The context variables that the middleware sees, or None for those of the caller of `submit`.
+        stored: The context that the jobs get in place of the caller's.
     """
 
     template: JobTemplate
@@ -68,6 +71,7 @@ class Prepared:
     texts: dict[str, str] | None = None
     flow: PreparedFlow | None = None
     variables: Context | None = None
+    stored: StoredContext | None = None
 
     def deferred(self, hub: HubBase | None) -> Prepared:
         """Return a copy for other code to submit later, for example after a commit, in the current context.
@@ -80,7 +84,7 @@ class Prepared:
             has_queue_or_expiry = bool(options.queue or options.expires_ms or options.expires_at_ms)
             if problem := check_periodic_enqueue(template.task, self.params, has_queue_or_expiry):
                 raise ParamsInvalid(problem)
-        check_carried(template.task, options.headers, (hub._enqueue_middleware if hub else ()) + template.middleware)
+        current_context(hub, template)
         return replace(self, variables=copy_context())
 
 
@@ -106,8 +110,12 @@ def prepare(
     if type(batch) is list:
         params = encode_params(template, batch, max_bytes, is_partial)  # pyright: ignore[reportUnknownArgumentType]
     else:  # A generator may change one dict and yield it again, and it may never end.
-        items = islice(_iterate(task, batch), BATCH_MAX_COUNT + 1)
-        params = [data for item in items for data in encode_params(template, [item], max_bytes, is_partial)]
+        params, contexts = list[bytes](), set[CarriedHeaders]()
+        for item in islice(_iterate(task, batch), BATCH_MAX_COUNT + 1):
+            params += encode_params(template, [item], max_bytes, is_partial)
+            contexts.add(current_context(hub, template))
+        if contexts and contexts != {current_context(hub, template)}:
+            LOG.warning("! batch changes a carried variable task=%s: all its jobs get the last value; split it", task)
     if len(params) > BATCH_MAX_COUNT:
         raise ParamsInvalid(f"task {task}: the batch has more than {BATCH_MAX_COUNT} jobs: split it into several calls")
     if len(params) > 1 and options.key is not None:
@@ -117,6 +125,12 @@ def prepare(
     if hub is not None and (options.run_at_ms is not None or options.expires_at_ms is not None):
         options.times_ms(hub._channel.wall_ms())  # An error at the time of `submit` can be too late for the caller.
     return Prepared(template, params)
+
+
+def current_context(hub: HubBase | None, template: JobTemplate) -> CarriedHeaders:
+    """Return the option `headers` with the current values of the `Carry` variables, or raise `ParamsInvalid`."""
+    middleware = (hub._enqueue_middleware if hub else ()) + template.middleware
+    return with_carried(template.task, template.options.headers, middleware)
 
 
 def prepare_texts(hub: HubBase, template: JobTemplate, params: Mapping[str, Any], texts: dict[str, str]) -> Prepared:
@@ -251,6 +265,8 @@ def _build_call(channel: Channel, prepared: Prepared) -> Enqueue:
 def _middleware_around(call: Enqueue, hub: HubBase, prepared: Prepared) -> Generator[None]:
     """Enter the middleware of a call. Add a workflow's steps inside it, so that their own middleware comes second."""
     middleware = hub._enqueue_middleware + prepared.template.middleware
+    if prepared.stored is not None:
+        middleware = prepared.stored.inside(middleware)
     with run_enqueue_hooks(call, middleware, prepared.variables) if middleware else _NO_MIDDLEWARE:
         if (flow := prepared.flow) is not None:
             call.steps = [_build_step(hub, call, spec, step) for spec, step in flow.steps]

@@ -22,7 +22,7 @@ from ..core.schema.ids import format_job_id
 from ..core.schema.payloads import CarriedHeaders, carried_size
 from ..core.schema.requests import Enqueue
 from ..errors import ConfigError, ParamsInvalid
-from ..runtime.execution.context import RUNNING, current
+from ..runtime.execution.context import RUNNING, restore_variables
 from ..runtime.execution.groups import find_signal, has_only_signals
 
 T = TypeVar("T")
@@ -128,9 +128,7 @@ class Carry(Middleware):
     @contextmanager
     def run(self) -> Generator[None]:
         """Set the context variables to the values that are stored in the current job's headers."""
-        headers = current().headers
-        for name in self._variables.keys() & headers.keys():
-            self._variables[name].set(headers[name])  # no reset is needed: each job has its own context
+        restore_variables(self._variables.values())
         yield
 
     @contextmanager
@@ -274,11 +272,17 @@ def run_enqueue_hooks(
         raise failure
 
 
-def check_carried(task: str, headers: CarriedHeaders, middleware: Sequence[Middleware]) -> None:
-    """Raise `ParamsInvalid` if a `Carry` would add an invalid header. Other hooks can have effects, and do not run."""
-    if carries := [item for item in middleware if type(item) is Carry]:
-        with run_enqueue_hooks(Enqueue(task, [], carried=headers), carries):
-            pass
+def with_carried(task: str, headers: CarriedHeaders, middleware: Sequence[Middleware]) -> CarriedHeaders:
+    """Return `headers` with the current values of the `Carry` variables. Other hooks can have effects, and do not run.
+
+    Raises:
+        ParamsInvalid: A value is not a valid header.
+    """
+    if not (carries := [item for item in middleware if type(item) is Carry]):
+        return headers
+    call = Enqueue(task, [], carried=headers)
+    with run_enqueue_hooks(call, carries):
+        return call.carried
 
 
 def _pack_headers(context: EnqueueContext) -> CarriedHeaders:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta
+from urllib.parse import quote, unquote
 
 from ..channel import Channel, channel_of
 from ..codec.schedules import decode_request, encode_record, run_key
@@ -25,12 +26,14 @@ from ..errors import Discard, NoMajority, NotAccepted, QueueFull, Snooze, TaskNo
 from ..queries.jobs import find
 from ..views.refusals import error_from_refusal
 from .enqueue import Prepared, submit
+from .job_context import StoredContext
 from .job_options import JobOptions
 from .middleware import EnqueueContext, Middleware
 from .template import HubBase, JobTemplate
 
 RETRY_MAX_S = 30
 """The maximum time that a trigger waits before it retries, after the cluster has refused the schedule's job."""
+_HEADER_OPTION = "header:"
 
 
 async def run_schedule_job(hub: HubBase, run: Run) -> None:
@@ -60,11 +63,31 @@ async def run_schedule_job(hub: HubBase, run: Run) -> None:
     await _replace_row(channel, run.job, rules.advance(record, due_ms, next_occurrence_ms, key))
 
 
+def stored_options(options: JobOptions) -> tuple[tuple[str, int], ...]:
+    """Return the options for the jobs of a schedule as `ScheduleDefinition.options`."""
+    stored = {"announce": options.announce, "priority": options.priority}
+    # An owner of zhero 0.3.0 drops unknown fields and accepts only integer values, but it keeps options of any name.
+    for name, value in options.headers:
+        stored[f"{_HEADER_OPTION}{quote(name)}={value}"] = 1
+    return tuple(sorted((option, int(value)) for option, value in stored.items() if value is not None))
+
+
 def job_options_of(record: ScheduleRecord) -> JobOptions:
     """Return the options for the jobs of a schedule."""
     options = dict(record.definition.options)
     announce = options.get("announce")
-    return JobOptions(priority=options.get("priority"), announce=None if announce is None else bool(announce))
+    headers = [name.removeprefix(_HEADER_OPTION).partition("=") for name in options if name.startswith(_HEADER_OPTION)]
+    return JobOptions(
+        priority=options.get("priority"),
+        announce=None if announce is None else bool(announce),
+        headers=tuple((unquote(name), value) for name, _, value in headers),
+    )
+
+
+def prepare_run(record: ScheduleRecord, template: JobTemplate) -> Prepared:
+    """Prepare a job with the arguments of a schedule. The headers in `template` override the caller's context."""
+    context = StoredContext(template.options.headers, is_complete=False)
+    return Prepared(template, [record.definition.params], stored=context)
 
 
 async def _enqueue_run(hub: HubBase, record: ScheduleRecord, due_ms: int) -> None:
@@ -75,7 +98,7 @@ async def _enqueue_run(hub: HubBase, record: ScheduleRecord, due_ms: int) -> Non
     options = job_options_of(record)._replace(key=run_key(record, due_ms))
     template = JobTemplate(definition.task, middleware=(_AddRunTimes(times),), options=options)
     try:
-        await submit(hub, Prepared(template, [definition.params]))
+        await submit(hub, prepare_run(record, template))
     except (TaskNotFound, QueueFull, NoMajority, NotAccepted) as error:
         period_s = definition.timing.every_ms / 1000 or RETRY_MAX_S
         raise Snooze(str(error), run_in=min(period_s, RETRY_MAX_S)) from error

@@ -28,10 +28,10 @@ from ..errors import JobNotFound, ParamsInvalid
 from ..views.models import to_json_value
 from ..views.redaction import redact_params
 from . import parsers
-from .enqueue import Prepared, prepare, submit
+from .enqueue import current_context, prepare, submit
 from .job import Job
 from .job_options import NO_OPTIONS, JobKeywords
-from .schedule_jobs import job_options_of
+from .schedule_jobs import job_options_of, prepare_run, stored_options
 from .schedule_requests import list_records, send_request
 from .template import HubBase, JobTemplate, template_for
 from .times import frequency_ms, time_left_ms, timestamp_ms, until_ms
@@ -43,7 +43,6 @@ _ADVICE = {
     **dict.fromkeys(("max_late", "jitter"), "only a task that is declared with `cron` has this option"),
     **dict.fromkeys(("run_in", "run_at", "id", "unique"), "remove it, because the schedule times and names its jobs"),
     **dict.fromkeys(("queue", "expires"), "set it in the task's decorator"),
-    "headers": "pass the values in `params`, or set them in the node's middleware",
     "extra": "schedule a task that has no `frequency` or `cron` of its own",
 }
 """What to do in place of each option that a dynamic schedule does not support."""
@@ -150,7 +149,9 @@ async def set_schedule(
     if template.definition is not None:
         template.definition.refuse_sensitive(arguments, "a schedule")
     (data,) = prepare(hub, template._replace(options=NO_OPTIONS), [arguments]).params
-    definition = ScheduleDefinition(0, timing, template.task, data, _stored_options(name, template))
+    _check_options(name, template)
+    options = stored_options(template.options._replace(headers=current_context(hub, template)))
+    definition = ScheduleDefinition(0, timing, template.task, data, options)
     wanted = new_record(name, definition, channel.time_of_day_ms(), next_occurrence_ms)
     record = await send_request(channel, ScheduleRequest("set", wanted), "" if template.definition else template.task)
     assert record is not None
@@ -187,7 +188,7 @@ async def run_now(hub: HubBase, name: str, job_options: JobKeywords, template: J
         template = template_for(record.definition.task, hub)
     # Other code may have encoded the stored arguments, so they are not tied to this process's function.
     template = template._replace(function="", code="", options=job_options_of(record))
-    (job,) = await submit(hub, Prepared(template.with_options(job_options), [record.definition.params]))
+    (job,) = await submit(hub, prepare_run(record, template.with_options(job_options)))
     return job
 
 
@@ -200,18 +201,18 @@ def refuse_unsupported(name: str, unsupported: Collection[str]) -> None:
     if unsupported:
         option = next(iter(unsupported))
         advice = _ADVICE.get(option) or (
-            "the options are `cron`, `tz`, `frequency`, `until`, `times`, `priority` and `announce`; pass job "
-            "arguments in `params`"
+            "the options are `cron`, `tz`, `frequency`, `until`, `times`, `priority`, `announce` and `headers`; "
+            "pass job arguments in `params`"
         )
         raise ParamsInvalid(f"dynamic schedule {_SHORT.repr(name)}: `{option}` is not supported: {advice}")
 
 
-def _stored_options(name: str, template: JobTemplate) -> tuple[tuple[str, int], ...]:
-    """Return the task's job options that apply to a schedule, and warn about whatever a schedule cannot honour."""
+def _check_options(name: str, template: JobTemplate) -> None:
+    """Refuse or warn about the job options that a schedule cannot honour."""
     given = template.options
-    # The stored options are small integers, and a member of zhero 0.3.0 applies only `priority` and `announce`.
+    # A member of zhero 0.3.0 would ignore these options.
     expires = given.expires_ms or given.expires_at_ms
-    unstorable = {"queue": given.queue, "expires": expires, "headers": given.headers, "extra": given.is_extra}
+    unstorable = {"queue": given.queue, "expires": expires, "extra": given.is_extra}
     refuse_unsupported(name, [option for option, value in unstorable.items() if value])
     # These are warnings and not errors, because zhero 0.2.0 accepted such calls.
     if template.definition is not None and template.definition.options.spec.is_periodic:
@@ -228,8 +229,6 @@ def _stored_options(name: str, template: JobTemplate) -> tuple[tuple[str, int], 
             name,
             ",".join(ignored),
         )
-    usable = (("announce", given.announce), ("priority", given.priority))
-    return tuple((option, int(value)) for option, value in usable if value is not None)
 
 
 def _invalid_argument(name: object, argument: str, value: object, problem: object) -> ParamsInvalid:

@@ -18,6 +18,7 @@ NO_PARAMS = b"\x80"
 
 
 _PARAMS = itemgetter(1)
+_TRACE_HEADERS = ("traceparent", "tracestate", "sentry-trace", "sentry-monitor")
 
 
 def params_bytes(jobs: Iterable[tuple[JobId, bytes]]) -> int:
@@ -28,3 +29,9 @@ def params_bytes(jobs: Iterable[tuple[JobId, bytes]]) -> int:
 def carried_size(carried: CarriedHeaders) -> int:
     """Return the total size in bytes of a job's name-value headers, such as a trace context."""
     return sum([len(text.encode(errors="replace")) for header in carried for text in header])
+
+
+def context_headers(headers: Iterable[tuple[str, str]]) -> CarriedHeaders:
+    """Return the headers that are the application's context, without those that describe only one enqueue call."""
+    own = (INTERNAL_HEADER_PREFIX, "zhero.django")
+    return tuple([(name, value) for name, value in headers if not name.startswith(own) and name not in _TRACE_HEADERS])

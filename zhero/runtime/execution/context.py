@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import field
 from datetime import datetime, timedelta
@@ -368,6 +368,13 @@ def redact_current(text: str) -> str:
         if running is not None and (redactor := running.redactor()) is not None:
             text = redactor.redact(text)
     return text
+
+
+def restore_variables(variables: Iterable[ContextVar[Any]]) -> None:
+    """Set each context variable to the value of the current job's header with its name, if there is one."""
+    for variable in variables:
+        if (value := current().headers.get(variable.name)) is not None:
+            variable.set(value)  # no reset is needed: each job has its own context
 
 
 def current_or_none() -> Context | None:

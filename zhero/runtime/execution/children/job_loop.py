@@ -21,11 +21,12 @@ from typing import Any, NoReturn
 
 from ....core.schema.values import Outcome
 from ....errors import TaskNotFound
-from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RUNNING, RunningJob
+from ..context import ON_PROGRESS, ON_SAVE, ON_TIMEOUT, RUNNING, RunningJob, restore_variables
 from ..failures import failure_from_exception
 from ..forks import watch_forks
 from ..handlers import TaskSource
 from ..results import Raised, call_task, result_from_exception
+from .carried import find_variables, found_variables
 from .imports import TaskFunction, find_function, snooze_if_deleted
 from .link import Link
 from .logs import adopt_levels, forward_records
@@ -83,6 +84,7 @@ class _Runner:
         if failure is None and not (options.has_begun or self._may_begin()):
             self._link.running = None
             return
+        restore_variables(found_variables.values())
         started_at, (cpu_s, wait_count) = time.monotonic(), self._read_usage()
         result = failure or call_task(
             partial(self._call, self._functions[source]), running.run.params, options.result_max_bytes
@@ -110,6 +112,7 @@ class _Runner:
                 if source not in self._functions:
                     self._loader.set_up_frameworks()
                     self._functions[source] = find_function(source, self._program.main_name)
+                    find_variables(self._program.context, self._program.main_name)
                     adopt_levels(self._program.log_levels)
                 self._loader.run_hooks(self._program)
         except TaskNotFound as error:

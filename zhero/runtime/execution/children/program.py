@@ -16,6 +16,7 @@ from ....errors import ConfigError
 from .. import main_module
 from ..handlers import TaskSource
 from . import django_setup, hooks
+from .carried import CarriedContext
 from .frameworks import Describer, Framework, FrameworkModule
 from .imports import find_function, import_source
 from .logs import LogLevels, current_levels
@@ -43,10 +44,12 @@ class Program(NamedTuple):
     tasks: list[TaskSource]
     hooks: list[TaskSource]
     log_levels: LogLevels
+    context: CarriedContext
 
     @classmethod
     def current(cls, tasks: Iterable[TaskSource], node: object, payload_max_bytes: int) -> Program:
         describe: Describer | None = getattr(node, "describe_framework", None)
+        describe_context: Callable[[], CarriedContext] | None = getattr(node, "_describe_context", None)
         frameworks = [django_setup.describe(), None if describe is None else describe()]
         return cls(
             [*map(str, sys.path)],
@@ -59,6 +62,7 @@ class Program(NamedTuple):
             [*tasks],
             [*hooks.registered],
             current_levels(),
+            CarriedContext([]) if describe_context is None else describe_context(),
         )
 
     def pack(self) -> bytes:
@@ -73,6 +77,7 @@ class Program(NamedTuple):
             tasks=[TaskSource(*fields) for fields in plain.tasks],
             hooks=[TaskSource(*fields) for fields in plain.hooks],
             log_levels=LogLevels(*plain.log_levels),
+            context=CarriedContext([TaskSource(*fields) for fields in plain.context[0]], plain.context[1]),
         )
 
 

@@ -1,0 +1,146 @@
+"""Every way in which a job enters a queue keeps the job's context."""
+
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from datetime import timedelta
+
+import pytest
+
+import zhero
+from tests.integration.rule_tasks import ALERT, EXECUTORS, WORK, tenant
+from tests.support.waiting import PATIENCE_S, until
+from zhero.channel import channel_of
+from zhero.core.schema.ids import parse_job_id
+from zhero.history import rows
+from zhero.history.queries import find
+
+pytestmark = pytest.mark.anyio
+
+HOUR = timedelta(hours=1)
+
+
+@contextmanager
+def acting_for(name):
+    token = tenant.set(name)
+    try:
+        yield
+    finally:
+        tenant.reset(token)
+
+
+def node_for(task, middleware=None, **settings):
+    middleware = [zhero.Carry(tenant)] if middleware is None else middleware
+    return zhero.Node([task], middleware=middleware, drain_timeout=0, **(settings or {"durability": "memory"}))
+
+
+async def finished(task, key, action=""):
+    job = await task.enqueue(key, action)
+    with suppress(zhero.JobFailed):
+        await job.result(PATIENCE_S)
+    return job
+
+
+async def enter(entrance, node, task, executor):
+    """Create a job through an entrance, and return its id. An operator takes each step that an operator can take."""
+    match entrance:
+        case "enqueue":
+            return (await task.enqueue(entrance)).id
+        case "batch":
+            return (await task.enqueue_many([{"key": entrance}]))[0].id
+        case "another job":
+            return await (await task.enqueue(entrance, "enqueue")).result(PATIENCE_S)
+        case "automatic retry":
+            return (await task.enqueue(entrance, "fail once")).id
+        case "failure handler":
+            await node.discard((await finished(task, entrance, "discard once")).id)
+            return (await until(lambda: node.history(ALERT[executor])))[0].id
+        case "retry" | "bulk retry":
+            job = await finished(task, entrance, "discard once")
+            with acting_for("operator"):
+                assert await (node.retry(job.id) if entrance == "retry" else node.retry_failed(task))
+            return job.id
+        case "run_again":
+            job = await finished(task, entrance)
+            with acting_for("operator"):
+                return (await node.run_again(job.id)).id
+        case "schedule":
+            await node.plan("soon", task, frequency=10, times=1)
+            return (await until(lambda: node.history(schedule="plan:soon")))[0].id
+        case "run_now":
+            plan = await node.plan("later", task, frequency=HOUR)
+            with acting_for("operator"):
+                return (await plan.run_now()).id
+        case "workflow step":
+            flow = zhero.Flow("steps")
+            flow.add(ALERT[executor].options(headers={"region": "eu"}))
+            return (await flow.enqueue()).id
+
+
+ENTRANCES = (
+    *("enqueue", "batch", "another job", "automatic retry", "failure handler", "retry", "bulk retry", "run_again"),
+    *("schedule", "run_now", "workflow step"),
+)
+
+
+@pytest.mark.parametrize("executor", EXECUTORS)
+async def test_every_entrance_keeps_the_context(executor):
+    task = WORK[executor].options(headers={"region": "eu"})
+    async with node_for(task) as node:
+        for entrance in ENTRANCES:
+            with acting_for(f"tenant of {entrance}"):
+                job_id = await enter(entrance, node, task, executor)
+            assert await node.result(job_id, PATIENCE_S) == [f"tenant of {entrance}", "eu"]
+        assert await (await task.enqueue()).result(PATIENCE_S) == ["public", "eu"]
+
+
+class Region(zhero.Middleware):
+    name = None
+
+    @contextmanager
+    def enqueue(self, context):
+        if self.name:
+            context.headers["region"] = context.headers["tenant"] = self.name
+        yield
+
+
+async def test_job_without_context_does_not_get_that_of_the_operator():
+    task, region = WORK["async"], Region()
+    async with node_for(task, [zhero.Carry(tenant), region]) as node:
+        job, plan = await finished(task, "a"), await node.plan("later", task, frequency=HOUR)
+        with acting_for("operator"):
+            assert await (await plan.run_now()).result(PATIENCE_S) == ["public", None]
+            region.name = "office"
+            assert await (await node.run_again(job.id)).result(PATIENCE_S) == ["public", None]
+
+
+async def test_child_passes_on_the_context_that_it_cannot_restore(caplog):
+    task, region, local = WORK["process"], Region(), ContextVar("local")
+    region.name = "acme"
+    async with node_for(task, [region, zhero.Carry(local)]) as node:
+        job_id = await (await task.enqueue("a", "enqueue")).result(PATIENCE_S)
+        await node.result(job_id, PATIENCE_S)
+        found = await find(channel_of(node).ask, parse_job_id(job_id))
+    assert dict(found.headers()) == {"tenant": "acme", "region": "eu"}
+    assert "cannot set the variable 'local'" in caplog.text
+
+
+async def test_job_whose_headers_are_unknown_runs_again_only_with_given_headers(monkeypatch, caplog):
+    monkeypatch.setattr(rows, "context_headers", lambda headers: None)
+    async with node_for(WORK["async"]) as node:
+        job = await finished(WORK["async"], "a")
+        with pytest.raises(zhero.ParamsInvalid, match="does not have its headers"):
+            await node.run_again(job.id)
+        assert await (await node.run_again(job.id, headers={"tenant": "acme"})).result(PATIENCE_S) == ["acme", None]
+        async with zhero.Client() as client:
+            await client.run_again(job.id)
+    assert "runs again without headers" in caplog.text
+
+
+async def test_batch_that_changes_the_context_draws_a_warning(caplog):
+    def batch():
+        with acting_for("acme"):
+            yield {"key": "a"}
+
+    async with node_for(WORK["async"]):
+        await WORK["async"].enqueue_many(batch())
+    assert "batch changes a carried variable" in caplog.text

@@ -1,0 +1,72 @@
+"""The *context* of a job: its headers, which include the values of `Carry` variables.
+
+A job normally gets its context from the code that enqueues it. This module covers the jobs that get it from somewhere
+else: from a finished job, from a dynamic schedule, or from the job that runs in a child process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable, Sequence
+from contextlib import contextmanager
+
+from ..core.schema.payloads import CarriedHeaders, context_headers
+from ..diagnostics.logger import LOG
+from ..errors import ParamsInvalid
+from ..runtime.execution.children.carried import CarriedContext, locate_variable
+from ..runtime.execution.context import RUNNING
+from .middleware import Carry, EnqueueContext, Middleware, MiddlewareLike, enqueue_middleware
+
+
+class StoredContext(Middleware):
+    """The innermost middleware of a call whose context was stored earlier, and overrides that of the caller.
+
+    Args:
+        is_complete: Whether the headers have passed through all hooks before, so that a hook cannot add any.
+    """
+
+    def __init__(self, headers: CarriedHeaders, *, is_complete: bool) -> None:
+        self._headers = headers
+        self._is_complete = is_complete
+
+    def inside(self, middleware: Sequence[Middleware]) -> tuple[Middleware, ...]:
+        """Return the middleware for the call. The other hooks still run, because they may log or refuse it."""
+        return (*[item for item in middleware if type(item) is not Carry], self)
+
+    @contextmanager
+    def enqueue(self, context: EnqueueContext) -> Generator[None]:
+        if self._is_complete:
+            for name, _ in context_headers(context.headers.items()):
+                del context.headers[name]
+        context.headers.update(self._headers)
+        yield
+
+
+class InheritedContext(Middleware):
+    """Middleware that passes on the running job's context, in place of the hooks that a child process does not have."""
+
+    @contextmanager
+    def enqueue(self, context: EnqueueContext) -> Generator[None]:
+        if (running := RUNNING.get(None)) is not None:
+            for name, value in context_headers(running.run.header.carried):
+                context.headers.setdefault(name, value)
+        yield
+
+
+def report_missing_context(job_id: str, middleware: Sequence[Middleware]) -> None:
+    """Refuse to repeat a job whose headers are unknown. Only warn if the caller has no middleware that sets any."""
+    advice = "the history does not have its headers; pass them as `headers`, or `headers={}` for none"
+    if any(type(item) is Carry or _is_custom(item) for item in middleware):
+        raise ParamsInvalid(f"job {job_id} cannot run again: {advice}")
+    LOG.warning("! job runs again without headers id=%r: %s", job_id, advice)
+
+
+def context_for_children(middleware: Iterable[MiddlewareLike]) -> CarriedContext:
+    """Describe the part of a node's middleware that its child processes reproduce."""
+    hooks = enqueue_middleware([*middleware])
+    carries = [item for item in hooks if isinstance(item, Carry)]
+    variables = [variable for carry in carries for variable in carry._variables.values()]  # pyright: ignore[reportPrivateUsage]
+    return CarriedContext([*map(locate_variable, variables)], any(map(_is_custom, hooks)))
+
+
+def _is_custom(item: Middleware) -> bool:
+    return not type(item).__module__.startswith("zhero.")
