@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Collection, Iterable, Mapping
+from dataclasses import replace
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from os import PathLike
 from pathlib import Path
-from typing import Any, Literal, Never, Unpack
+from typing import Any, Literal, Never, TypeVar, Unpack
 
 from .channel import blocking, channel_of
 from .codec.values import encode
@@ -38,11 +39,12 @@ from .core.schema.requests import (
 )
 from .core.schema.search import Stage
 from .core.schema.values import Queue
+from .diagnostics.logger import LOG
 from .errors import JobNotFound, ParamsInvalid
 from .history import queries as history_queries
-from .history.arguments import parse_search, parse_series, parse_text
+from .history.arguments import parse_fields, parse_search, parse_series, parse_text
 from .history.views import HistoryPage, LastRuns, Timeline
-from .queries import jobs
+from .queries import filters, jobs
 from .queries.failures import FailureGroups, group_failures
 from .queries.jobs import parse_stage
 from .queries.search import search_jobs
@@ -58,6 +60,8 @@ from .tasks.template import HubBase, template_for
 from .tasks.times import time_left_ms, timeout_s
 from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView, to_cluster_view, to_stats_view
+
+T = TypeVar("T")
 
 
 class Hub(HubBase):
@@ -188,7 +192,7 @@ class Hub(HubBase):
         elif queue is not None:
             await self.queue_length(queue)  # This raises if the name seems to be a mistake.
             call.queue_name = str(queue)
-        return await jobs.list_jobs(self._channel, call, limit, after)
+        return await self._checked(name, await jobs.list_jobs(self._channel, call, limit, after))
 
     async def failed_jobs(
         self,
@@ -215,7 +219,8 @@ class Hub(HubBase):
         Raises:
             ParamsInvalid: `text`, `error`, `limit` or `after` is invalid.
         """
-        return await jobs.list_jobs(self._channel, ListJobs(_name_of(name), dead=True, text=text), limit, after, error)
+        call = ListJobs(_name_of(name), dead=True, text=text)
+        return await self._checked(name, await jobs.list_jobs(self._channel, call, limit, after, error))
 
     async def failure_groups(self, name: str | Task | None = None, *, text: str = "") -> FailureGroups:
         """Group the failed jobs by task and error. `name` and `text` select them as for `failed_jobs`.
@@ -224,7 +229,7 @@ class Hub(HubBase):
             A list of `FailureGroup`, largest first. Its attribute `silent` names the members that did not reply.
         """
         call = ListJobs(_name_of(name), dead=True, text=text, is_brief=True)
-        return await group_failures(await jobs.list_jobs(self._channel, call, None, None))
+        return await group_failures(await self._checked(name, await jobs.list_jobs(self._channel, call, None, None)))
 
     async def retry_failed(
         self, name: str | Task | None = None, *, text: str | None = None, error: str | None = None
@@ -235,7 +240,9 @@ class Hub(HubBase):
             ParamsInvalid: A filter is an empty string, which would select every failed job.
             NotReached: A member did not reply. The failed jobs of the other members have been retried.
         """
-        return await jobs.change_failed(self._channel, _name_of(name), text, error, RetryFailedJob)
+        return await self._checked(
+            name, await jobs.change_failed(self._channel, _name_of(name), text, error, RetryFailedJob)
+        )
 
     async def discard_failed(
         self, name: str | Task | None = None, *, text: str | None = None, error: str | None = None
@@ -246,7 +253,15 @@ class Hub(HubBase):
             ParamsInvalid: A filter is an empty string, which would select every failed job.
             NotReached: A member did not reply. The failed jobs of the other members have been deleted.
         """
-        return await jobs.change_failed(self._channel, _name_of(name), text, error, DiscardFailedJob)
+        return await self._checked(
+            name, await jobs.change_failed(self._channel, _name_of(name), text, error, DiscardFailedJob)
+        )
+
+    async def _checked(self, task: str | Task | None, matches: T) -> T:
+        """Return what a filter has matched. If that is nothing, check the name of the task."""
+        if not matches and isinstance(task, str) and task and self._find_task(task) is None:
+            await filters.warn_if_unknown(self._channel, task)
+        return matches
 
     async def job(self, job_id: str) -> JobView:
         """Return a snapshot of a job, with its attempts. A finished job comes from the history.
@@ -474,9 +489,18 @@ class Hub(HubBase):
         """
         task, now_s = _name_of(name), self._channel.time_of_day_ms() / 1000
         search = parse_search(task, params, status, text, queue, schedule, (since, until), (limit, after), now_s)
-        return await history_queries.search(
-            self._channel.ask, search, None if parent is None else parse_text("parent", parent)
-        )
+        parent = None if parent is None else parse_text("parent", parent)
+        page = await history_queries.search(self._channel.ask, search, parent)
+        # The values are tried as given first, because older code may have enqueued the jobs.
+        if not page and name and params and (definition := template_for(name, self).definition) is not None:
+            try:
+                fields = parse_fields(definition.dump_selection(params, "a search"))
+            except ParamsInvalid as error:
+                LOG.warning("! nothing matches `params`: %s", error)
+            else:
+                if fields != search.fields:
+                    page = await history_queries.search(self._channel.ask, replace(search, fields=fields), parent)
+        return await self._checked(name, page)
 
     async def last_runs(self) -> LastRuns:
         """Return the last finished job of each periodic task and each dynamic schedule.
@@ -508,9 +532,10 @@ class Hub(HubBase):
             ParamsInvalid: An argument is invalid.
         """
         task = _name_of(name)
-        return await history_queries.timeline(
-            self._channel.ask, parse_series(task, since, until, step, self._channel.time_of_day_ms() / 1000)
-        )
+        series = parse_series(task, since, until, step, self._channel.time_of_day_ms() / 1000)
+        timeline = await history_queries.timeline(self._channel.ask, series)
+        await self._checked(name, timeline.tasks)
+        return timeline
 
     # --- dynamic schedules --------------------------------------------------------------------------------------------
 
@@ -644,7 +669,7 @@ class Hub(HubBase):
             TaskNotFound: No node has the task.
             TaskInvalid: The task is not periodic.
         """
-        return await jobs.request_action(self._channel, StopTask(name))
+        return (await filters.change_task(self._channel, StopTask(name))).done
 
     async def start_task(self, name: str) -> bool:
         """Resume scheduling a periodic task after `stop_task`. Its next run is due one period from now.
@@ -659,7 +684,7 @@ class Hub(HubBase):
             TaskNotFound: No node has the task.
             TaskInvalid: The task is not periodic.
         """
-        return await jobs.request_action(self._channel, StartTask(name))
+        return (await filters.change_task(self._channel, StartTask(name))).done
 
     async def pause(
         self,
@@ -687,7 +712,7 @@ class Hub(HubBase):
 
         Raises:
             TaskNotFound: No node has the task.
-            ParamsInvalid: `until` is invalid, or an argument in `where` is unknown, sensitive or cannot be encoded.
+            ParamsInvalid: `until` is invalid, or an argument in `where` is unknown, sensitive or of the wrong type.
         """
         try:
             for_ms = 0 if until is None else time_left_ms(until, self._channel.wall_ms())
@@ -827,10 +852,18 @@ async def set_pause(
         for_ms: The length of the pause, or 0 for no end.
     """
     template = template_for(task, hub)
-    if template.definition is not None:
-        where = template.definition.dump_selection(where, is_resume=is_resume)
-    call = PauseJobs(template.task, encode({**where}, "params"), for_ms, is_resume, texts or None)
-    return await channel_of(hub).request(call, ActionResult)
+
+    async def send(values: Mapping[str, Any]) -> ActionResult:
+        call = PauseJobs(template.task, encode({**values}, "params"), for_ms, is_resume, texts or None)
+        return await filters.change_task(channel_of(hub), call)
+
+    if (definition := template.definition) is None:
+        return await send(where)
+    if not is_resume:
+        return await send(definition.dump_selection(where, "a pause"))
+    # A node without the task, or with zhero 0.3.0, stores a pause with its values as they were given.
+    as_given = await send(definition.dump(where, is_partial=True))
+    return as_given if as_given.done else await send(definition.dump_selection(where))
 
 
 def _name_of(task: str | Task | None) -> str | None:

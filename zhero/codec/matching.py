@@ -6,26 +6,37 @@ The engine needs this to match jobs against pause rules, to apply per-argument l
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import date, time
+from decimal import Decimal
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, combinations, islice
 from typing import Any
+from uuid import UUID
 
 from ..core.schema.constraints import UniqueRule
 from ..errors import ParamsInvalid
+from .texts import text_of
 from .values import decode, decode_dict, encode
 
 EARLIER_KEYS_MAX_COUNT = 32
 _NOT_COMPARABLE = (ParamsInvalid, TypeError, RecursionError)
 """The errors for arguments that are not a dict, or are nested too deeply."""
 
+_WRITTEN_AS_TEXT = (int, float, Decimal, UUID, date, time)
 _CANONICAL_TYPES = frozenset((int, str, bytes, bool, type(None)))
 
 
 def matches(params: bytes, where: bytes) -> bool:
     """Return whether the encoded dict `params` has every item of `where`, or False if either cannot be decoded."""
     wanted, values = _decode_dict(where), decode_dict(params) or {}
-    return bool(wanted) and all(item in values and values[item] == wanted[item] for item in wanted)
+    return bool(wanted) and all(item in values and _is_same(values[item], wanted[item]) for item in wanted)
+
+
+def _is_same(value: object, wanted: object) -> bool:
+    # A parameter may have no annotation, and a caller may not have the task, so either side can be unconverted text.
+    other = wanted if type(value) is str else value if type(wanted) is str else None
+    return value == wanted or (isinstance(other, _WRITTEN_AS_TEXT) and text_of(value) == text_of(wanted))
 
 
 @lru_cache(maxsize=1000)

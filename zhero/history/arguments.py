@@ -56,7 +56,7 @@ def parse_search(
         parse_text("schedule", schedule),
         _statuses(status),
         fold(typed_text),
-        _fields(params),
+        parse_fields(params),
         typed_text=typed_text,
     )
 
@@ -111,7 +111,8 @@ def _statuses(status: object) -> list[str]:
     return sorted({str(item) for item in items})
 
 
-def _fields(params: object) -> list[bytes]:
+def parse_fields(params: object) -> list[bytes]:
+    """Return the filter `params` as `Search.fields`, or raise `ParamsInvalid`."""
     if params is None:
         return []
     items = cast("Mapping[Any, object]", params) if isinstance(params, Mapping) else None

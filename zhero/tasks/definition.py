@@ -103,17 +103,23 @@ class TaskDefinition:
         adapter = self.signature.adapter
         return {**params} if adapter.is_plain else adapter.dump_params(self.name, {**params})
 
-    def dump_selection(self, where: Mapping[str, Any], *, is_resume: bool) -> dict[str, Any]:
-        """Validate the argument values by which `pause(where=...)` selects jobs, and return them in serializable form.
+    def dump_selection(
+        self, where: Mapping[str, Any], shown: str = "", texts: Mapping[str, str] | None = None
+    ) -> dict[str, Any]:
+        """Convert the argument values of a filter to their annotated types, and return them in serializable form.
+
+        Args:
+            shown: The name of the operation, if it must refuse sensitive arguments.
+            texts: The unparsed form of the values that came from the command line.
 
         Raises:
             ParamsInvalid: An argument is unknown, is marked as sensitive, or does not match its type annotation.
         """
         if unknown := self.signature.describe_unknown([*where]):
             raise ParamsInvalid(f"task {self.name}: {unknown}")
-        if not is_resume:  # A deploy may have marked an argument as sensitive after the jobs were paused.
-            self.refuse_sensitive(where, "a pause")
-        return self.dump(where, is_partial=True)
+        if shown:
+            self.refuse_sensitive(where, shown)
+        return self.dump(self.signature.read_typed(self.name, where, texts or {}), is_partial=True)
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
         """Raise `ParamsInvalid` if `params` has a sensitive argument. `shown` names where operators would see it."""

@@ -64,8 +64,8 @@ def _validate_pause(call: PauseJobs, task: Task | None) -> PauseJobs:
     where = _decode_params(call.where)
     if task is None:
         return call
-    values = definition_of(task).signature.read_typed(call.task, where, call.typed or {})
-    arguments = definition_of(task).dump_selection(values, is_resume=call.is_lifted)
+    # A deploy may have marked an argument as sensitive after the jobs were paused.
+    arguments = definition_of(task).dump_selection(where, "" if call.is_lifted else "a pause", call.typed)
     return replace(call, where=encode({**arguments}, "params"), typed=None)
 
 
