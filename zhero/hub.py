@@ -236,6 +236,8 @@ class Hub(HubBase):
     ) -> int:
         """Retry all failed jobs that `failed_jobs` lists for these arguments, and return how many were requeued.
 
+        Lost at-most-once jobs may have taken effect, so only `error="lost"` retries them.
+
         Raises:
             ParamsInvalid: A filter is an empty string, which would select every failed job.
             NotReached: A member did not reply. The failed jobs of the other members have been retried.

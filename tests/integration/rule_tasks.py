@@ -1,6 +1,10 @@
 """The tasks of `test_job_entrances.py` and `test_job_endings.py`, once for each executor."""
 
+import asyncio
+import os
+import time
 from contextvars import ContextVar
+from pathlib import Path
 
 import zhero
 
@@ -8,15 +12,21 @@ EXECUTORS = ("async", "thread", "process")
 tenant = ContextVar("tenant", default="public")
 
 
-def for_each_executor(function, **options):
+def for_each_executor(function, suffix="", **options):
     """Return a task by executor, and give each a name in this module, by which a child process imports it."""
 
     async def coroutine(key: str = "", action: str = ""):
+        if action == "hang":
+            Path(key).touch()
+            await asyncio.Event().wait()
+        if action == "time out":
+            zhero.current().set_timeout(0.001)
+            await asyncio.Event().wait()
         return function(key, action)
 
     tasks = {}
     for executor in EXECUTORS:
-        name = f"{function.__name__}_{executor}"
+        name = f"{function.__name__}_{executor}{suffix}"
         own = {option: value[executor] if isinstance(value, dict) else value for option, value in options.items()}
         decorate = zhero.task(name=name, executor=executor, **own)
         tasks[executor] = globals()[name] = decorate(coroutine if executor == "async" else function)
@@ -38,5 +48,33 @@ def work(key: str = "", action: str = ""):
     return alert()
 
 
+def end(key: str = "", action: str = ""):
+    if action == "hang":  # until the test deletes the file
+        Path(key).touch()
+        while Path(key).exists():
+            time.sleep(0.005)
+    if action == "time out":
+        zhero.current().set_timeout(0.001)
+        while not zhero.current().cancelled:
+            time.sleep(0.005)
+    if action == "crash":
+        os._exit(1)
+    errors = {
+        "fail": ConnectionError("down"),
+        "retry late": zhero.Retry("down", run_in=650),
+        "discard": zhero.Discard("down"),
+        "skip": zhero.Skip("unsubscribed"),
+    }
+    if action in errors:
+        raise errors[action]
+    return key
+
+
+@zhero.task
+async def report(job_id: str): ...
+
+
+END = for_each_executor(end, retries=1, backoff=0.001, on_failure=report)
+END_ONCE = for_each_executor(end, "_once", delivery="at_most_once", on_failure=report)
 ALERT = for_each_executor(alert)
 WORK = for_each_executor(work, unique="key", retries=1, backoff=0.001, on_failure=ALERT)

@@ -75,7 +75,12 @@ def late():
 zhero.django.get_hub().pause_sync(queue="mail")
 result = ended(late.enqueue())
 print(result.status, result.errors[0].exception_class_path)
+try:
+    late.get_backend().get_result(result.id).task.enqueue()
+except Exception as error:
+    print(error)
 """
     output = run(project, PRELUDE + program)
     assert "FAILED zhero.errors.JobExpired" in output
+    assert "it is only a placeholder" in output
     assert "queue paused queue=mail " in output

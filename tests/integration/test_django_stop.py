@@ -122,15 +122,12 @@ def test_task_that_is_blocked_in_sync_code_is_requeued(project):
 @pytest.mark.parametrize("name", ["once", "once_plain"])
 def test_task_is_marked_as_failed_when_it_is_lost_with_its_node(project, name):
     checks = """
-import pytest
-from zhero.django.contract import InvalidTask
 assert result.args == ["17"] and result.enqueued_at is not None, result
 unnamed = task.get_backend().get_result(result.id)
 named = [result, task.get_result(result.id), asyncio.run(task.aget_result(result.id))]
 assert all(found.task.func is task.func for found in named)
 for found in (*named, unnamed):
     assert (found.status, [error.exception_class for error in found.errors]) == ("FAILED", [zhero.JobLost])
-with pytest.raises(InvalidTask, match="job was lost with its node"):
-    unnamed.task.enqueue()
+assert unnamed.task.func is task.func and unnamed.args == ["17"], unnamed
 """
     assert stop_during(project, name, "17", checks) == ["start"]

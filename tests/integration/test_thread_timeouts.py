@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import pytest
 
 import zhero
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.anyio
 TIMEOUT_S = 10.0
@@ -76,3 +77,24 @@ async def test_timed_out_thread_does_not_run_again_after_a_graceful_stop(caplog:
             with pytest.raises(zhero.JobTimedOut):
                 await second.result(job.id)
     assert starts == [1]
+
+
+async def test_thread_that_has_refused_a_cancellation_still_times_out(caplog: pytest.LogCaptureFixture) -> None:
+    started, refused, gate = threading.Event(), threading.Event(), threading.Event()
+
+    @zhero.task(max_running=1)
+    def hang() -> None:
+        started.set()
+        assert refused.wait(TIMEOUT_S)
+        zhero.current().set_timeout(0.001)
+        assert gate.wait(TIMEOUT_S)
+
+    async with zhero.Node([hang]):
+        job = await hang.enqueue()
+        await until(started.is_set)
+        assert not await job.cancel()
+        refused.set()
+        await until(lambda: "its thread keeps running" in caplog.text)
+        gate.set()
+        with pytest.raises(zhero.JobTimedOut):
+            await job.result(TIMEOUT_S)

@@ -257,7 +257,10 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
         count = await client.retry_failed(args.all, text=args.text, error=args.error)
         print(f"{_count_of(count, args.all)} will run again")
         return True
-    problem = f"job {args.id} is not in the list of failed jobs, or a newer unique job has replaced it"
+    problem = (
+        f"job {args.id} is not in the list of failed jobs, or a newer unique job has replaced it, or it is a workflow "
+        "whose unfinished steps were cancelled, discarded or lost"
+    )
     return report_if_failed(await client.retry(args.id), problem)
 
 

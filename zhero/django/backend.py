@@ -104,15 +104,14 @@ class Task(_TaskWithOptions):  # type: ignore[misc]
 def unknown_task() -> None:
     """A placeholder task that does nothing.
 
-    It is used as `result.task` for a job that was lost when its node died. The cluster does not keep the task name of a
-    lost job.
+    It is used as `result.task` for a job that has expired, or was lost and then discarded. The cluster does not keep
+    the task name of such a job.
     """
 
 
 def _check_task_matches(task: Any, result: Any) -> Any:
     """Return `result` if it belongs to `task`, and otherwise raise `TaskResultMismatch`."""
-    # The cluster does not keep the task of a job that was lost with its node. Assume that the caller passed the right
-    # task.
+    # The cluster does not keep the task of a job that has expired. Assume that the caller passed the right task.
     if result.task.func is unknown_task:
         update(result, task=task)
     elif result.task.func != task.func:
@@ -182,7 +181,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def _register(self, task: Any) -> BackendTask:
         if task.func is unknown_task:
             raise InvalidTask(
-                "`result.task` cannot be enqueued: it is only a placeholder, because the job was lost with its node "
+                "`result.task` cannot be enqueued: it is only a placeholder, because the job has expired or was lost, "
                 "and the cluster no longer has the task's name. Import the real task and enqueue it directly"
             )
         super().validate_task(task)  # pyright: ignore[reportUnknownMemberType]

@@ -25,10 +25,12 @@ from ..core.schema.requests import (
     ListJobs,
     Refusal,
     Refused,
+    RetryFailedJob,
 )
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.search import STATES_BY_STAGE
-from ..core.schema.values import JobInfo, JobState, SortKey
+from ..core.schema.values import JobInfo, JobState, SortKey, Status
+from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history import queries as history_queries
 from ..views.models import JobView, JobViews, as_finished, to_job_view
@@ -259,11 +261,22 @@ async def change_failed(
     check_text(call.text)
     _check_error(error)
     listed = await channel.request(call, JobList)
-    count = await apply_to_all(listed.jobs, error, lambda job: request_action(channel, change(job)))
+    selected = _without_lost(listed.jobs) if change is RetryFailedJob and error is None else listed.jobs
+    count = await apply_to_all(selected, error, lambda job: request_action(channel, change(job)))
     if listed.unreachable:
         silent = ", ".join(listed.unreachable)
         raise NotReached(f"done for {count} failed jobs, but {silent} did not reply and may have more: try again")
     return count
+
+
+def _without_lost(jobs: list[JobInfo]) -> list[JobInfo]:
+    """Leave out the lost at-most-once jobs, because a retry could repeat their effect."""
+    others = [info for info in jobs if info.outcome is None or info.outcome.status is not Status.LOST]
+    if lost_count := len(jobs) - len(others):
+        LOG.warning(
+            '! lost jobs not retried jobs=%d: check them, then retry them by id or by the error "lost"', lost_count
+        )
+    return others
 
 
 def _parse_cursor(more: str) -> SortKey:

@@ -305,6 +305,10 @@ def _result_loader(prepared: Prepared) -> ResultLoader | None:
         return definition.signature.adapter.result_loader()
     spec, step = prepared.flow.steps[prepared.flow.result_step - 1]
     load = _result_loader(step)
-    if load is None or not spec.each:
-        return load
-    return lambda results: [load(result) for result in results]
+    if load is None:
+        return None
+
+    def load_unless_skipped(result: Any) -> Any:
+        return None if result is None else load(result)
+
+    return (lambda results: [*map(load_unless_skipped, results)]) if spec.each else load_unless_skipped

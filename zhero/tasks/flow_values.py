@@ -83,10 +83,10 @@ class StepFailure:
 
     Attributes:
         job_id: The id of the job, which `node.retry` and `zhero job` accept.
-        task: The name of the task. Can be None after a restart or a failover, if the step was cancelled, discarded or
-            lost before.
+        task: The name of the task. Can be None after a restart or a failover, if the step was cancelled or
+            discarded before.
         element: For a job of `Flow.map`, the zero-based position of its element in the list. Otherwise None.
-        status: The job's status, such as "failed", "timed_out" or "cancelled".
+        status: The job's status, such as "failed", "timed_out", "expired" or "cancelled".
         kind: The name of the exception's class.
         message: The exception's message, cut to 500 characters.
     """

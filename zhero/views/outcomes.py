@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from ..codec.values import decode
 from ..core.schema.requests import ChildResult
-from ..core.schema.values import Outcome, Status
+from ..core.schema.values import Outcome, Status, is_expired_retry
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobExpired, JobFailed, JobLost, JobTimedOut
 
 R_co = TypeVar("R_co", covariant=True)
@@ -30,7 +30,7 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
         JobLost,
         "is lost: its node died or stopped, and the job may have been running at that time. The job was not "
         "retried, because it must not start twice (delivery='at_most_once'). Check whether the job took effect before "
-        "you enqueue it again",
+        "you retry it",
     ),
     Status.SKIPPED: (JobFailed, "was skipped"),
 }
@@ -38,12 +38,13 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
 
 def error_from_outcome(outcome: Outcome, job_id: str, task: str) -> JobFailed:
     """Return the exception for a job that finished without a result."""
-    error_class, description = (JobExpired, "expired") if outcome.is_expired else _FAILURES[outcome.status]
+    is_expired = outcome.is_expired or is_expired_retry(outcome)
+    error_class, description = (JobExpired, "expired") if is_expired else _FAILURES[outcome.status]
     failure = outcome.failure
     if failure is None:
         return error_class(f"{task} {description} (job {job_id})", job_id=job_id, kind=outcome.status.value)
     text = f"{failure.kind}: {failure.message}" if failure.message else failure.kind
-    text = failure.message if outcome.is_expired else text
+    text = failure.message if is_expired else text
     error = error_class(
         f"{task} {description}: {text}", job_id=job_id, kind=failure.kind, remote_traceback=failure.traceback
     )

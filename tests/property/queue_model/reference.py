@@ -294,7 +294,8 @@ class Queue:
             job.skipped_turns = 0
         for job in self.in_state("running"):
             if self.tasks[job.task].at_most_once:
-                self._end(job, "lost")
+                job.tries += 1
+                self._end(job, "dead")
             else:
                 job.expires_at = None
                 self._run_again(job, 0)
@@ -308,7 +309,7 @@ class Queue:
                     job.released_at = now  # The job becomes due in the moment in which its limit opens for all jobs.
         for job in self.in_state("ready"):
             if job.expires_at is not None and job.expires_at <= now:
-                self._end(job, "expired")
+                self._end(job, "dead" if job.tries else "expired")
 
     def in_state(self, *states: str) -> list[Job]:
         return [job for job in self.jobs if job.state in states]
@@ -363,7 +364,7 @@ class Queue:
     def _end(self, job: Job, state: str) -> None:
         job.state, job.has_turn = state, False
         self._release_followers(job)
-        if state in ("dead", "lost") and self.tasks[job.task].has_handler:
+        if state == "dead" and self.tasks[job.task].has_handler:
             self.handled.append((job.task, job.text))
         if state == "dead":
             self._give_way(job)
@@ -377,7 +378,7 @@ class Queue:
                 break
             step.state = "cancelled"
         if flow.cleanup is not None and not any(step.state in (*LIVE, "blocked") for step in flow.chain):
-            if flow.run_on == "ended" or any(step.state in ("dead", "lost", "expired") for step in flow.chain):
+            if flow.run_on == "ended" or any(step.state in ("dead", "expired") for step in flow.chain):
                 self._release_step(flow.cleanup)
             else:
                 flow.cleanup.state = "skipped"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from ..dispatch.failure_handlers import append_final
 from ..dispatch.flows import has_nothing_to_retry, remove_failed_job, revive_flow
 from ..dispatch.unique import newer_duplicate
 from ..limits import CHECKPOINT_MAX_BYTES
@@ -87,7 +88,7 @@ class JobCalls:
         shard = log.shard
         state = shard.jobs.state(job)
         if state in (JobState.READY, JobState.DELAYED, JobState.WAITING, JobState.DOUBTFUL):
-            log.append(Done([job], [_CANCELLED], now_ms))
+            append_final(log, Done([job], [_CANCELLED], now_ms))
             return True
         log.append(CancelRequested(job))
         # A broadcast job finishes only when its child jobs on all nodes have finished, so cancel each child job.

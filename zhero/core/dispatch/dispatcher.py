@@ -59,6 +59,7 @@ from ..schema.timestamps import earliest
 from ..schema.values import SUCCEEDED, Outcome, Run, Status, WorkKey
 from .assignments import Assignments
 from .balancing import RESPONSIVE_MS, STRIDE, PoolUsage, WorkerStates
+from .failure_handlers import append_final
 from .host_limits import HostLimits
 from .reruns import Reruns
 from .run_batches import batch_runs, split_into_messages, without_params_above
@@ -276,7 +277,7 @@ class Dispatcher:
         if jobs := log.shard.queue.take_granted():
             states = log.shard.queue.limiter_states_of(jobs)
             log.append(Assigned(jobs, self._member_list.local.incarnation, states, now_ms if states else 0))
-            log.append(Done(jobs, [SUCCEEDED] * len(jobs), now_ms))
+            append_final(log, Done(jobs, [SUCCEEDED] * len(jobs), now_ms))
 
     def _report_renamed_functions(self) -> None:
         """Emit `FunctionMissing` if a task now has a different function than it had when its jobs were enqueued.
@@ -530,7 +531,7 @@ class Dispatcher:
         if log.role is not Role.SERVING:
             return  # the next primary will check this assignment
         if record.cancel_requested:
-            log.append(Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
+            append_final(log, Done([job], [Outcome(Status.CANCELLED)], self.now_ms))
         elif worker == self._member_list.local.incarnation and not self._assignments.accepts_jobs:
             log.append(Unassigned([job]))
         else:
@@ -551,7 +552,7 @@ class Dispatcher:
                 continue
             del self._unsent[job]
             if record.cancel_requested:
-                log.append(Done([job], [Outcome(Status.CANCELLED)], now_ms))
+                append_final(log, Done([job], [Outcome(Status.CANCELLED)], now_ms))
             else:
                 log.append(Unassigned([job]))
         if worker is None:

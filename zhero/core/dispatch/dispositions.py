@@ -25,7 +25,7 @@ from ..schema.members import Incarnation
 from ..schema.messages import ReportsAcked
 from ..schema.records import JobRecord
 from ..schema.timestamps import deadline_after
-from ..schema.values import Disposition, JobState, Outcome, RunReport, Status, expired_outcome
+from ..schema.values import EXPIRED, Disposition, JobState, Outcome, RunReport, Status
 from .failure_handlers import append_final
 from .limit_pauses import LimitPauses
 from .occurrences import drop_superseded, is_superseded
@@ -113,7 +113,7 @@ class Dispositions:
         if uncounted:
             self._count_started(uncounted)
         if done:
-            log.append(Done(list(done), list(done.values()), now_ms))
+            append_final(log, Done(list(done), list(done.values()), now_ms))
         if worker != self._member_list.local.incarnation:
             ack = ReportsAcked(log.id, [report.job for report in reports])
             log.when_committed(log.shard.limits.backups, partial(self._send_ack, worker, ack))
@@ -130,7 +130,7 @@ class Dispositions:
             if record is None or record.worker != worker or record.state is not JobState.ASSIGNED:
                 continue
             if record.cancel_requested:
-                log.append(Done([job], [_CANCELLED], now_ms))
+                append_final(log, Done([job], [_CANCELLED], now_ms))
             else:
                 returned.append(job)
         if returned:
@@ -160,7 +160,7 @@ class Dispositions:
         job, disposition, outcome = record.job, report.disposition, report.outcome
         runs_again = disposition in (Disposition.RETRY, Disposition.SNOOZE)
         if outcome.is_expired and not record.cancel_requested:
-            log.append(Done([job], [expired_outcome(record.outcome)], now_ms))
+            append_final(log, Done([job], [EXPIRED], now_ms))
         elif disposition is Disposition.CANCELLED or (runs_again and record.cancel_requested):
             append_final(log, Done([job], [outcome if outcome.status is Status.LOST else _CANCELLED], now_ms))
         elif runs_again:

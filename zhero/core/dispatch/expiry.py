@@ -10,7 +10,8 @@ from ..replication.log import LocalShards, ShardLog
 from ..replication.roles import Role
 from ..schema.entries import Done
 from ..schema.timestamps import earliest
-from ..schema.values import expired_outcome
+from ..schema.values import EXPIRED
+from .failure_handlers import append_final
 
 EXPIRED_PER_ITERATION = 500
 """The maximum number of jobs that expire at a time, so that the event loop can run in between."""
@@ -30,7 +31,7 @@ class Expiry:
         shard = log.shard
         taken = shard.queue.deadlines.take(now_ms, EXPIRED_PER_ITERATION)
         if jobs := list(dict.fromkeys(taken)):  # A job that was returned unstarted is listed twice.
-            log.append(Done(jobs, [expired_outcome(shard.jobs.record_of(job).outcome) for job in jobs], now_ms))
+            append_final(log, Done(jobs, [EXPIRED] * len(jobs), now_ms))
         if len(taken) == EXPIRED_PER_ITERATION:
             self._resume_at_ms = now_ms + 1
 

@@ -1,6 +1,8 @@
-"""Enqueues the `on_failure` task of a job that has failed for good.
+"""Ends jobs: decides their final status, which of them are kept as failed jobs, and which get an `on_failure` job.
 
-The failure and the new job form one atomic batch in the log, so no replica and no journal has only one of the two:
+The history, the counters and the workflows follow the entries that `append_final` appends.
+
+A failure and its `on_failure` job form one atomic batch in the log, so no replica or journal has only one of the two:
 
 1. A `Put` with `more=True` opens the batch. Its job does not exist yet.
 2. The `MarkedFailed` or `Done` entry records the failure, and adds the job of the open batch (`Shard.apply`).
@@ -12,19 +14,74 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..replication.log import ShardLog
-from ..schema.entries import Done, MarkedFailed, Put
+from ..schema.entries import Adopted, Done, MarkedFailed, Put
 from ..schema.ids import JobId, display_id, failure_job_id
 from ..schema.payloads import INTERNAL_HEADER_PREFIX
 from ..schema.records import JobRecord
-from ..schema.values import Failure, Header, Outcome, Status
+from ..schema.values import EXPIRED, Failure, Header, JobState, Outcome, Status, expired_retry
 
+_RUN_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED)
+_MAY_BE_FAILURES = (Status.LOST, Status.SKIPPED)
 _LOST = Failure("JobLost", "the job's node died or stopped, and the job cannot run on another node")
 
 
 def append_final(log: ShardLog, entry: MarkedFailed | Done) -> None:
-    """Append an entry that finishes jobs, together with the `on_failure` jobs of those that have failed or are lost."""
+    """End jobs. A job of a `Done` entry becomes a failed job instead if its outcome needs a person's attention."""
     if isinstance(entry, MarkedFailed):
-        failed = [(entry.job, entry.outcome)]
+        _mark_failed(log, entry)
+        return
+    for outcome in entry.outcomes:
+        if outcome.status in _MAY_BE_FAILURES:
+            break
+    else:
+        log.append(entry)
+        return
+    done: dict[JobId, Outcome] = {}
+    for job, outcome in zip(entry.jobs, entry.outcomes, strict=True):
+        if (failure := _as_failure(log.shard.jobs.record(job), outcome)) is None:
+            done[job] = outcome
+        else:
+            _mark_failed(log, MarkedFailed(job, failure, entry.at_ms))
+    if done:
+        _append_with_handlers(log, replace(entry, jobs=list(done), outcomes=list(done.values())))
+
+
+def failure_of(outcome: Outcome) -> Failure:
+    """Return the error of a job that has not succeeded, also if no run has reported one."""
+    return outcome.failure or (_LOST if outcome.status is Status.LOST else Failure(outcome.status.value, ""))
+
+
+def last_failure(record: JobRecord) -> Outcome | None:
+    """Return the outcome of a job's last run if it has failed, and the job has not got new arguments since."""
+    outcome = record.outcome
+    return outcome if record.tries and outcome is not None and outcome.status in _RUN_FAILURES else None
+
+
+def _as_failure(record: JobRecord | None, outcome: Outcome) -> Outcome | None:
+    """Return the outcome with which an ending job is kept as a failed job, or None if it is not kept."""
+    if record is None or record.state in (JobState.BROADCAST, JobState.COMPLETED):
+        return None
+    if outcome.status is Status.LOST:  # No other member can run a part of a broadcast.
+        return outcome if record.header.once and record.header.scope == "any" else None
+    if outcome != EXPIRED:
+        return None
+    if (failed := last_failure(record)) is not None:
+        return expired_retry(failed)
+    return outcome if record.header.step is not None else None  # A workflow cannot continue without its step.
+
+
+def _mark_failed(log: ShardLog, entry: MarkedFailed) -> None:
+    record = log.shard.jobs.record_of(entry.job)
+    # Only an assigned job can become a failed job, so the primary first assigns the job to itself.
+    if record.worker is None:
+        is_last_run = entry.outcome.status in _RUN_FAILURES
+        log.append(Adopted([entry.job], [record.attempt + (not is_last_run)], log.primary))
+    _append_with_handlers(log, entry)
+
+
+def _append_with_handlers(log: ShardLog, entry: MarkedFailed | Done) -> None:
+    if isinstance(entry, MarkedFailed):
+        failed = [] if entry.outcome.is_expired else [(entry.job, entry.outcome)]
     else:
         failed = [item for item in zip(entry.jobs, entry.outcomes, strict=True) if item[1].status is Status.LOST]
     puts = [put for job, outcome in failed if (put := _handler_job(log, job, outcome, entry.at_ms)) is not None]
@@ -44,6 +101,13 @@ def _handler_job(log: ShardLog, job: JobId, outcome: Outcome, at_ms: int) -> Put
     policy = shard.queue.policies.get(record.header.task)
     handler = record.header.on_failure if policy is None else policy.on_failure
     handler_job = failure_job_id(job, record.attempt)
+    # The handler job of an earlier job with the same custom id can still be waiting, or be a failed job.
+    while (
+        record.header.key
+        and (earlier := shard.jobs.find_record(handler_job)) is not None
+        and earlier.enqueued_at_ms <= record.enqueued_at_ms
+    ):
+        handler_job = failure_job_id(handler_job, 0)
     if handler is None or handler_job in shard:
         return None
     handler_policy = shard.queue.policies.get(handler.task)
@@ -51,7 +115,7 @@ def _handler_job(log: ShardLog, job: JobId, outcome: Outcome, at_ms: int) -> Put
     if record.header.sensitive or (policy is not None and policy.sensitive):
         header = replace(header, sensitive=tuple(sorted({*header.sensitive, "arguments"})))
     carried = tuple([pair for pair in record.header.carried if not pair[0].startswith(INTERNAL_HEADER_PREFIX)])
-    params = _encode_arguments(record, outcome.failure or _LOST, handler.parameters)
+    params = _encode_arguments(record, failure_of(outcome), handler.parameters)
     return Put(replace(header, carried=carried), [(handler_job, params)], at_ms, keyed=header.once, more=True)
 
 

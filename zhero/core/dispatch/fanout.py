@@ -118,7 +118,7 @@ class FanOut:
     def _finish_if_complete(self, log: ShardLog, job: JobId, now_ms: int) -> None:
         children = log.shard.broadcasts.get(job)
         if children is not None and not children.pending:
-            log.append(Done([job], [broadcast_outcome(list(children.finished.values()))], now_ms))
+            append_final(log, Done([job], [broadcast_outcome(list(children.finished.values()))], now_ms))
 
 
 def _is_busy(shard: Shard, member: Member, task: str) -> bool:

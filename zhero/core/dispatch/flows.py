@@ -79,7 +79,13 @@ def revive_flow(log: ShardLog, flow: JobId) -> None:
 def has_nothing_to_retry(log: ShardLog, job: JobId) -> bool:
     """Return whether `job` is a failed workflow without a failed step. A cancelled or discarded step is gone."""
     jobs = log.shard.steps.jobs.get(job)
-    return jobs is not None and not any(other != job and other in log.shard.dead for other in jobs)
+    return jobs is not None and not any(other != job and _is_retried_with_flow(log, other) for other in jobs)
+
+
+def _is_retried_with_flow(log: ShardLog, job: JobId) -> bool:
+    """Return whether a step is a failed job. A lost step may have taken effect, so it needs a retry of its own."""
+    record = log.shard.dead.get(job)
+    return record is not None and (record.outcome is None or record.outcome.status is not Status.LOST)
 
 
 def remove_failed_job(log: ShardLog, job: JobId) -> None:
@@ -190,7 +196,7 @@ class WorkflowRunner:
         if shard.jobs.state(flow) in _QUEUED:  # A user has retried the whole workflow.
             _suspend(log, flow)
             for job in jobs:
-                if job in shard.dead:
+                if _is_retried_with_flow(log, job):
                     log.append(Revived(job))
                     # The outcome of the retry decides whether a cleanup step runs, and with which arguments.
                     if step_of(shard, job).is_cleanup:
@@ -221,7 +227,7 @@ class WorkflowRunner:
         Only steps that zhero 0.2.0 has stored can be in this state.
         """
         outcome = log.shard.jobs.record_of(job).outcome
-        if outcome is None or outcome.failure is None or is_not_kept(outcome):
+        if outcome is None or outcome.failure is None or outcome.status is Status.SKIPPED or is_not_kept(outcome):
             return False
         if step_of(log.shard, job).number not in graph.consumers:
             return False
@@ -423,7 +429,9 @@ class WorkflowRunner:
         revive_flow(log, flow)
         sources = [number for step_input in step_of(shard, flow).inputs for number in step_input.steps]
         outcome = shard.jobs.record_of(graph.jobs[sources[0]]).outcome if sources else None
-        log.append(Done([flow], [outcome or SUCCEEDED], now_ms))
+        if outcome is None or outcome.status is Status.SKIPPED:
+            outcome = SUCCEEDED
+        append_final(log, Done([flow], [outcome], now_ms))
 
     def _fail(self, log: ShardLog, graph: WorkflowGraph, now_ms: int) -> None:
         """Mark a workflow as failed, because none of its steps can run any more.
@@ -491,7 +499,7 @@ class WorkflowRunner:
     def _finish_all(self, log: ShardLog, graph: WorkflowGraph, statuses: dict[JobId, Status], now_ms: int) -> None:
         if statuses:
             outcomes = [SUCCEEDED if status is Status.SUCCEEDED else Outcome(status) for status in statuses.values()]
-            log.append(Done(list(statuses), outcomes, now_ms))
+            append_final(log, Done(list(statuses), outcomes, now_ms))
             for job in statuses:
                 graph.update(job)
 

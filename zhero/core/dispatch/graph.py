@@ -200,7 +200,7 @@ class WorkflowGraph:
         """Return whether a step has failed. Call this only when no step is active or can start."""
         if self.dead or self.has_ended:
             return bool(self.dead)
-        # A step is missing if it was cancelled, discarded or lost. A mapped step then never gets all its results.
+        # A step is missing if it was cancelled or discarded. A mapped step then never gets all its results.
         return bool(self.mapped) or any(number not in self.jobs for number in self.blocked[0])
 
     def runnable_cleanups(self) -> list[int]:

@@ -10,14 +10,13 @@ from collections.abc import Sequence
 
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import Adopted, MarkedFailed, Moved
+from ..schema.entries import MarkedFailed, Moved
 from ..schema.ids import JobId
-from ..schema.values import JobState, Status
-from .failure_handlers import append_final
+from ..schema.values import JobState
+from .failure_handlers import append_final, last_failure
 
 RETRY_PRECEDENCE_MS = 15 * 60 * 1000
 """How long after a scheduled run was enqueued its retries take precedence over the next run of the schedule."""
-_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED)
 
 
 def drop_superseded(log: ShardLog, jobs: Sequence[JobId]) -> None:
@@ -45,18 +44,16 @@ def is_unstarted(shard: Shard, job: JobId) -> bool:
 def is_failing_for_long(shard: Shard, job: JobId) -> bool:
     """Return whether `job` has failed, and is waiting for a retry that is too late to hold up the next run."""
     record = shard.jobs.peek_record(job)
-    if record is None or record.state is not JobState.DELAYED or record.outcome is None:
+    if record is None or record.state is not JobState.DELAYED:
         return False
     is_late = record.due_at_ms - record.enqueued_at_ms > RETRY_PRECEDENCE_MS
-    return is_late and record.tries > 0 and record.outcome.status in _FAILURES
+    return is_late and last_failure(record) is not None
 
 
 def give_up_retries(log: ShardLog, job: JobId, now_ms: int) -> None:
     """Make a job that is waiting for a retry a failed job, with the error of its last attempt."""
     record = log.shard.jobs.record_of(job)
     assert record.outcome is not None
-    # Only an assigned job can become a failed job, so the primary first assigns the failed attempt to itself.
-    log.append(Adopted([job], [record.attempt], log.primary))
     append_final(log, MarkedFailed(job, record.outcome, now_ms))
 
 

@@ -11,6 +11,7 @@ from ..schema.ids import JobId, format_job_id, step_id
 from ..schema.payloads import ENCODED_NONE
 from ..schema.values import Failure, Outcome, Status
 from ..schema.workflows import WORKFLOW_TASK, StepInput, StepSpec
+from .failure_handlers import failure_of
 from .graph import WorkflowGraph, step_of
 
 STEP_FAILED = "StepFailed"
@@ -19,7 +20,7 @@ FAILURES_MAX_COUNT = 1_000
 """The maximum number of failures that a cleanup step receives."""
 FAILURE_TEXT_MAX_LENGTH = 500
 """The maximum length of the error message in each of these failures."""
-_MISSING = "was cancelled or discarded, or it expired, or it was an at-most-once job and its worker died"
+_MISSING = "was cancelled or discarded"
 
 
 class InputTooLarge(Exception):
@@ -110,12 +111,12 @@ class StepInputs:
         for job, task, number, outcome in islice(_failed_jobs(graph), FAILURES_MAX_COUNT):
             if number and number not in positions:
                 positions[number] = {item: index for index, item in enumerate(self._element_jobs(graph, number))}
-            failure = outcome.failure or Failure(outcome.status.value, "")
+            failure = failure_of(outcome)
             fields = {
                 "job_id": format_job_id(job),
                 "task": task,
                 "element": positions[number].get(job) if number else None,
-                "status": outcome.status.value,
+                "status": outcome.status_name,
                 "kind": failure.kind[:FAILURE_TEXT_MAX_LENGTH],
                 "message": failure.message[:FAILURE_TEXT_MAX_LENGTH],
             }
@@ -130,7 +131,7 @@ class StepInputs:
 def _result(graph: WorkflowGraph, job: JobId) -> bytes:
     """Return the encoded result of a job, or an encoded None if the job has not succeeded."""
     outcome = graph.shard.jobs.record_of(job).outcome if job in graph.shard.steps.completed else None
-    return ENCODED_NONE if outcome is None else outcome.result
+    return ENCODED_NONE if outcome is None else outcome.result or ENCODED_NONE
 
 
 def _failed_jobs(graph: WorkflowGraph) -> Iterator[tuple[JobId, str | None, int, Outcome]]:
@@ -172,7 +173,7 @@ def describe_failure(graph: WorkflowGraph) -> Failure:
         name = f"step {missing}" if task is None else f"step {missing} ({task})"
         return Failure(STEP_FAILED, f"{'a job of ' if missing in graph.mapped else ''}{name} {_MISSING}")
     first = graph.shard.dead[next(iter(graph.dead))]
-    failure = None if first.outcome is None else first.outcome.failure
+    failure = None if first.outcome is None else failure_of(first.outcome)
     reason = "unknown error" if failure is None else f"{failure.kind}: {failure.message}"
     text = f"{first.header.task} ({format_job_id(first.job)}) failed: {reason}"
     return Failure(STEP_FAILED, text, "" if failure is None else failure.traceback)

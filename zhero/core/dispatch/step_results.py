@@ -22,12 +22,14 @@ OVERDRAFT_PERCENT = 25
 
 
 def entry_for_success(shard: Shard, record: JobRecord, outcome: Outcome, now_ms: int) -> StepCompleted | MarkedFailed:
-    """Return the log entry for a workflow step whose task has returned.
+    """Return the log entry for a workflow step whose task has returned, or has raised `Skip`.
 
     If the return value is too large or cannot be encoded, `outcome` has a failure in place of the result.
     """
     job, step = record.job, record.header.step
     assert step is not None
+    if outcome.status is Status.SKIPPED:
+        return StepCompleted(job, Outcome(Status.SKIPPED, ENCODED_NONE, outcome.failure), now_ms)
     if outcome.failure is not None and step.is_result_used:
         return MarkedFailed(job, unusable(outcome.failure), now_ms)
     if len(outcome.result) <= SMALL_RESULT_BYTES:

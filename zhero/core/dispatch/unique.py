@@ -22,6 +22,7 @@ from ..schema.entries import Done
 from ..schema.ids import NO_JOB, JobId, format_job_id, is_derived
 from ..schema.records import JobRecord
 from ..schema.values import Failure, JobState, Outcome, Status
+from .failure_handlers import append_final
 
 SUCCESSORS_PER_ENTRY = 1_000
 
@@ -129,4 +130,4 @@ def _merge_into_successor(log: ShardLog, record: JobRecord, now_ms: int) -> None
     successor = log.shard.resolve(record.superseded_by)
     failure = Failure("Superseded", f"the newer job {format_job_id(successor)} has replaced this job")
     aliases = tuple([(alias, successor) for alias in (*unpack_aliases(record.aliases), record.job)])
-    log.append(Done([record.job], [Outcome(Status.CANCELLED, failure=failure)], now_ms, aliases))
+    append_final(log, Done([record.job], [Outcome(Status.CANCELLED, failure=failure)], now_ms, aliases))

@@ -260,15 +260,21 @@ class Outcome:
 
 JOB_EXPIRED = "JobExpired"
 """The `Failure.kind` of an expired job. Its status is SKIPPED, because the format has no status for expiry."""
+EXPIRED = Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, "the job did not start in time (expires)"))
+_RETRY_EXPIRED = "the retry did not start in time (expires)"
 
 
-def expired_outcome(previous: Outcome | None = None) -> Outcome:
-    """Return the outcome of an expired job. `previous` is the outcome of its last attempt, if it had one."""
-    cause = None if previous is None else previous.failure
-    if cause is None:
-        return Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, "the job did not start in time (expires)"))
-    message = f"the retry did not start in time (expires); the last error was {cause.kind}: {cause.message}"
-    return Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, message, cause.traceback))
+def expired_retry(failed: Outcome) -> Outcome:
+    """Return the outcome of a job whose last run has `failed`, and whose retry has expired."""
+    cause = failed.failure or Failure(failed.status.value, "")
+    message = f"{_RETRY_EXPIRED}; the last error was {cause.kind}: {cause.message}"
+    return Outcome(Status.FAILED, failure=Failure(JOB_EXPIRED, message, cause.traceback))
+
+
+def is_expired_retry(outcome: Outcome) -> bool:
+    """Return whether `expired_retry` has made the outcome. A task can also raise the `JobExpired` of another job."""
+    failure = outcome.failure
+    return failure is not None and failure.kind == JOB_EXPIRED and failure.message.startswith(_RETRY_EXPIRED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -355,7 +361,7 @@ class RunReport:
 
 def expired_report(run: Run) -> RunReport:
     """Return the report for a job whose time to start has run out while it waited on its worker."""
-    return RunReport(run.job, run.attempt, Disposition.CANCELLED, expired_outcome())
+    return RunReport(run.job, run.attempt, Disposition.CANCELLED, EXPIRED)
 
 
 def interrupted_report(run: Run, *, has_started: bool) -> RunReport:

@@ -124,7 +124,7 @@ class Stopper:
 
         def apply() -> None:
             active = self._active.get(running.run.job)
-            if active is not None and active is running and active.stop is None:
+            if active is not None and active is running and _can_time_out(active):
                 active.handler = replace(active.handler, timeout_ms=timeout_ms)
                 self._set_deadline(active, deadline)
 
@@ -151,7 +151,8 @@ class Stopper:
         # Few runs are active, so a scan is cheap. A heap would keep entries for jobs that finished long ago.
         for active in self._active.values():
             if active.deadline is not None and active.deadline <= now:
-                active.stop = active.stop or Status.TIMED_OUT
+                if _can_time_out(active):
+                    active.stop = Status.TIMED_OUT
                 self._stop_overdue(active)
             if active.deadline is not None:
                 earliest = min(earliest, active.deadline)
@@ -167,6 +168,12 @@ class Stopper:
                 active.deadline = None
             case "ask again":
                 active.deadline = time.monotonic() + CANCEL_RETRY_S
+
+
+def _can_time_out(active: ActiveRun) -> bool:
+    """Return whether the timeout of a run applies. It does after a cancellation that a thread has refused."""
+    is_unstoppable = active.handler.mode == "thread" and not active.handler.polls_stop
+    return active.stop is None or (active.stop is Status.CANCELLED and is_unstoppable)
 
 
 class OverdueThreads:

@@ -84,5 +84,5 @@ class FailureHandlerChecker:
 
 def _failed_jobs(entry: MarkedFailed | Done) -> list[JobId]:
     if isinstance(entry, MarkedFailed):
-        return [entry.job]
+        return [] if entry.outcome.is_expired else [entry.job]  # An expired step is kept, but has not failed.
     return [job for job, outcome in zip(entry.jobs, entry.outcomes, strict=True) if outcome.status is Status.LOST]

@@ -36,7 +36,7 @@ from ...core.schema.requests import (
     RetryFailedJob,
     Stats,
 )
-from ...core.schema.values import Outcome, Status
+from ...core.schema.values import Disposition, Outcome, Status, expired_retry
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..scenario import Scenario
@@ -215,9 +215,9 @@ class ReplyChecker:
             # `ExpiryChecker` checks whether a job was allowed to expire.
             is_valid = status is Status.LOST or history.scope == "all" or history.is_cleanup or outcome.is_expired
         else:
-            is_valid = any(
-                run_record.report is not None and run_record.report.outcome == outcome for run_record in history.runs
-            )
+            reports = [run_record.report for run_record in history.runs if run_record.report is not None]
+            retried = [report.outcome for report in reports if report.disposition is Disposition.RETRY]
+            is_valid = any(report.outcome == outcome for report in reports) or outcome in map(expired_retry, retried)
             is_valid = is_valid or (status is not Status.SUCCEEDED and self._is_poison(history))
         if not is_valid:
             raise InvariantViolation(

@@ -23,7 +23,7 @@ from ...core.jobs.crashes import NODE_DIED
 from ...core.limits import PROFILES, Limits
 from ...core.schema.events import JobRetried
 from ...core.schema.ids import JobId
-from ...core.schema.values import Run, Status
+from ...core.schema.values import JOB_EXPIRED, Run, Status
 from ..coverage import count_exemption
 from ..processes.node import SimNode
 from ..scenario import Scenario
@@ -288,7 +288,10 @@ class RunChecker:
             raise InvariantViolation(
                 f"P3: a job's priority {enqueues[0].call.priority} was changed to {header.priority}", run.job
             )
-        has_earlier_attempts = run.attempt > 1 and not history.runs and history.accepted_us > 0
+        # A workflow step that has expired is kept as a failed job, which takes one attempt number.
+        errors = [finish.event.failure.kind for finish in history.finishes if finish.event.failure is not None]
+        first_attempt = 2 if history.flow and JOB_EXPIRED in errors else 1
+        has_earlier_attempts = run.attempt > first_attempt and not history.runs and history.accepted_us > 0
         if (
             has_earlier_attempts
             and not self._fault_history.find_any_fault(history.accepted_us - self._fault_window_us)

@@ -149,6 +149,8 @@ class JobModel:
             runs_again = report.disposition in (Disposition.RETRY, Disposition.SNOOZE)
             if report.disposition is Disposition.DONE:
                 self.state.finish(job, report.outcome, step.now_ms)
+            elif report.outcome.status is Status.LOST and job.scope == "any":
+                self.state.mark_failed(job, report.outcome, step.now_ms)
             elif report.disposition is Disposition.CANCELLED or (runs_again and job.cancel_requested):
                 # An at-most-once job that a shutdown has interrupted is reported as lost.
                 self.state.finish(

@@ -74,12 +74,13 @@ def test_job_that_a_stopping_worker_postpones_unstarted_still_expires():
     assert a.outcomes(jobs) == {"expired": 1}
 
 
-def test_retry_after_the_deadline_expires_with_the_last_error():
+def test_retry_after_the_deadline_fails_with_the_last_error():
     cluster = form_cluster("a", run_duration_ms=400, specs=(CODE,))
     cluster.work = lambda run: (Disposition.RETRY, FAILED)
     jobs = cluster.peers["a"].put("send_code")
     outcome = cluster.peers["a"].ask_and_wait(AwaitResult(jobs[0])).outcome
-    assert outcome.is_expired
+    assert (outcome.status, outcome.failure.kind) == (Status.FAILED, "JobExpired")
+    assert cluster.peers["a"].ask_and_wait(GetStatus()).dead == 1
     assert outcome.failure.message.endswith("OSError: refused")
     assert len(cluster.runs_of(jobs)) == 3
 
