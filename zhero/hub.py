@@ -292,7 +292,7 @@ class Hub(HubBase):
             **options: Job options, as for `Task.options`.
 
         Returns:
-            A handle to the new job, which has a new id.
+            A handle to the new job, which has a new id. For a duplicate, it is the existing job, and `existed` is true.
 
         Raises:
             JobNotFound: The job is unknown, or is no longer in the history.
@@ -316,6 +316,8 @@ class Hub(HubBase):
         prepared = prepare(self, template.with_options(original).with_options(options), [view.params])
         prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
         (job,) = await submit(self, prepared)
+        if job.existed:
+            LOG.warning("! no new job created id=%r: the call was merged into its duplicate %s", job_id, job.id)
         return job
 
     async def queued_job(self, job_id: str) -> JobView:
@@ -421,7 +423,7 @@ class Hub(HubBase):
             job_id: The id of the job.
 
         Returns:
-            True if the job was requeued, or False if it is not a failed job or a newer unique job has replaced it.
+            True if the job was requeued, or False if it is not a failed job or a duplicate takes its place.
             Also False for a workflow that has failed only because a step was cancelled, discarded or lost.
 
         Raises:

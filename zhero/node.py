@@ -442,7 +442,11 @@ class Node(Hub):
             inbox = Inbox(config.data_dir)
             inbox.record_node(has_join=bool(config.join))
             self._inbox = InboxReader(
-                inbox, driver.ask_soon, lambda: self.state not in ("starting", "running"), driver.lookups.expect_jobs
+                inbox,
+                driver.ask_soon,
+                lambda: self.state not in ("starting", "running"),
+                driver.lookups.expect_jobs,
+                lambda: {spec.name: spec.unique for spec in self._specs()},
             )
             stack.push_async_callback(self._inbox.close)
             await self._inbox.start()

@@ -48,6 +48,10 @@ def work(key: str = "", action: str = ""):
     return alert()
 
 
+def edit(key: str = "", action: str = ""):
+    return [tenant.get(), action]
+
+
 def end(key: str = "", action: str = ""):
     if action == "hang":  # until the test deletes the file
         Path(key).touch()
@@ -77,4 +81,5 @@ async def report(job_id: str): ...
 END = for_each_executor(end, retries=1, backoff=0.001, on_failure=report)
 END_ONCE = for_each_executor(end, "_once", delivery="at_most_once", on_failure=report)
 ALERT = for_each_executor(alert)
+EDIT = for_each_executor(edit, unique=zhero.Unique("key", then="replace"))
 WORK = for_each_executor(work, unique="key", retries=1, backoff=0.001, on_failure=ALERT)

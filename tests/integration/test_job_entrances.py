@@ -1,5 +1,6 @@
-"""Every way in which a job enters a queue keeps the job's context."""
+"""Every way in which a job enters a queue keeps the job's context, and applies deduplication."""
 
+import asyncio
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -7,12 +8,14 @@ from datetime import timedelta
 import pytest
 
 import zhero
-from tests.integration.rule_tasks import ALERT, EXECUTORS, WORK, tenant
+from tests.integration.rule_tasks import ALERT, EDIT, EXECUTORS, WORK, tenant
 from tests.support.waiting import PATIENCE_S, until
 from zhero.channel import channel_of
 from zhero.core.schema.ids import parse_job_id
 from zhero.history import rows
 from zhero.history.queries import find
+from zhero.producer.session import close_sessions
+from zhero.runtime.inbox import reader
 
 pytestmark = pytest.mark.anyio
 
@@ -91,6 +94,57 @@ async def test_every_entrance_keeps_the_context(executor):
                 job_id = await enter(entrance, node, task, executor)
             assert await node.result(job_id, PATIENCE_S) == [f"tenant of {entrance}", "eu"]
         assert await (await task.enqueue()).result(PATIENCE_S) == ["public", "eu"]
+
+
+@pytest.mark.parametrize("executor", EXECUTORS)
+async def test_no_entrance_adds_a_duplicate(executor, tmp_path, caplog):
+    task, export = WORK[executor], tmp_path / "export"
+    async with node_for(task) as node:
+        failed, done = await finished(task, "a", "discard once"), await finished(task, "a")
+        plan = await node.plan("later", task, {"key": "a"}, frequency=HOUR)
+        kept = await task.options(run_in=HOUR).enqueue("a")
+        async with node_for(task, cluster="other", durability="memory", workers=0) as other:
+            exported = await task.on(other).enqueue("a")
+            await other.export_jobs(export)
+        entrances = {
+            "enqueue": (lambda: task.enqueue("a"), lambda job: job.existed),
+            "batch": (lambda: task.enqueue_many([{"key": "a"}]), lambda jobs: jobs[0].existed),
+            "run_again": (lambda: node.run_again(done.id), lambda job: job.existed and "was merged" in caplog.text),
+            "run_now": (plan.run_now, lambda job: job.existed),
+            "retry": (lambda: node.retry(failed.id), lambda is_retried: not is_retried),
+            "bulk retry": (node.retry_failed, lambda count: count == 0),
+            "import": (lambda: node.import_jobs(export), lambda summary: not summary.is_repeated),
+        }
+        await node.pause(task)
+        for entrance, (call, is_expected) in entrances.items():
+            assert is_expected(await call()), entrance
+            assert list(await node.all_jobs(task)) == [kept.id], entrance
+        assert (await node.job(exported.id)).id == kept.id
+        await kept.cancel()
+        assert await node.retry(failed.id)
+
+
+@pytest.mark.parametrize("executor", EXECUTORS)
+async def test_newest_call_wins_with_its_context_in_the_inbox_and_in_an_import(executor, tmp_path, monkeypatch):
+    monkeypatch.setattr(reader, "BATCH_COUNT", 1)
+    task, export = EDIT[executor], tmp_path / "export"
+    async with node_for(task, data_dir=tmp_path / "data"):
+        await task.options(run_in=HOUR).enqueue("b", "before the export")
+    async with node_for(task, cluster="other", durability="memory", workers=0) as other:
+        with acting_for("globex"):
+            _, exported = await task.enqueue_many([{"key": key, "action": "exported"} for key in "ab"])
+        await other.export_jobs(export)
+    node, jobs = node_for(task, data_dir=tmp_path / "data"), []
+    for name in ("first", "second", "last"):
+        with acting_for(name):
+            jobs.append(await asyncio.to_thread(task.enqueue_sync, "a", name))
+    await asyncio.to_thread(close_sessions)
+    async with node:
+        assert [await node.result(job.id, PATIENCE_S) for job in jobs] == [["last", "last"]] * 3
+        await node.import_jobs(export)
+        assert await node.result(exported.id, PATIENCE_S) == ["globex", "exported"]
+        assert not await node.all_jobs()
+        assert (await node.stats()).totals["started"] == 2
 
 
 class Region(zhero.Middleware):

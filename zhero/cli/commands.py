@@ -258,7 +258,7 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
         print(f"{_count_of(count, args.all)} will run again")
         return True
     problem = (
-        f"job {args.id} is not in the list of failed jobs, or a newer unique job has replaced it, or it is a workflow "
+        f"job {args.id} is not in the list of failed jobs, or a duplicate of it takes its place, or it is a workflow "
         "whose unfinished steps were cancelled, discarded or lost"
     )
     return report_if_failed(await client.retry(args.id), problem)

@@ -44,6 +44,7 @@ UNBATCHABLE_FIELDS = (
     "is_resent",
     "is_in_doubt",
     "overdue_ms",
+    "called_at_ms",
     "typed",
     "replaces",
     "follows",

@@ -85,6 +85,7 @@ class Job(_Brief):
     expires_at: int | None = None
     tries: int = 0
     attempt: int = 0
+    has_failed: bool = False  # whether the last run with the current arguments has failed
     has_turn: bool = False  # waits for a retry, and blocks the later jobs of its FIFO limits
     was_sensitive: bool = False
     window_rule: Unique | None = None
@@ -162,21 +163,15 @@ class Queue:
     def enqueue(self, job: Job, delay_ms: int) -> Job:
         """Add a job, and return it. If it is a duplicate, return the existing job instead."""
         rule = self.tasks[job.task].unique
+        if rule is not None and rule.max_wait_ms:
+            delay_ms = min(delay_ms, rule.max_wait_ms)
         job.was_sensitive, job.enqueued_at = self.tasks[job.task].is_sensitive, self.now
         self._set_deadline(job, self.tasks[job.task].expires_ms, self.now + delay_ms)
         job.was_exclusive = bool(rule or self.pools(job))
         job.is_coordinated = bool(delay_ms) or job.was_exclusive
         if rule is not None and rule.then in ("keep", "raise"):
-            live = [other for other in self.duplicates(job, *LIVE) if not other.is_cancelled]
-            recent = [
-                other
-                for other in self.duplicates(job, "succeeded")
-                if other.window_rule is not None
-                and other.window_rule.by_key == rule.by_key
-                and self.now < other.enqueued_at + other.window_rule.per_ms
-            ]
-            if live or recent:
-                return (live or recent)[0]
+            if kept := self._kept(job):
+                return kept[0]
             job.window_rule = rule
         if rule is None or rule.then in ("keep", "raise"):
             self.jobs.append(job)
@@ -190,11 +185,24 @@ class Queue:
             self.jobs.append(job)
             self._wait(job, self.now + delay_ms)
         for other in older:
-            if other is not job:
+            if other is not job and (other.state != "running" or other.successor):
                 other.successor = job
                 if other.state in WAITING:
                     self._merge(other)
         return job
+
+    def _kept(self, job: Job) -> list[Job]:
+        """Return the jobs that make `job` a duplicate under the rules "keep" and "raise"."""
+        rule = self.tasks[job.task].unique
+        if rule is None or rule.then not in ("keep", "raise"):
+            return []
+        return [other for other in self.duplicates(job, *LIVE) if not other.is_cancelled] or [
+            other
+            for other in self.duplicates(job, "succeeded")
+            if other.window_rule is not None
+            and other.window_rule.by_key == rule.by_key
+            and self.now < other.enqueued_at + other.window_rule.per_ms
+        ]
 
     def _replace(self, job: Job, new: Job, rule: Unique, delay_ms: int) -> Job:
         due_at = self.now + delay_ms
@@ -204,6 +212,7 @@ class Queue:
             due_at = max(due_at, job.ready_at)
         job.text, job.user, job.chosen_priority = new.text, new.user, new.chosen_priority
         job.tries, job.was_sensitive, job.window_rule = 0, new.was_sensitive, None
+        job.has_failed = False
         job.was_replaced = job.was_exclusive = True
         job.chosen_queue = new.chosen_queue
         self._set_deadline(job, new.expires_ms, due_at)
@@ -222,6 +231,9 @@ class Queue:
         successor = job.successor
         while successor.state == "merged":
             successor = successor.successor
+        if successor.state in ("cancelled", "expired") and job.has_failed:
+            self._end(job, "dead")
+            return
         successor.ids += job.ids
         job.state, job.ids = "merged", []
         self._release_followers(job)
@@ -255,7 +267,9 @@ class Queue:
         newer = [other for other in self.duplicates(job, *LIVE) if other.enqueued_at > job.enqueued_at]
         if newer and rule.then in ("replace", "again"):
             return False
-        job.tries, job.is_cancelled, job.expires_at = 0, False, None
+        if self._kept(job):
+            return False
+        job.tries, job.is_cancelled, job.expires_at, job.has_failed = 0, False, None, False
         self._wait(job, self.now)
         return True
 
@@ -309,7 +323,7 @@ class Queue:
                     job.released_at = now  # The job becomes due in the moment in which its limit opens for all jobs.
         for job in self.in_state("ready"):
             if job.expires_at is not None and job.expires_at <= now:
-                self._end(job, "dead" if job.tries else "expired")
+                self._end(job, "dead" if job.has_failed else "expired")
 
     def in_state(self, *states: str) -> list[Job]:
         return [job for job in self.jobs if job.state in states]
@@ -335,7 +349,7 @@ class Queue:
             job.expires_at = None
             self._run_again(job, SNOOZE_MS)
         else:
-            job.tries += 1
+            job.tries, job.has_failed = job.tries + 1, True
             may_retry = how.startswith("connection error") or (how in ("bug", "timeout") and not task.has_retry_on)
             if not may_retry or job.tries > task.retries:
                 self._end(job, "dead")
@@ -395,6 +409,10 @@ class Queue:
         self.rate_starts += [(pool, self.now) for pool, limit in self.pools(job).items() if limit.interval_ms]
         job.state, job.attempt, job.has_turn = "running", job.attempt + 1, False
         task = self.tasks[job.task]
+        job.has_failed = False
+        for other in self.duplicates(job, "running"):
+            if task.unique.then in ("replace", "again") and other.enqueued_at < job.enqueued_at:
+                other.successor = other.successor or job
         if task.in_thread and task.times_out and not self._blocks_other_runs(job):
             self.finish(job, "timeout")
 

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from zhero.core.api import admission, tasks, unique
 from zhero.core.api.tasks import current_policies
 from zhero.core.dispatch import dispositions, failure_handlers, limit_pauses, step_results
+from zhero.core.dispatch import unique as unique_upkeep
 from zhero.core.dispatch.host_limits import HostLimits
 from zhero.core.dispatch.unique import UniqueUpkeep
 from zhero.core.jobs import job_info
@@ -126,7 +127,7 @@ REGRESSIONS = {
         [OLD, NEW],
     ),
     "an older job runs again after a newer one": Regression(
-        (admission, "append_successors", supersede_nothing),
+        (unique_upkeep, "append_successors", supersede_nothing),
         f"{WRONG_JOBS}|{WRONG_START}|replaced|retry",
         (REPLACE, PLAIN),
         [OLD, NEW, ("finish", 1, "return"), ("finish", 0, "bug"), ("advance", 300)],

@@ -78,7 +78,7 @@ def test_imported_unique_job_is_found_by_its_key(then: Any) -> None:
     assert [(item.run.job, item.run.params) for item in cluster.started_runs] == [(job, old if then == "keep" else new)]
 
 
-@pytest.mark.parametrize(("is_newer", "notes"), [(True, ["local"]), (False, ["local", "exported"])])
+@pytest.mark.parametrize(("is_newer", "notes"), [(True, ["local"]), (False, ["exported"])])
 def test_unique_job_is_skipped_if_the_cluster_has_a_newer_duplicate(is_newer: bool, notes: list[str]) -> None:
     specs = (TaskSpec("sync", unique=UniqueRule(("user",), "replace")),)
     source = earlier_cluster("x", specs=specs)

@@ -223,9 +223,12 @@ class Admission:
     def _put_unique(
         self, log: ShardLog, call: Enqueue, rule: UniqueRule, new: dict[JobId, bytes], now_ms: int
     ) -> tuple[Accepted | Refused, int]:
+        if 0 < rule.max_wait_ms < call.delay_ms:
+            call = replace(call, delay_ms=rule.max_wait_ms)
+        wall_offset_ms = self._context.members.pauses.wall_clock_offset_ms
         header = self._header(call, now_ms)
         self._context.unique.process_pending(log, now_ms)
-        merged = deduplicate(log.shard, header, rule, call, new, self._context.codec, now_ms)
+        merged = deduplicate(log.shard, header, rule, call, new, self._context.codec, now_ms, wall_offset_ms)
         if isinstance(merged, Refused):
             return merged, 0
         size = sum([len(params) + carried_size(call.carried) for _, params in merged.puts.values()])
@@ -236,12 +239,21 @@ class Admission:
         for entry in merged.entries(now_ms, due_at_ms, keyed=header.once or call.is_resent):
             log.append(entry)
         append_successors(log, merged.successors, now_ms)
+        for key, job in merged.newest.items():
+            log.shard.unique.record_call(key, call.called_at_ms or now_ms + wall_offset_ms, job)
         if self._outbox.listening:
             for job in merged.puts:
                 self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms))
             for job, (requested, _) in zip(merged.jobs, call.jobs, strict=True):
                 if job != requested:
-                    self._outbox.emit(JobMerged(job, call.task, header.announce, replaced=rule.replaces))
+                    self._outbox.emit(
+                        JobMerged(
+                            job,
+                            call.task,
+                            header.announce,
+                            replaced=job in merged.replaced or (rule.replaces and job in merged.puts),
+                        )
+                    )
         return merged.answer(call.jobs), len(merged.puts)
 
     def check_capacity(self, count: int, size: int, log: ShardLog | None = None) -> Refused | None:

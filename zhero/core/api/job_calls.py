@@ -6,7 +6,6 @@ from functools import partial
 
 from ..dispatch.failure_handlers import append_final
 from ..dispatch.flows import has_nothing_to_retry, remove_failed_job, revive_flow
-from ..dispatch.unique import newer_duplicate
 from ..limits import CHECKPOINT_MAX_BYTES
 from ..replication.log import ShardLog
 from ..schema.effects import Caller
@@ -29,6 +28,7 @@ from ..schema.values import JobState, Outcome, Status
 from .context import Context
 from .replies import Replies
 from .routing import Routing
+from .unique import is_duplicate_retry
 
 _CANCELLED = Outcome(Status.CANCELLED)
 
@@ -150,7 +150,7 @@ class JobCalls:
             log.append(DoubtCleared([call.job]))
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         else:
-            self._change_failed_job(caller, call.job, Revived)
+            self._change_failed_job(caller, call.job, Revived, now_ms)
 
     def discard(self, caller: Caller, call: DiscardFailedJob, now_ms: int) -> None:
         """Delete a failed job, or cancel a job that waits for an operator's decision."""
@@ -158,9 +158,11 @@ class JobCalls:
         if log is not None and log.shard.jobs.state(call.job) is JobState.DOUBTFUL:
             self.cancel(caller, CancelJob(call.job), now_ms)
         else:
-            self._change_failed_job(caller, call.job, FailedJobRemoved)
+            self._change_failed_job(caller, call.job, FailedJobRemoved, now_ms)
 
-    def _change_failed_job(self, caller: Caller, job: JobId, entry: type[Revived] | type[FailedJobRemoved]) -> None:
+    def _change_failed_job(
+        self, caller: Caller, job: JobId, entry: type[Revived] | type[FailedJobRemoved], now_ms: int
+    ) -> None:
         log = self._shards.find_job(job)
         if log is None:
             self._replies.send(caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
@@ -169,9 +171,7 @@ class JobCalls:
         elif entry is FailedJobRemoved:
             remove_failed_job(log, job)
             self._replies.send_when_replicated(log, caller, ActionResult(True))
-        elif newer_duplicate(log.shard, log.shard.dead[job]) is not None:
-            self._replies.send(caller, ActionResult(False))  # The old arguments would overwrite the newer job's work.
-        elif has_nothing_to_retry(log, job):
+        elif is_duplicate_retry(log.shard, log.shard.dead[job], now_ms) or has_nothing_to_retry(log, job):
             self._replies.send(caller, ActionResult(False))
         else:
             step = log.shard.dead[job].header.step

@@ -14,6 +14,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..dispatch.occurrences import drop_silently
+from ..dispatch.unique import append_successors
 from ..failover.schedule_merge import drop_duplicate_occurrences, prepare_schedule_import
 from ..jobs.lineage import log_id_of
 from ..jobs.restores import PartKey
@@ -33,6 +34,7 @@ from .admission import Admission
 from .context import Context
 from .replies import Replies
 from .tasks import TaskTables
+from .unique import deduplicate_import
 
 STAGED_TTL_MS = 60_000
 """How long after its last part an upload that is not committed is removed."""
@@ -132,13 +134,17 @@ class Restores:
             new = [pauses.make_update(task, Pause(task).where, 0, now_ms, lifted=False) for task in part.paused_tasks]
             self._task_tables.set_pauses(new, now_ms)
         for chunk in part.chunks:
-            self._add_chunk(log, chunk.shifted(-pauses.wall_clock_offset_ms))
+            self._add_chunk(log, chunk.shifted(-pauses.wall_clock_offset_ms), now_ms)
         # The row goes last. If the next owner has only some of these entries, it applies the row again.
         drop_silently(log, [row])
 
-    def _add_chunk(self, log: ShardLog, chunk: Chunk) -> None:
+    def _add_chunk(self, log: ShardLog, chunk: Chunk, now_ms: int) -> None:
         ids = [*chunk.jobs, *[record.job for record in chunk.dead]]
         known = {job for local in self._context.shards for job in local.shard.known_jobs(ids)}
+        self._context.unique.process_pending(log, now_ms)
+        records = [record for record in chunk.records if record.job not in known]
+        successors = deduplicate_import(log.shard, records, now_ms, self._context.members.pauses.wall_clock_offset_ms)
+        known.update(successors)
         new = chunk.filtered(lambda job: job not in known, ())
         live = new.jobs
         prepare_schedule_import(log, chunk, new, set(live))
@@ -149,6 +155,7 @@ class Restores:
         new.keyed, new.known_logs = live, [origin]
         new.origins = [(job, *origin) for job in ids if job not in known]
         log.append(Imported(log.id, new))
+        append_successors(log, list(successors.items()), now_ms)
         drop_duplicate_occurrences(log, chunk.schedules)
 
 

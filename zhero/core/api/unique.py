@@ -9,16 +9,18 @@ A resent enqueue call is not treated as a duplicate. It is recognized by its job
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from ..dispatch.unique import rule_hash
+from ..dispatch.unique import is_replacing, newer_duplicate, rule_hash
 from ..jobs.shard import Shard
+from ..limits import DURATION_MAX_MS
 from ..schema.codec import Codec
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
 from ..schema.entries import Entry, Put, Replaced
 from ..schema.ids import JobId, format_job_id
+from ..schema.records import JobRecord
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, JobState
@@ -33,12 +35,14 @@ class Deduplication(NamedTuple):
         replaced: The entries that give existing jobs new arguments and options.
         successors: The older jobs that the call supersedes, and the requested ids that become aliases. Each is paired
             with the job that takes its place.
+        newest: The job of each key for which the call has the newest arguments.
     """
 
     jobs: list[JobId]
     puts: dict[JobId, tuple[Header, bytes]]
     replaced: dict[JobId, Replaced]
     successors: list[tuple[JobId, JobId]]
+    newest: dict[bytes, JobId]
 
     def entries(self, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Entry]:
         """Return the log entries that update the existing jobs and then add the new jobs as one atomic batch."""
@@ -67,23 +71,33 @@ def deduplicate(
     new: Container[JobId],
     codec: Codec,
     now_ms: int,
+    wall_offset_ms: int,
 ) -> Deduplication | Refused:
     """Decide which jobs of an enqueue call are new and which are duplicates, without changing the shard.
 
     Args:
         header: The header of all the jobs, without a deduplication key.
         new: The jobs whose ids the node has not seen before.
+        wall_offset_ms: Wall clock minus engine clock.
     """
     if rule.per_ms > header.result_ttl_ms:
         header = replace(header, result_ttl_ms=rule.per_ms)
     source = rule_hash(rule) if call.unique is None else CALLERS_RULE
-    result = Deduplication([], {}, {}, [])
+    result = Deduplication([], {}, {}, [], {})
     by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
     for job, params in call.jobs:
         if (target := shard.resolve(job)) != job or job not in new:
             result.jobs.append(target)
             continue
         key = _choose_key(shard, call, rule, params, codec, now_ms)
+        if (
+            rule.replaces
+            and call.called_at_ms
+            and (newer := _called_after(shard, key, call.called_at_ms, wall_offset_ms))
+        ):
+            result.jobs.append(newer)
+            result.successors.append((job, newer))
+            continue
         existing = by_key.get(key) or _find_existing(shard, rule, key, now_ms)
         if existing is not None and rule.then == "raise":
             return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
@@ -96,15 +110,81 @@ def deduplicate(
                 due_at_ms = _due_at_ms(shard, rule, existing, now_ms, call.delay_ms)
                 if own_header.expires_ms:  # The job keeps the time at which it was enqueued.
                     due_after_ms = (due_at_ms or now_ms) - shard.jobs.record_of(existing).enqueued_at_ms
-                    own_header = replace(own_header, due_after_ms=due_after_ms)
+                    own_header = replace(
+                        own_header, due_after_ms=due_after_ms - min(max(0, call.overdue_ms), DURATION_MAX_MS)
+                    )
                 result.replaced[existing] = Replaced(existing, params, due_at_ms, header=own_header)
         if rule.replaces and key not in by_key:
-            result.successors.extend((older, target) for older in shard.unique.jobs_with(key) if older != target)
+            result.successors.extend(
+                (older, target) for older in _superseded_now(shard, key, now_ms) if older != target
+            )
+            result.newest[key] = target
         if target != job and call.is_id_exposed:
             result.successors.append((job, target))
         by_key[key] = target
         result.jobs.append(target)
     return result
+
+
+def is_duplicate_retry(shard: Shard, record: JobRecord, now_ms: int) -> bool:
+    """Return whether a failed job must not run again now, because another job with its key takes its place."""
+    unique = shard.unique.keys.get(record.job)
+    if unique is None or is_replacing(shard, record.header.task, unique):
+        return newer_duplicate(shard, record) is not None
+    return _kept_job(shard, unique.key, now_ms) is not None
+
+
+def deduplicate_import(
+    shard: Shard, records: Iterable[JobRecord], now_ms: int, wall_offset_ms: int
+) -> dict[JobId, JobId]:
+    """Return the imported and the existing jobs that must give way to a duplicate, each with that duplicate."""
+    successors: dict[JobId, JobId] = {}
+    for record in records:
+        task, unique = record.header.task, record.header.unique
+        if unique is None or record.superseded_by:
+            continue
+        rule = shard.unique.rules.get(task)
+        # If the rule is not known, the newer arguments win, which loses no update.
+        if rule is not None and not rule.replaces and unique.rule_hash == rule_hash(rule):
+            if kept := _kept_job(shard, unique.key, now_ms):
+                successors[record.job] = kept
+        elif newer := _called_after(shard, unique.key, record.enqueued_at_ms + wall_offset_ms, wall_offset_ms):
+            successors[record.job] = newer
+        else:
+            for job in _superseded_now(shard, unique.key, record.enqueued_at_ms):
+                if (shard.dead.get(job) or shard.jobs.record_of(job)).enqueued_at_ms < record.enqueued_at_ms:
+                    successors[job] = record.job
+    return successors
+
+
+def _kept_job(shard: Shard, key: bytes, now_ms: int) -> JobId | None:
+    """Return the job that makes a new job a duplicate under the rules "keep" and "raise", or None."""
+    return shard.unique.first_live(key) or shard.results.find_duplicate(key, now_ms)
+
+
+def _called_after(shard: Shard, key: bytes, called_at_ms: int, wall_offset_ms: int) -> JobId | None:
+    """Return the job of a call for `key` that is known to be later than the wall clock time `called_at_ms`, or None."""
+    if (latest := shard.unique.latest_calls.get(key)) is not None:
+        return shard.resolve(latest[1]) if latest[0] > called_at_ms else None
+    newest = shard.unique.newest(key)
+    # A job whose id is remembered may have come from an inbox, and then its enqueue time is not that of its call.
+    if newest is None or newest.job in shard.jobs.keyed:
+        return None
+    return newest.job if newest.enqueued_at_ms + wall_offset_ms > called_at_ms else None
+
+
+def _superseded_now(shard: Shard, key: bytes, enqueued_at_ms: int) -> Iterator[JobId]:
+    """Yield the jobs that a new job supersedes, except the assigned ones that `UniqueUpkeep` can recognize later."""
+    for job in shard.unique.jobs_with(key):
+        record = shard.jobs.record(job)
+        if (
+            record is None
+            or record.worker is None
+            or record.superseded_by
+            or record.enqueued_at_ms >= enqueued_at_ms
+            or not is_replacing(shard, record.header.task, shard.unique.keys[job])
+        ):
+            yield job
 
 
 def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, codec: Codec, now_ms: int) -> bytes:
@@ -126,7 +206,7 @@ def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, co
 def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int) -> JobId | None:
     """Return the existing job that a new job with this key would duplicate, or None."""
     if not rule.replaces:
-        return shard.unique.first_live(key) or shard.results.find_duplicate(key, now_ms)
+        return _kept_job(shard, key, now_ms)
     newest = shard.unique.newest(key)
     return newest.job if newest is not None and newest.state in (JobState.READY, JobState.DELAYED) else None
 

@@ -3,6 +3,9 @@
 With `then="replace"` or `"again"`, an enqueue *supersedes* the older jobs with its key. A superseded job may finish the
 run that it has started, but it never starts again. When it would have to, it is merged into the newer job: it finishes,
 and its id becomes an alias of the newer job.
+
+That cannot be undone, and the newer job may be cancelled or expire. An assigned job is therefore superseded as late as
+possible: when it comes back from its worker, or when the newer job is assigned.
 """
 
 from __future__ import annotations
@@ -18,11 +21,11 @@ from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.codec import Codec
 from ..schema.constraints import CALLERS_RULE, UNKNOWN_RULE, UniqueKey, UniqueRule
-from ..schema.entries import Done
+from ..schema.entries import Done, MarkedFailed
 from ..schema.ids import NO_JOB, JobId, format_job_id, is_derived
 from ..schema.records import JobRecord
 from ..schema.values import Failure, JobState, Outcome, Status
-from .failure_handlers import append_final
+from .failure_handlers import append_final, last_failure
 
 SUCCESSORS_PER_ENTRY = 1_000
 
@@ -77,6 +80,7 @@ class UniqueUpkeep:
     def _check_keys(self, log: ShardLog, now_ms: int) -> None:
         shard, index = log.shard, log.shard.unique
         unchecked, index.unchecked = index.unchecked, {}
+        unassigned, index.unassigned = index.unassigned, set()
         packed = [job for job in unchecked if job in shard.jobs.ready or job in shard.jobs.delayed]
         # The index needs records. A job is still packed if it was enqueued before its task became unique.
         append_successors(
@@ -87,10 +91,16 @@ class UniqueUpkeep:
             shard.queue.set_unique_key(record, self._current_key(record, index.rules))
         outdated: dict[JobId, JobId] = {}
         for record in records:
-            # No enqueue has marked this job if it was stored by an earlier version or under another definition.
-            if record.attempt and not record.superseded_by and (newer := newer_duplicate(shard, record)) is not None:
+            is_back = record.worker is None or record.state is JobState.DEAD
+            if (
+                is_back
+                and (record.attempt or record.job in unassigned)
+                and not record.superseded_by
+                and (newer := newer_duplicate(shard, record)) is not None
+            ):
                 outdated[record.job] = newer
         append_successors(log, list(outdated.items()), now_ms)
+        supersede_running(log, [record.job for record in records if shard.jobs.is_assigned(record.job)], now_ms)
 
     def _current_key(self, record: JobRecord, rules: Mapping[str, UniqueRule | None]) -> UniqueKey | None:
         header, stored = record.header, record.header.unique
@@ -115,12 +125,26 @@ class UniqueUpkeep:
         return UniqueKey(key, rule.per_ms, rule.then == "again", current_hash)
 
 
+def is_replacing(shard: Shard, task: str, unique: UniqueKey) -> bool:
+    """Return whether newer arguments are known to replace older ones. A caller's own "replace" rule is not stored."""
+    rule = shard.unique.rules.get(task)
+    return unique.is_sequential or (rule is not None and rule.replaces and unique.rule_hash == rule_hash(rule))
+
+
+def supersede_running(log: ShardLog, starting: Sequence[JobId], now_ms: int) -> None:
+    """Make the current run of each older duplicate its last, because the jobs in `starting` are about to run."""
+    shard, keys = log.shard, log.shard.unique.keys
+    for record in [shard.jobs.record_of(job) for job in starting if job in keys]:
+        if is_replacing(shard, record.header.task, keys[record.job]):
+            append_successors(log, [(older, record.job) for older in shard.unique.assigned_before(record)], now_ms)
+
+
 def newer_duplicate(shard: Shard, record: JobRecord) -> JobId | None:
     """Return the job that supersedes a live job or a failed job, or None."""
     if record.superseded_by:
         return record.superseded_by
-    unique, rule = shard.unique.keys.get(record.job), shard.unique.rules.get(record.header.task)
-    if unique is None or rule is None or not rule.replaces or unique.rule_hash != rule_hash(rule):
+    unique = shard.unique.keys.get(record.job)
+    if unique is None or not is_replacing(shard, record.header.task, unique):
         return None
     newest = shard.unique.newest(unique.key)
     return newest.job if newest is not None and newest.enqueued_at_ms > record.enqueued_at_ms else None
@@ -128,6 +152,11 @@ def newer_duplicate(shard: Shard, record: JobRecord) -> JobId | None:
 
 def _merge_into_successor(log: ShardLog, record: JobRecord, now_ms: int) -> None:
     successor = log.shard.resolve(record.superseded_by)
+    ending = None if successor in log.shard else log.shard.results.outcome(successor)
+    is_abandoned = ending is not None and (ending.status is Status.CANCELLED or ending.is_expired)
+    if is_abandoned and (failed := last_failure(record)) is not None:  # Neither job has done the work.
+        append_final(log, MarkedFailed(record.job, failed, now_ms))
+        return
     failure = Failure("Superseded", f"the newer job {format_job_id(successor)} has replaced this job")
     aliases = tuple([(alias, successor) for alias in (*unpack_aliases(record.aliases), record.job)])
     append_final(log, Done([record.job], [Outcome(Status.CANCELLED, failure=failure)], now_ms, aliases))

@@ -361,7 +361,7 @@ class Shard:
         if self.queue.limiter is not None:
             self.queue.limiter.release(record.job, will_retry=True, has_started=has_started)
         if record.job in self.unique.keys:
-            self.unique.check_later(record)
+            self.unique.check_later(record, is_unassigned=True)
         self.jobs.unassign(record)
 
     def _apply_doubt_cleared(self, entry: DoubtCleared) -> None:
@@ -558,6 +558,8 @@ class Shard:
             self.jobs.assign_to(record, entry.worker)
             if self.queue.limiter is not None:
                 self.queue.limiter.adopt(job)
+            if job in self.unique.keys:
+                self.unique.check_later(record)
             self.jobs.set_state(record, JobState.ASSIGNED)
             self.steps.update(record)
 

@@ -10,6 +10,7 @@ the jobs were enqueued before the task became unique, or if both sides of a netw
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from operator import attrgetter
 
@@ -19,6 +20,8 @@ from ..schema.records import Chunk, JobRecord
 from ..schema.values import JobState
 from .aliases import AliasIndex
 
+CALLS_MAX_COUNT = 10_000
+"""The number of keys for which the primary remembers the latest call that has replaced arguments."""
 _ENQUEUED_AT = attrgetter("enqueued_at_ms")
 
 
@@ -30,6 +33,8 @@ class UniqueJobs:
         rules: The rules that the keys follow, by task. None for a task that is known not to be unique.
         keys: The current key of each job that has one.
         unchecked: The jobs that were added since the primary last compared the keys with `rules`.
+        unassigned: The unchecked jobs that have come back from a worker.
+        latest_calls: For the most recently replaced keys, the wall clock time of the latest call, and its job.
         superseded: The live jobs whose `superseded_by` is set.
         is_dirty: Whether the primary has to look at `rules`, `unchecked` or `superseded`.
     """
@@ -44,7 +49,16 @@ class UniqueJobs:
         self.keys: dict[JobId, UniqueKey] = {}
         self.unchecked: dict[JobId, None] = {}
         self.superseded: dict[JobId, None] = {}
+        self.unassigned: set[JobId] = set()
+        self.latest_calls = OrderedDict[bytes, tuple[int, JobId]]()
         self.is_dirty = False
+
+    def record_call(self, key: bytes, called_at_ms: int, job: JobId) -> None:
+        """Remember the call whose arguments are now the newest for `key`."""
+        self.latest_calls[key] = called_at_ms, job
+        self.latest_calls.move_to_end(key)
+        if len(self.latest_calls) > CALLS_MAX_COUNT:
+            self.latest_calls.popitem(last=False)
 
     def add(self, record: JobRecord) -> None:
         """Index a live job or a failed job that has entered the shard."""
@@ -63,11 +77,13 @@ class UniqueJobs:
         unique = record.header.unique
         return None if self.keys.get(record.job) == unique else self.set_key(record, unique)
 
-    def check_later(self, record: JobRecord) -> None:
+    def check_later(self, record: JobRecord, *, is_unassigned: bool = False) -> None:
         """Make the primary check the key of a job, and whether a newer job has the same key."""
         header = record.header
         if header.task in self.rules and (header.unique is not None or self.rules[header.task] is not None):
             self.unchecked[record.job], self.is_dirty = None, True
+            if is_unassigned:
+                self.unassigned.add(record.job)
 
     def add_packed(self, chunk: Chunk) -> None:
         """Note the imported jobs that have no record, if a deploy may have made their task unique."""
@@ -80,6 +96,7 @@ class UniqueJobs:
         if record.aliases:
             self.aliases.remove(record.job, record.aliases)
         self.superseded.pop(record.job, None)
+        self.unassigned.discard(record.job)
         return self._unfile(record)
 
     def set_key(self, record: JobRecord, unique: UniqueKey | None) -> JobId | None:
@@ -143,6 +160,11 @@ class UniqueJobs:
         """Yield the live jobs with `key`, and its failed jobs that are not superseded yet."""
         yield from [record.job for record in self._live.get(key, ())]
         yield from self._dead.get(key, ())
+
+    def assigned_before(self, record: JobRecord) -> list[JobId]:
+        """Return the older jobs with the key of `record` that are assigned to workers and not superseded."""
+        others = [other for other in self._live[self.keys[record.job].key] if other.worker and not other.superseded_by]
+        return [other.job for other in others if other.enqueued_at_ms < record.enqueued_at_ms]
 
     def first_live(self, key: bytes) -> JobId | None:
         """Return the oldest live job with `key` that is not being cancelled, or None."""

@@ -108,6 +108,7 @@ class Enqueue:
             job separately, and answers with `EnqueueResults`.
         is_in_doubt: Whether a node that may still be running has received this call and has not answered. The owner
             then refuses an at-most-once job that it does not know, because that node could start the job too.
+        called_at_ms: The wall clock time of a call that has waited in an inbox, or 0.
     """
 
     task: str
@@ -136,6 +137,7 @@ class Enqueue:
     overdue_ms: int = 0
     merged: JobOverrides | None = None
     is_in_doubt: bool = False
+    called_at_ms: int = 0
 
 
 @dataclass(slots=True)

@@ -19,11 +19,13 @@ from functools import partial
 from ...cluster.files import try_lock
 from ...codec.encodings import WireError
 from ...concurrency.blocking import in_thread
+from ...core.schema.ids import JobId
 from ...core.schema.requests import IN_DOUBT, Answer, Enqueue, NewStep, Refusal, Refused
 from ...diagnostics.logger import LOG
 from ...errors import NotRunning
 from ...views.refusals import error_from_refusal
 from .files import Inbox, InboxEntry
+from .replacements import Rules, find_replaced, held_part
 
 BATCH_COUNT = 100
 BATCH_BYTES = 4 * 1024 * 1024
@@ -52,6 +54,7 @@ class InboxReader:
         submit: Passes a call to this process's node.
         is_stopping: Returns whether the node has begun to shut down.
         expect_jobs: Receives True when the inbox has jobs that the cluster is about to accept, and later False.
+        unique_rules: Returns the deduplication rule of each task.
     """
 
     def __init__(
@@ -60,12 +63,14 @@ class InboxReader:
         submit: Callable[[Enqueue], concurrent.futures.Future[Answer]],
         is_stopping: Callable[[], bool],
         expect_jobs: Callable[[bool], None],
+        unique_rules: Callable[[], Rules] = dict,
     ) -> None:
         self._inbox = inbox
         self._submit = submit
         self._is_stopping = is_stopping
         self._lock: int | None = None
         self._expect_jobs = expect_jobs
+        self._unique_rules = unique_rules
         self._retry_at: dict[InboxEntry, float] = {}
         self._in_doubt: set[InboxEntry] = set()  # at-most-once jobs that an unreachable owner may have started
         self._last_problems: set[str] = set()
@@ -74,10 +79,7 @@ class InboxReader:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Start reading. Return once the waiting calls are accepted, so that they precede those of this process.
-
-        Otherwise, the old arguments of a unique job in the inbox could replace newer ones.
-        """
+        """Start reading. Return once the waiting calls are accepted, so that they precede those of this process."""
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-inbox")
         if not self._inbox.has_entries():
             return
@@ -139,10 +141,11 @@ class InboxReader:
         self._retry_at = {entry: self._retry_at[entry] for entry in self._retry_at.keys() & entries}
         self._in_doubt.intersection_update(entries)
         waiting = deque(entry for entry in entries if self._retry_at.get(entry, now) <= now)
+        replaced = await in_thread("zhero-inbox", partial(find_replaced, self._inbox, waiting, self._unique_rules()))
         accepted_count = 0
         while waiting and not self._is_stopping():
             batch = await in_thread("zhero-inbox", partial(self._read_batch, waiting, problems))
-            submitted = [(entry, call, self._submit(_with_remaining_delay(call, entry))) for entry, call in batch]
+            submitted = [(entry, call, self._submit_call(call, entry, replaced)) for entry, call in batch]
             finished, may_continue = await self._wait_for_answers(submitted, problems)
             await in_thread("zhero-inbox", partial(self._inbox.remove, finished))
             accepted_count += len(finished)
@@ -154,6 +157,12 @@ class InboxReader:
         if accepted_count:
             await in_thread("zhero-inbox", self._inbox.remove_incomplete)
             LOG.info("· jobs taken from the inbox path=%s calls=%d", self._inbox.folder, accepted_count)
+
+    def _submit_call(self, call: Enqueue, entry: InboxEntry, replaced: set[JobId]) -> concurrent.futures.Future[Answer]:
+        call = replace(_with_remaining_delay(call, entry), called_at_ms=entry.called_at_ns // 1_000_000)
+        if (held := held_part(call, replaced)) is not None:
+            self._submit(held)  # The answer to the whole call covers these jobs too.
+        return self._submit(call)
 
     async def _acquire_lock(self) -> bool:
         """Try to lock the inbox. During its start, a node waits until another node has finished reading."""

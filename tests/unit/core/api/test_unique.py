@@ -481,3 +481,52 @@ def sent_entry_types(cluster: Cluster) -> set[type[object]]:
     return {
         type(entry) for item in cluster.sent(AppendEntries) if isinstance(item, AppendEntries) for entry in item.entries
     }
+
+
+# --- the order of calls -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("then", ["replace", "again"])
+@pytest.mark.parametrize("ending", ["cancelled", "expired"])
+def test_job_keeps_its_retries_if_its_successor_never_runs(then: str, ending: str) -> None:
+    node = Node(TaskSpec("sync", unique=UniqueRule(("customer",), then)), capacity=1)
+    first, _ = enqueue_one(node, "sync", customer=7)
+    node.tick(10)
+    second = node.new_id()
+    node.ask(Enqueue("sync", [(second, params(customer=7))], expires_ms=100))
+    if ending == "cancelled":
+        node.ask(CancelJob(second))
+    node.tick(200)
+    node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
+    node.tick(200)
+    assert node.runs[first].attempt == 2
+
+
+def test_superseded_job_fails_visibly_if_its_successor_is_cancelled() -> None:
+    node, rule = Node(TaskSpec("sync"), capacity=1), UniqueRule(then="replace")
+    first, second = node.new_id(), node.new_id()
+    for job in (first, second):
+        node.ask(Enqueue("sync", [(job, params())], unique=rule))
+    node.ask(CancelJob(second))
+    node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
+    assert [info.job for info in node.jobs(dead=True)] == [first]
+
+
+@pytest.mark.parametrize("state", ["waiting", "running", "finished"])
+def test_call_from_the_inbox_does_not_replace_a_later_call(state: str) -> None:
+    node = Node(TaskSpec("sync", unique=UniqueRule(("customer",), "replace")), capacity=10)
+    node.tick(1_000)
+    newer, _ = enqueue_one(node, "sync", 100 * (state == "waiting"), customer=7, text="new")
+    if state == "finished":
+        node.finished(newer)
+    late = Enqueue("sync", [(node.new_id(), params(customer=7, text="old"))], called_at_ms=1)
+    assert node.ask(late) == Accepted([newer], True)
+    node.tick(200)
+    assert [run.params for run in node.runs.values()] == [params(customer=7, text="new")]
+
+
+def test_max_wait_limits_the_delay_of_the_first_call() -> None:
+    node = Node(TaskSpec("sync", unique=UniqueRule(then="replace", max_wait_ms=100)), capacity=1)
+    job, _ = enqueue_one(node, "sync", 60_000)
+    node.tick(110)
+    assert job in node.runs
