@@ -138,8 +138,7 @@ class Limit:
             timeout: The maximum wait in seconds or as a `timedelta`, or None to wait indefinitely.
 
         Raises:
-            TimeoutError: The limit had no free capacity within `timeout`. The request is not withdrawn, so it still
-                uses capacity when capacity becomes free.
+            TimeoutError: The limit had no free capacity within `timeout`. The request is withdrawn.
             ZheroError: Any error that `take` raises.
         """
         self._permit_source(cost).take_sync(cost, timeout_s(timeout))

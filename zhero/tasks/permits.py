@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Container, Iterable
+from collections.abc import Container, Generator, Iterable
+from contextlib import contextmanager, suppress
+from functools import partial
 
 from ..channel import Channel, HasChannel, channel_of
 from ..core.limits import PRIORITY_MAX
 from ..core.schema.constraints import HOLDS_PERMIT, TAKE_TASK_PREFIX
+from ..core.schema.ids import JobId
 from ..core.schema.payloads import NO_PARAMS
-from ..core.schema.requests import Enqueue
-from ..errors import NotBound
+from ..core.schema.requests import CancelJob, Enqueue
+from ..errors import NotBound, NotRunning
 from ..runtime.execution.context import RUNNING
 from .decorator import task
 from .job import Job
@@ -40,24 +43,38 @@ class NodePermitSource:
             )
         return channel_of(node)
 
-    def _request_permits(self, count: int) -> list[Job[None]]:
+    @contextmanager
+    def _request_permits(self, count: int) -> Generator[list[Job[None]]]:
+        """Enqueue permit requests, and cancel them if the caller stops waiting."""
         channel, running = self._channel(), RUNNING.get(None)
         # Jobs that hold all permits of a concurrency limit would otherwise wait for themselves.
         carried = (HOLDS_PERMIT,) if running is not None and running.run.header.task in self._tasks else ()
         name = f"{TAKE_TASK_PREFIX}{self._limit}"
-        return [
-            Job(channel, name, job, pending=channel.ask_soon(Enqueue(name, [(job, NO_PARAMS)], carried=carried)))
-            for job in channel.take_ids(count)
-        ]
+        requests = {
+            job: channel.ask_soon(Enqueue(name, [(job, NO_PARAMS)], carried=carried)) for job in channel.take_ids(count)
+        }
+        try:
+            yield [Job(channel, name, job, pending=accepted) for job, accepted in requests.items()]
+        except BaseException:
+            for job, accepted in requests.items():  # The cancellation must not overtake the request.
+                accepted.add_done_callback(partial(_withdraw, channel, job))
+            raise
 
     async def take(self, cost: int) -> None:
-        for job in self._request_permits(cost):
-            await job.result()
+        with self._request_permits(cost) as jobs:
+            for job in jobs:
+                await job.result()
 
     def take_sync(self, cost: int, timeout: float | None) -> None:
         deadline_s = None if timeout is None else time.monotonic() + timeout
-        for job in self._request_permits(cost):
-            job.result_sync(None if deadline_s is None else max(0, deadline_s - time.monotonic()))
+        with self._request_permits(cost) as jobs:
+            for job in jobs:
+                job.result_sync(None if deadline_s is None else max(0, deadline_s - time.monotonic()))
+
+
+def _withdraw(channel: Channel, request: JobId, _accepted: object) -> None:
+    with suppress(NotRunning):
+        channel.ask_soon(CancelJob(request))
 
 
 def permit_tasks_for(tasks: Iterable[Task]) -> dict[str, Task]:

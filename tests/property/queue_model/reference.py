@@ -18,6 +18,7 @@ TURNS_MAX = 4
 
 Each version of a task's code gets its own turn.
 """
+PASSES_BEFORE_RESERVING = 4
 WAITING = ("delayed", "ready")
 LIVE = (*WAITING, "running")
 VIDEO_SLOTS = 1
@@ -98,6 +99,7 @@ class Job(_Brief):
     previous: str | None = None  # the result of the previous workflow step
     result: str | None = None
     skipped_turns: int = 0
+    lost_permits: int = 0  # how many jobs have started under one of its limits while it was ready
 
 
 @dataclass(eq=False)
@@ -406,6 +408,7 @@ class Queue:
         rivals = [other for other in rivals if other.released_at < self.now]
         if self.now > self.changed_at:  # After a restart, an interrupted job becomes ready a moment later.
             self._check_order(job, rivals)
+        self._count_losses(job)
         self.rate_starts += [(pool, self.now) for pool, limit in self.pools(job).items() if limit.interval_ms]
         job.state, job.attempt, job.has_turn = "running", job.attempt + 1, False
         task = self.tasks[job.task]
@@ -415,6 +418,16 @@ class Queue:
                 other.successor = other.successor or job
         if task.in_thread and task.times_out and not self._blocks_other_runs(job):
             self.finish(job, "timeout")
+
+    def _count_losses(self, job: Job) -> None:
+        for other in self.in_state("ready"):
+            other.lost_permits += other is not job and not self.pools(job).keys().isdisjoint(self.pools(other))
+
+    def _may_be_reserved(self, pool: Pool, job: Job) -> bool:
+        """Return whether another job may have reserved a permit. A job that ran when it arrived has passed it too."""
+        others = [other for other in self.in_state("ready") if other is not job and not self._is_paused(other)]
+        others = [other for other in others if other.lost_permits + 1 >= PASSES_BEFORE_RESERVING]
+        return any(pool in self.pools(other) and self._obstacle(other, is_strict=False) for other in others)
 
     def _blocks_other_runs(self, job: Job) -> bool:
         task = self.tasks[job.task]
@@ -469,6 +482,8 @@ class Queue:
         for pool, limit in self.pools(job).items():
             if 0 < (1 if limit.in_order else limit.running) <= sum(pool in self.pools(other) for other in running):
                 return f"the limit {pool} is used up"
+            if is_strict and self._may_be_reserved(pool, job):
+                return f"a permit of {pool} may be reserved"
             if any(paused == pool and self.now < until for paused, until in self.limit_pauses):
                 return f"the limit {pool} is paused"
             starts = [at for started, at in self.rate_starts if started == pool] + [self.changed_at] * is_strict

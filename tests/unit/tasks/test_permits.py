@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 import zhero
+from tests.support.waiting import until
 from zhero.testing import TestNode
 
 
@@ -66,3 +69,23 @@ def test_take_outside_a_job_waits_for_a_concurrency_limit() -> None:
             await asyncio.wait_for(taken, 10)
 
     asyncio.run(scenario())
+
+
+@pytest.mark.anyio
+async def test_abandoned_take_uses_no_rate() -> None:
+    api = zhero.Limit("api", rate="1/min")
+
+    @zhero.task(limits=[api])
+    async def call() -> None: ...
+
+    async def has_withdrawn_all() -> bool:
+        return sum(counts["cancelled"] for counts in (await node.stats()).tasks.values()) == 3
+
+    async with TestNode([call]) as node:
+        await api.take()
+        for abandoned in (asyncio.wait_for(api.take(2), 0.001), asyncio.to_thread(api.take_sync, timeout=0.001)):
+            with pytest.raises(TimeoutError):
+                await abandoned
+        await until(has_withdrawn_all)
+        job = await call.enqueue()
+        assert job.id in [event.id for event in await node.advance(63)]

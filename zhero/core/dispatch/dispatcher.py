@@ -266,9 +266,15 @@ class Dispatcher:
             if log.role is Role.SERVING:
                 shard = log.shard
                 shard.queue.served_since_ms = shard.queue.served_since_ms or now_ms
+                if (limiter := shard.queue.limiter) is not None and limiter.reservations.by_job:
+                    limiter.review_reservations(self._has_worker, now_ms)
                 if shard.queue.has_queued:
                     has_admitted |= shard.queue.admit_limited(self._read_param, now_ms)
         return has_admitted
+
+    def _has_worker(self, work: WorkKey) -> bool:
+        self._member_list.match_workers({work})
+        return any(work in member.eligible_work and member.has_workers for member in self._member_list)
 
     def _grant_permits(self, now_ms: int) -> None:
         """Finish the permit requests (`Limit.take`) that their limits allow now, without sending them to a worker."""
@@ -451,6 +457,8 @@ class Dispatcher:
         shard, host_limits, runnable = log.shard, log.shard.queue.host_limits, pool.eligible_work
         if host_limits and (limited := {work for work in shard.queue.waiting_work() if work[0] in host_limits}):
             runnable = self.host_limits.runnable_work(pool)
+            if blocked := (limited & pool.eligible_work) - runnable:
+                self.host_limits.pass_over(shard.queue, pool.incarnation, blocked)
             if not limited.isdisjoint(runnable):
                 count = min(count, 1)  # Each job can use up a limit.
         jobs = shard.queue.take(count, pool.incarnation, runnable)

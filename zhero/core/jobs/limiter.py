@@ -16,7 +16,7 @@ A job with an `in_order` limit enters its lane only when it is next (see `fifo.p
 ```
 
 The lanes of one task take turns. Different tasks compete for a permit in the ready queue, and the lanes that lose go
-first the next time.
+first the next time. A job that keeps losing because it needs several things reserves them (see `reservations.py`).
 
 The permits of one limit form a *pool*. Every non-empty lane waits for one pool. That pool either has no free permit or
 is marked as changed, and `process_pending` examines all changed pools. Memory use is bounded by the jobs of the shard.
@@ -34,11 +34,14 @@ from ...errors import Bug
 from ..schema.codec import NO_CODEC, ReadParam
 from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, TAKE_TASK_PREFIX, LimitSpec, PoolKey, RateLimiterState
 from ..schema.ids import JobId
+from ..schema.members import Incarnation
 from ..schema.policies import Policies, limits_of, priority_of, work_of
+from ..schema.timestamps import earliest
 from ..schema.values import Header, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .fifo import FifoOrder
 from .permits import Lane, LimiterStates, PermitPool, WorkClass, pool_key
+from .reservations import Reservations
 from .store import JobStore
 
 
@@ -81,6 +84,8 @@ class Limiter:
         self._adopted: list[JobId] = []  # since the last `process_pending`
         self._changed: dict[PermitPool, None] = {}  # pools that may have a permit for a waiting lane
         self._denial_count = 0
+        self.reservations = Reservations(self._changed)
+        self._round = 0  # All jobs that have a free slot compete for permits within one round.
         self._is_initialized = False  # False until the jobs that are already assigned have been counted
         self._read_param: ReadParam = NO_CODEC.read_param
         self._now_ms = 0
@@ -133,6 +138,9 @@ class Limiter:
             will_retry: Whether the job will run again. If so, the job keeps its turn in strict FIFO order.
             has_started: Whether the job started to run. A job that never started does not count against rate limits.
         """
+        is_returned = will_retry and not has_started
+        if not is_returned:
+            self.reservations.forget(job)
         self._revoke_admission(job)
         if not will_retry:
             self._fifo.remove(job)
@@ -143,6 +151,8 @@ class Limiter:
                     pool.undo_start(job)
                 pool.held_count -= 1
                 self._changed[pool] = None
+            if is_returned:
+                self.reservations.handle_return(job, lane, self._now_ms, self._jobs.record_of(job).worker)
             self._release_lane(lane)
 
     def withdraw(self, job: JobId, *, keeps_position: bool = False) -> None:
@@ -151,6 +161,7 @@ class Limiter:
         They determine in which queue the job waits. A job that is waiting for a retry keeps its turn. With
         `keeps_position`, any other job reserves its position in strict FIFO order until `drop_reservations` is called.
         """
+        self.reservations.drop(job)
         self._revoke_admission(job)
         if keeps_position:
             self._fifo.reserve(job)
@@ -187,19 +198,47 @@ class Limiter:
             found = self._jobs.lookup(job)
             return found is not None and not limits_of(found[0], self._queue.policies)
         if lane.fifo_keys and not self._fifo.confirm_turn(job):
+            self.reservations.drop(job)
             return False
         for pool in lane.pools:
             if not pool.has_permit(lane.work_class, self._now_ms):
+                self._pass_over_with_slot(job, lane, pool)
                 return False
+        if self.reservations.by_job:
+            if any(self.reservations.blocks(pool, lane.work_class, self._now_ms) for pool in lane.pools):
+                return False
+            self.reservations.handle_start(lane)
         del self._admitted[job]
-        lane.denial = 0
+        lane.denial = lane.pass_count = 0
         for pool in lane.pools:
+            pool.taken_by, pool.taken_in_round = lane.work_class, self._round
             pool.add_admitted(lane.work_class, -1)
             if pool.interval_us:
                 pool.record_start(job, self._now_ms)
                 self._changed[pool] = None
         self._acquire(lane, job)
         return True
+
+    def pass_over_on(self, worker: Incarnation, job: JobId, limit: str) -> None:
+        """Note that `worker` has a slot for an admitted job, but that a limit per host or per node is full there."""
+        if (lane := self._admitted.get(job)) is not None and (pool := self._pools.get((limit, b""))) is not None:
+            self._pass_over_with_slot(job, lane, pool, worker)
+
+    def _pass_over_with_slot(self, job: JobId, lane: Lane, pool: PermitPool, worker: Incarnation | None = None) -> None:
+        kind, rival = lane.work_class, pool.taken_by
+        has_competed = pool.taken_in_round == self._round and rival is not None and rival.work[2] == kind.work[2]
+        others = [other for other in lane.pools if other.taken_in_round < self._round]
+        if has_competed and all(other.has_permit(kind, self._now_ms) for other in others):
+            lane.passed_in_round = self._round  # The order of the ready queue gives the job its turn.
+        else:
+            self.reservations.pass_over(job, lane, pool, self._now_ms, worker)
+
+    def review_reservations(self, has_worker: Callable[[WorkKey], bool], now_ms: int) -> None:
+        """End the reservations that have run out, and those whose job could not start even with its permits."""
+        for job, lane, from_ms, until_ms, _ in list(self.reservations.by_job.values()):
+            is_paused = any(pool.paused_until_ms > from_ms for pool in lane.pools)
+            if now_ms >= until_ms or is_paused or not (self._queue.is_ready(job) and has_worker(lane.work_class.work)):
+                self.reservations.drop(job)
 
     def take_back(self, jobs: list[JobId]) -> None:
         """Return the jobs that `try_acquire` has refused to the front of their lanes, in the same order."""
@@ -237,14 +276,15 @@ class Limiter:
     # --- admission ----------------------------------------------------------------------------------------------------
 
     def is_idle(self, now_ms: int) -> bool:
-        """Advance the limiter's clock to `now_ms`, and return whether `process_pending` has nothing to do."""
+        """Begin a round of dispatching at `now_ms`, and return whether `process_pending` has nothing to do."""
         self._now_ms = now_ms
+        self._round += 1
         is_timer_due = self._timers and self._timers[0][0] <= now_ms
         return not (self._arrived or self._changed or self._adopted or self._fifo.changed or is_timer_due)
 
     def opens_at_ms(self) -> int | None:
-        """Return the time at which the limiter must next check a rate limit, or None if no timer is set."""
-        return self._timers[0][0] if self._timers else None
+        """Return the time at which the limiter must next check a rate limit or a reservation, or None."""
+        return earliest(self._timers[0][0] if self._timers else None, self.reservations.ends_at_ms())
 
     def process_pending(
         self,
@@ -369,6 +409,8 @@ class Limiter:
                 if full_pool is None:
                     self._admit(lane, job)
                     admitted.append((lane, job))
+                elif not full_pool.has_permit(kind, self._now_ms):
+                    self.reservations.pass_over(job, lane, full_pool, self._now_ms)
                 if lane.jobs:
                     self._wait_for(lane, full_pool or pool)
             if not lanes:
@@ -387,7 +429,10 @@ class Limiter:
         # Admission reserves no permit. Otherwise a job that no worker can run would block other tasks that share its
         # limit. So each combination of task and priority admits as many jobs as if it were alone, and `try_acquire`
         # decides which jobs get the permits.
-        return pool.has_permit(kind, self._now_ms, pool.admitted.get(kind, 0))
+        now_ms, ahead_count = self._now_ms, pool.admitted.get(kind, 0)
+        return pool.has_permit(kind, now_ms, ahead_count) and not self.reservations.blocks(
+            pool, kind, now_ms, ahead_count
+        )
 
     def _set_open_timer(self, pool: PermitPool) -> None:
         """If the rate limit of `pool` blocks jobs now, set a timer for the moment when the next job can start."""
@@ -410,6 +455,7 @@ class Limiter:
             elif job not in self._admitted and (not lane.fifo_keys or self._fifo.confirm_turn(job)):
                 return job
             del lane.jobs[job]
+            self.reservations.drop(job)
             self.size -= 1
         return None
 
@@ -501,6 +547,8 @@ class Limiter:
             taken.append(job)
         taken += [job for header, jobs, _ in self._arrived for job in jobs if header.task in tasks]
         self._arrived = [arrival for arrival in self._arrived if arrival[0].task not in tasks]
+        for job in taken:
+            self.reservations.drop(job)
         return taken
 
     def prune(self) -> None:
@@ -526,12 +574,15 @@ class Limiter:
         if found is None:
             return None
         waits: list[Wait] = []
+        kind = WorkClass(work_of(found[0], self._queue.policies), priority_of(found[0], self._queue.policies), True)
         for limit in limits_of(found[0], self._queue.policies):
             key = pool_key(limit, found[1], self._read_param)
             if limit.in_order and (earlier := self._fifo.job_ahead(key, job)):
                 return Wait("in_order", limit, earlier)
             if key in self._pools and (wait := self._pools[key].wait(self._now_ms)) is not None:
                 waits.append(wait)
+            elif key in self._pools and self.reservations.blocks(self._pools[key], kind, self._now_ms):
+                waits.append(Wait("concurrency" if limit.running else "rate", limit))
         return max(waits, key=lambda wait: wait.until_ms, default=None)
 
     def measure(self, usage: Mapping[str, LimitUsage], now_ms: int) -> None:

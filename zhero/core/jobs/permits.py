@@ -81,9 +81,22 @@ class Lane:
         active_count: The number of jobs from this lane that are now in the ready queue or hold permits.
         denial: The lane's rank among the lanes whose first job has lost a permit to another job, or 0 if it has lost
             none. The lane that lost earliest has the lowest rank, and is served first.
+        pass_count: How often the lane was passed over since its last start; see `reservations.py`.
+        passed_in_round: The `taken_in_round` of the last permit that was counted.
     """
 
-    __slots__ = ("active_count", "blocked_on", "denial", "fifo_keys", "jobs", "key", "pools", "work_class")
+    __slots__ = (
+        "active_count",
+        "blocked_on",
+        "denial",
+        "fifo_keys",
+        "jobs",
+        "key",
+        "pass_count",
+        "passed_in_round",
+        "pools",
+        "work_class",
+    )
 
     def __init__(self, key: tuple[WorkClass, tuple[PoolKey, ...]], pools: list[PermitPool]) -> None:
         self.key = key
@@ -93,6 +106,7 @@ class Lane:
         self.jobs: OrderedDict[JobId, None] = OrderedDict()
         self.blocked_on: PermitPool | None = None
         self.active_count = self.denial = 0
+        self.pass_count = self.passed_in_round = 0
 
 
 class PermitPool:
@@ -113,6 +127,7 @@ class PermitPool:
         timer_at_ms: When the limiter will next check whether a job may start or the pool can be removed; 0 if no timer
             is set.
         undone_until_ms: The time until which the replicated state still counts a start that was undone, or 0.
+        taken_by, taken_in_round: The kind of job that got the latest permit, and in which round of dispatching.
     """
 
     __slots__ = (
@@ -126,6 +141,8 @@ class PermitPool:
         "next_start_us",
         "paused_until_ms",
         "started_at_ms",
+        "taken_by",
+        "taken_in_round",
         "timer_at_ms",
         "undone_until_ms",
         "waiting",
@@ -138,6 +155,8 @@ class PermitPool:
         self.held_count = self.lane_count = self.timer_at_ms = 0
         self.next_start_us = self.paused_until_ms = self.started_at_ms = self.undone_until_ms = 0
         self.last_started = NO_JOB
+        self.taken_by: WorkClass | None = None
+        self.taken_in_round = 0
         self.admitted: dict[WorkClass, int] = {}
         self.waiting: dict[WorkClass, OrderedDict[Lane, None]] = {}
 
