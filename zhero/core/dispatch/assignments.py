@@ -157,6 +157,10 @@ class Assignments:
         pools = [assignment.run.pool for table in (self._in_flight, self._queued) for assignment in table.values()]
         return pool.capacity - pools.count(pool.name) - offered
 
+    def local_capacity(self, pool: SlotPool) -> int:
+        """Return the part of `free_capacity` that the jobs of this node's own shards may use."""
+        return self.free_capacity(pool) - self._flows[pool.name].owes_slot
+
     def process_pending(self, has_local_work: Callable[[SlotPool], bool]) -> None:
         """Send job results to the primaries, start queued jobs, and offer free worker slots to waiting primaries.
 
@@ -238,7 +242,10 @@ class Assignments:
     def accept_local(self, shard_id: ShardId, runs: list[Run]) -> None:
         """Accept and start jobs that this node has assigned to itself from one of its own shards, in one pool."""
         in_flight = self._in_flight
-        self._flows[runs[0].pool].add_count(shard_id.primary, len(runs))
+        flow = self._flows[runs[0].pool]
+        flow.add_count(shard_id.primary, len(runs))
+        if flow.waiting:
+            flow.local_turn_count += 1
         to_start: list[Run] = []
         if self._rejected:
             self.take_rejected([run.job for run in runs])

@@ -316,7 +316,7 @@ class Dispatcher:
 
     def _free_capacity(self, member: Member, pool: SlotPool) -> int:
         if member is self._member_list.local:
-            return self._assignments.free_capacity(pool) - (
+            return self._assignments.local_capacity(pool) - (
                 self._uncommitted_counts.get(pool.key, 0) if self._uncommitted_counts else 0
             )
         if member.is_lagging or member.is_silent or not member.slots:

@@ -18,6 +18,9 @@ from ..schema.effects import Outbox
 from ..schema.members import Incarnation
 from ..schema.messages import WindowUpdate
 
+LOCAL_TURNS_MAX_COUNT = 4
+"""How often a node assigns its own jobs to a pool for which another primary waits, before it keeps a slot for that."""
+
 
 class FlowControl:
     """Limits how many jobs each primary can assign to this worker at once. This limit is called the *window*.
@@ -27,16 +30,23 @@ class FlowControl:
         waiting: The primaries that found no free slot, in the order in which they will be served.
         offered: The number of slots offered to each primary that has not replied yet.
         throttled: The primaries that may assign further jobs only when they are offered a slot.
+        local_turn_count: How often this node has assigned its own jobs since the last offer, while a primary waited.
     """
 
     def __init__(self, pool: SlotPool, outbox: Outbox) -> None:
         self.pool = pool
         self._outbox = outbox
         self._is_local_turn = True
+        self.local_turn_count = 0
         self.counts: dict[Incarnation, int] = {}
         self.waiting: dict[Incarnation, None] = {}
         self.offered: dict[Incarnation, int] = {}
         self.throttled: dict[Incarnation, None] = {}
+
+    @property
+    def owes_slot(self) -> bool:
+        """Whether the next free slot is reserved for a waiting primary. The node's own jobs otherwise get it first."""
+        return self.local_turn_count >= LOCAL_TURNS_MAX_COUNT and bool(self.waiting)
 
     def add_count(self, primary: Incarnation, change: int) -> None:
         """Add `change` to the count of jobs that `primary` has assigned to this node. `change` can be negative."""
@@ -74,11 +84,11 @@ class FlowControl:
         if pool.capacity > pool.slots and self.waiting:
             share = max(1, remaining // (len(self.waiting) + has_local_work))
         while remaining > 0 and self.waiting:
-            if has_local_work and self._is_local_turn:
+            if has_local_work and self._is_local_turn and not self.owes_slot:
                 self._is_local_turn = False
                 remaining -= share  # leave these slots free for local jobs
                 continue
-            self._is_local_turn = True
+            self._is_local_turn, self.local_turn_count = True, 0
             primary = next(iter(self.waiting))
             del self.waiting[primary]
             count = min(share, remaining)

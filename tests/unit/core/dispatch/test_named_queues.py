@@ -202,3 +202,16 @@ def test_limit_per_host_holds_after_a_kill(victim):
     cluster.run(10_000)
     now = gpu_jobs(cluster)
     assert (now["a"] + now["b"], now["c"] + now["d"]) == (1, 1)
+
+
+@pytest.mark.parametrize("limits", [(), (LimitSpec("database", 1),)])
+def test_backlog_of_a_worker_does_not_starve_the_job_of_another_primary(limits):
+    specs = [VIDEO, replace(VIDEO, name="urgent", limits=limits), TaskSpec("report", limits=limits)]
+    cluster = cluster_of(specs, 100, a={"slots": 0}, b={"queues": {"default": 1, "video": 1}})
+    cluster.peers["a"].put("report", 100)
+    cluster.run(45)
+    backlog = cluster.peers["b"].put("transcode", 100)
+    cluster.run(20)
+    jobs = cluster.peers["a"].put("urgent")
+    cluster.until(lambda: bool(cluster.runs_of(jobs)))
+    assert len(cluster.runs_of(backlog)) < 50
