@@ -5,21 +5,44 @@ from __future__ import annotations
 import asyncio
 import itertools
 import tempfile
+import time
 from collections.abc import Coroutine
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 import zhero
+from zhero.codec.values import encode
+from zhero.core.schema.ids import JobId, format_job_id
+from zhero.core.schema.requests import Enqueue
+from zhero.runtime.inbox import reader
+from zhero.runtime.inbox.files import Inbox
+from zhero.tasks.template import definition_of
 
-from .application import ENDINGS, HANDLER, TIMEOUT_S, USER, Run, SteppedNode, build_handler, build_task, until_stable
+from .application import (
+    ENDINGS,
+    HANDLER,
+    START_MS,
+    TIMEOUT_S,
+    USER,
+    Run,
+    SteppedNode,
+    build_handler,
+    build_task,
+    until_stable,
+)
 from .reference import LIVE, Definition, Flow, Job, Limit, Queue, Unique
 
 STEP_MS = 10
 """The time between two calls. No other duration is a multiple of it, so no call coincides with a due time."""
+DRAIN_CALLS_PER_JOB = 6
+"""A job has up to three runs, and waits for a rate limit or a delay before each."""
+ERRORS = {"cancelled": zhero.JobCancelled, "expired": zhero.JobExpired}
 
 tasks = st.sampled_from(["a", "b"])
 keys = st.sampled_from([1, 2])
@@ -131,12 +154,27 @@ class QueueMachine(RuleBasedStateMachine):
         try:
             if self.is_consistent:
                 self.loop.run_until_complete(self.check_results())
+                self.drain()
+                self.loop.run_until_complete(self.check_results())
         finally:
             if self.node is not None:
                 self.loop.run_until_complete(self.close_node())
             self.loop.close()
             if self.folder is not None:
                 self.folder.cleanup()
+
+    def drain(self) -> None:
+        """Lift the pauses and let every run return, after which no job may remain."""
+        model = self.model
+        for pause in list(model.pauses):
+            self.pause_or_resume(*pause)
+        for _ in range(DRAIN_CALLS_PER_JOB * len(model.jobs)):
+            if running := model.in_state("running"):
+                self.call(self.finish_run(running[0], "return"), compares_lists=False)
+            elif model.in_state(*LIVE):
+                self.call(self.pass_time(1100), compares_lists=False)
+        model.check_accounted_for()
+        self.loop.run_until_complete(self.compare_jobs())
 
     # --- rules --------------------------------------------------------------------------------------------------------
 
@@ -230,6 +268,12 @@ class QueueMachine(RuleBasedStateMachine):
     def restart(self) -> None:
         self.call(self.restart_node())
 
+    # The manual leaves open whether a job from the journal starts before the node has read the inbox.
+    @precondition(lambda self: self.folder is not None and not self.model.in_state("running", "ready"))
+    @rule(calls=st.lists(st.tuples(tasks, keys, st.sampled_from([0, 0, 55])), min_size=1, max_size=4))
+    def enqueue_while_stopped(self, calls: list[tuple[str, int, int]]) -> None:
+        self.call(self.restart_node(calls))
+
     def can_stop(self, job: Job) -> bool:
         task = self.model.tasks[job.task]
         return job.state != "running" or not (task.in_thread or task.times_out)
@@ -294,10 +338,29 @@ class QueueMachine(RuleBasedStateMachine):
         await until_stable(is_closed, "the node stops")
         await closing
 
-    async def restart_node(self) -> None:
+    async def restart_node(self, inbox_calls=()) -> None:
         await self.close_node()
         self.model.restart()
-        await self.open_node()
+        now_ns = (START_MS + self.model.now) * 1_000_000
+        for index, call in enumerate(inbox_calls):
+            self.write_to_inbox(*call, now_ns + index)
+        clock = SimpleNamespace(time_ns=lambda: now_ns + len(inbox_calls), monotonic=time.monotonic)
+        with patch.object(reader, "time", clock):
+            await self.open_node()
+
+    def write_to_inbox(self, task: str, key: int, delay_ms: int, called_at_ns: int) -> None:
+        number = next(self.numbers)
+        job, job_id = Job(task, key, f"text {number}", f"user {number}"), JobId(1 << 64 | number)
+        jobs = [(job_id, encode({"key": key, "text": job.text}, "params"))]
+        code = definition_of(self.tasks[task]).code
+        call = Enqueue(task, jobs, delay_ms=delay_ms, carried=((USER.name, job.user),))
+        Inbox(Path(self.folder.name)).write(replace(call, function=code.function, definition=code.text), called_at_ns)
+        expected = self.model.enqueue(job, delay_ms)
+        job.is_coordinated = True
+        if expected is job:
+            job.ids.insert(0, format_job_id(job_id))
+        elif self.model.tasks[task].unique.then != "raise" and len(self.model.duplicates(job, *LIVE)) < 2:
+            expected.ids.append(format_job_id(job_id))
 
     async def set_tasks(self) -> None:
         self.node.set_tasks(self.all_tasks())
@@ -449,15 +512,15 @@ class QueueMachine(RuleBasedStateMachine):
                 if job.state in (*LIVE, "dead"):
                     assert (await self.node.job(job_id)).id == job.ids[0]
                 else:
-                    await self.check_result(job_id, job.result)
+                    await self.check_result(job_id, job.result, ERRORS.get(job.state, zhero.JobFailed))
         for flow in self.model.flows:
             steps = [*flow.chain, *filter(None, [flow.cleanup])]
             if not any(step.state in (*LIVE, "blocked") for step in steps):
                 has_succeeded = all(step.state in ("succeeded", "skipped") for step in steps)
                 await self.check_result(flow.id, flow.chain[-1].result if has_succeeded else None)
 
-    async def check_result(self, job_id: str, expected: str | None) -> None:
+    async def check_result(self, job_id: str, expected: str | None, error=zhero.JobFailed) -> None:
         if expected is None:
-            assert await raises(zhero.JobFailed, self.node.result(job_id, TIMEOUT_S)), f"job {job_id} should fail"
+            assert await raises(error, self.node.result(job_id, TIMEOUT_S)), f"job {job_id} should fail"
         else:
             assert await self.node.result(job_id, TIMEOUT_S) == expected

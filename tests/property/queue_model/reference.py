@@ -19,6 +19,8 @@ TURNS_MAX = 4
 Each version of a task's code gets its own turn.
 """
 PASSES_BEFORE_RESERVING = 4
+LOSSES_MAX = 2 * (LOWER_PRIORITY_EVERY + PASSES_BEFORE_RESERVING)
+"""How often a job that needs both may lose a slot and a permit in turn."""
 WAITING = ("delayed", "ready")
 LIVE = (*WAITING, "running")
 VIDEO_SLOTS = 1
@@ -99,6 +101,7 @@ class Job(_Brief):
     previous: str | None = None  # the result of the previous workflow step
     result: str | None = None
     skipped_turns: int = 0
+    losses: list[str] = field(default_factory=list, repr=False)  # "slot" and "permit" in turn
     lost_permits: int = 0  # how many jobs have started under one of its limits while it was ready
 
 
@@ -420,8 +423,17 @@ class Queue:
             self.finish(job, "timeout")
 
     def _count_losses(self, job: Job) -> None:
+        """Check that waiting is bounded, for the jobs that need the slot or a permit that `job` takes."""
         for other in self.in_state("ready"):
-            other.lost_permits += other is not job and not self.pools(job).keys().isdisjoint(self.pools(other))
+            takes_permit = not self.pools(job).keys().isdisjoint(self.pools(other))
+            other.lost_permits += other is not job and takes_permit
+            is_blocked = self._is_paused(other) or self._waits_for_duplicate(other)
+            if is_blocked or (other.task, self.queue(other)) == (job.task, self.queue(job)):
+                other.losses.clear()
+            elif takes_permit != (self.uses_video_slots(job) == self.uses_video_slots(other)):
+                loss = "permit" if takes_permit else "slot"
+                other.losses += [] if other.losses[-1:] == [loss] else [loss]
+                assert len(other.losses) <= LOSSES_MAX, f"a job starves: {other}"
 
     def _may_be_reserved(self, pool: Pool, job: Job) -> bool:
         """Return whether another job may have reserved a permit. A job that ran when it arrived has passed it too."""
@@ -459,6 +471,10 @@ class Queue:
         for other in self.jobs:
             if other.task == job.task:
                 other.skipped_turns = 0
+
+    def check_accounted_for(self) -> None:
+        """Check that all accepted work was done, cancelled, reported as expired or failed, or replaced."""
+        assert not self.in_state(*LIVE, "blocked"), f"jobs never finish: {self.in_state(*LIVE, 'blocked')}"
 
     def check_idle(self) -> None:
         """Check that no waiting job could start."""

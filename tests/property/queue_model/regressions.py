@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from zhero.core.api import admission, tasks, unique
+from zhero.core.api import admission, job_calls, tasks, unique
 from zhero.core.api.tasks import current_policies
 from zhero.core.dispatch import dispositions, failure_handlers, limit_pauses, step_results
 from zhero.core.dispatch import unique as unique_upkeep
@@ -16,6 +16,7 @@ from zhero.core.jobs.fifo import FifoOrder
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
 from zhero.runtime.execution.handlers import Handler
+from zhero.runtime.inbox import reader
 
 from .reference import Definition, Limit, Unique
 
@@ -29,6 +30,7 @@ class Regression(NamedTuple):
         tasks: The definitions of the tasks "a" and "b" in the example.
         calls: The rules of the state machine that the example calls, each with its arguments.
         has_queues: Whether the node in the example has named queues.
+        has_journal: Whether it has a journal, and therefore an inbox.
     """
 
     patch: tuple[object, str, Any]
@@ -36,6 +38,7 @@ class Regression(NamedTuple):
     tasks: tuple[Definition, Definition]
     calls: list[tuple[Any, ...]]
     has_queues: bool = False
+    has_journal: bool = False
 
 
 add_to_line, replace_job, take_from = FifoOrder.add, unique.Replaced, ReadyQueue._take_from
@@ -168,6 +171,25 @@ REGRESSIONS = {
         f"{WRONG_JOBS}|{WRONG_START}|timed out",
         (Definition(expires_ms=33), PLAIN),
         [TOGGLE_PAUSE, OLD, ("advance", 100)],
+    ),
+    "a retry runs beside its duplicate": Regression(
+        (job_calls, "is_duplicate_retry", lambda *_: False),
+        "wrong answer to retry",
+        (Definition(unique=Unique(True, "keep")), PLAIN),
+        [OLD, ("finish", 0, "bug"), NEW, ("retry", 0)],
+    ),
+    "an expiry hides a failure": Regression(
+        (failure_handlers, "last_failure", lambda *_: None),
+        f"{WRONG_JOBS}|the calls of the failure handler differ",
+        (Definition(retries=1, expires_ms=33), PLAIN),
+        [OLD, ("finish", 0, "bug"), ("advance", 300)],
+    ),
+    "the inbox drops a delay": Regression(
+        (reader, "_with_remaining_delay", lambda call, entry: replace(call, delay_ms=0)),
+        f"{WRONG_JOBS}|{WRONG_START}",
+        (REPLACE, PLAIN),
+        [("enqueue_while_stopped", [("a", 1, 0), ("a", 1, 55)])],
+        has_journal=True,
     ),
     "a failure is not handled": Regression(
         (failure_handlers, "_handler_job", lambda *_: None),

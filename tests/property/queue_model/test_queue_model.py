@@ -14,12 +14,14 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from tests.support.examples import TIMES, search_settings
+from zhero.core.jobs.reservations import Reservations
 from zhero.core.schema.values import Run
 from zhero.runtime.execution import prefetch
 from zhero.runtime.execution.executor import Executor
 
 from .machine import QueueMachine
-from .regressions import REGRESSIONS, Regression
+from .reference import Definition
+from .regressions import ONE_AT_A_TIME, REGRESSIONS, Regression
 
 EXAMPLES = int(os.environ.get("MODEL_EXAMPLES", "0"))
 SEED = int(os.environ.get("MODEL_SEED", "0"))
@@ -64,7 +66,8 @@ def test_node_behaves_like_the_model() -> None:
 def run_example(regression: Regression) -> None:
     machine = QueueMachine()
     try:
-        machine.begin(dict(zip("ab", regression.tasks, strict=True)), workers=8, has_queues=regression.has_queues)
+        tasks = dict(zip("ab", regression.tasks, strict=True))
+        machine.begin(tasks, workers=8, has_journal=regression.has_journal, has_queues=regression.has_queues)
         for rule, *arguments in regression.calls:
             getattr(machine, rule)(*arguments)
     finally:
@@ -77,6 +80,26 @@ def test_model_rejects_a_known_bug(name: str, monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(*REGRESSIONS[name].patch)
     with pytest.raises(Exception, match=REGRESSIONS[name].symptom):
         run_example(REGRESSIONS[name])
+
+
+@pytest.mark.slow
+def test_model_rejects_starvation(monkeypatch: pytest.MonkeyPatch) -> None:
+    def keep_limit_and_queue_busy() -> None:
+        machine = QueueMachine()
+        try:
+            machine.begin({"a": ONE_AT_A_TIME, "b": Definition(queue="video")}, workers=8, has_queues=True)
+            machine.enqueue_several([("a", 1), ("b", 1)])
+            machine.enqueue("a", 1, "needs both", queue="video")
+            while machine.model.jobs[2].state == "ready":
+                machine.enqueue(machine.model.in_state("running")[0].task, 1, "next")
+                machine.finish(0, "return")
+        finally:
+            machine.teardown()
+
+    keep_limit_and_queue_busy()
+    monkeypatch.setattr(Reservations, "pass_over", lambda *_: None)
+    with pytest.raises(AssertionError, match="a job starves"):
+        keep_limit_and_queue_busy()
 
 
 @pytest.mark.skipif(not EXAMPLES, reason="takes minutes: run `make model ARGS='-k finds'`")
