@@ -238,6 +238,22 @@ def test_result_survives_when_worker_and_primary_stop_while_the_successor_is_blo
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+def test_result_is_journaled_when_a_run_outlasts_the_shutdown_of_its_primary() -> None:
+    task = SimTask(TaskSpec("task"), run_ms=(2_000, 2_000))
+    script = Script("a", "b", tasks=[task])
+    script.set_workers("a", 0)
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", task)
+    script.wait_until(lambda: script.runs_of(job))
+    script.send("b", Leave(10_000))
+    script.wait(seconds=0.1)
+    script.send("a", Leave(500))
+    script.wait_until(lambda: not script.simulation.live_nodes)
+
+    script.finish()
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
 def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], workers=0)
     script.set_workers("c", 1)

@@ -150,10 +150,13 @@ class Placement:
         for log in self._shards:
             if log.role is Role.SERVING:
                 release_worker(context, log, incarnation, now_ms)
-        # A leaving node still takes over, because it may have the only replica. The exception is a primary that left
-        # without a successor: then all nodes are stopping, and a takeover would put its jobs into several journals.
-        if not (self.skips_graceful_leavers and departed.state is MemberState.LEFT):
-            for shard_id in context.replicas.shards_of(incarnation):
+        # A leaving node still takes over, because it may have the only replica. But if all nodes are stopping, the
+        # journal of a primary that has left keeps the shard. It then lacks only the results of the runs in progress.
+        is_in_journal = self.skips_graceful_leavers and departed.state is MemberState.LEFT
+        for shard_id in context.replicas.shards_of(incarnation):
+            replica = context.replicas.get(shard_id)
+            workers = () if replica is None else replica.shard.jobs.assigned_counts
+            if not is_in_journal or any(worker in self._members for worker in workers):
                 self.takeover.start(shard_id, now_ms)
 
     def handle_rejoined(self, now_ms: int) -> None:
