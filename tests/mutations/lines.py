@@ -54,7 +54,7 @@ LINES: dict[str, LineMutation] = {
         "P2", "failover.replica_import", "if replica.is_outdated:", "if False:", "small"
     ),
     "hold: a merge releases no job": LineMutation(
-        "P6", "failover.reconcile", "log.append(DoubtCleared(cleared))", "pass", "small"
+        "P6", "failover.hold", "log.append(DoubtCleared(cleared))", "pass", "small"
     ),
     "two nodes continue a shard with the same epoch": LineMutation(
         "P2", "schema.versions", " + log_id % GENERATION", "", "small"

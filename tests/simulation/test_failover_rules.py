@@ -192,6 +192,26 @@ def test_job_that_an_operator_has_released_does_not_run_again_when_the_primary_r
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+@pytest.mark.parametrize("gap_s", [0, 20])
+def test_older_journal_does_not_end_a_hold(gap_s: int) -> None:
+    script = Script("a", "b", "c", tasks=[QUICK])
+    script.form_cluster("a", "b", "c")
+    cancelled, kept = (script.enqueue("a", QUICK, delay_s=30) for _ in range(2))
+    script.kill("a")
+    script.wait_until_healthy()
+    script.stop("b")
+    script.cancel("c", cancelled)
+    script.stop("c")
+
+    script.start("b")
+    script.wait(seconds=gap_s)
+    script.start("a")
+    script.wait(seconds=40)
+    script.expect(not script.runs, "P7: a job started after its cancellation was confirmed", cancelled)
+    script.finish()
+    script.expect([started.run.job for started in script.runs] == [kept], "P6: a held job did not run once", kept)
+
+
 def test_held_jobs_keep_their_turns_under_strict_fifo() -> None:
     serial = SimTask(TaskSpec("serial", limits=(LimitSpec("serial()", 1, in_order=True),)), run_ms=(50, 50))
     script = Script("a", "b", tasks=[serial], workers=0)

@@ -89,7 +89,7 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
     if view.held:
         print_notice(
             f"{pluralize(view.held, 'job')} may already have run and will not start: `zhero jobs` lists such jobs as "
-            "doubtful; decide with `zhero retry` or `zhero discard` (ID or --held)"
+            "doubtful; start any missing node, or decide with `zhero retry` or `zhero discard` (ID or --held)"
         )
     for folder, contents in _orphaned_journals(args, view):
         print_notice(f"no node uses the journal in {folder}: start one more node to recover {contents} from it")

@@ -16,10 +16,9 @@ from pathlib import Path
 from typing import Any, Literal, cast
 from zlib import crc32
 
-from ..core.failover.hold import NO_PRIMARY
 from ..core.schema.exports import RestorePart
 from ..core.schema.ids import NO_JOB, JobId
-from ..core.schema.members import Incarnation
+from ..core.schema.members import NO_PRIMARY, Incarnation
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk, JobRecord, ScheduleState
 from ..core.schema.validation import is_valid_restore_part

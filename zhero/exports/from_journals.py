@@ -18,7 +18,6 @@ from ..codec.restores import decode_part
 from ..codec.schedules import decode_request
 from ..codec.search import ParamsSearch
 from ..codec.values import decode
-from ..core.failover.hold import NO_PRIMARY
 from ..core.failover.shard_merge import ShardMerge
 from ..core.jobs.lineage import has_had
 from ..core.jobs.shard import Shard
@@ -30,7 +29,7 @@ from ..core.replication.log import ShardLog
 from ..core.schema.entries import Imported
 from ..core.schema.ids import JobId
 from ..core.schema.journal import StoredSegment
-from ..core.schema.members import ShardId, ShardName
+from ..core.schema.members import NO_PRIMARY, ShardId, ShardName
 from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.records import Chunk
 from ..core.schema.schedules import SCHEDULE_TASK

@@ -9,10 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from zhero.core.failover.hold import NO_PRIMARY
 from zhero.core.schema.constraints import LimitSpec, UniqueKey
 from zhero.core.schema.ids import JobId, NodeId
-from zhero.core.schema.members import Incarnation
+from zhero.core.schema.members import NO_PRIMARY, Incarnation
 from zhero.core.schema.records import JobRecord, ScheduleState
 from zhero.core.schema.values import Failure, Header, JobState, Outcome, Pause, Status
 from zhero.core.schema.workflows import StepInput, StepSpec

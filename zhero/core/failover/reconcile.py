@@ -23,11 +23,12 @@ from ..dispatch.occurrences import drop_silently
 from ..jobs.lineage import INDEX_BITS
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import Adopted, Done, DoubtCleared, Imported, Replaced, Revived, StepCompleted
+from ..schema.entries import Adopted, Done, Imported, Replaced, Revived, StepCompleted
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, FinishedJob, JobProgress, JobRecord, broadcast_outcome
 from ..schema.values import JobState, Outcome, Status
+from .hold import merge_holds
 from .job_merge import is_outdated_run, merge_cancel_requests, merge_changes, merge_successors, merge_transfers
 from .schedule_merge import drop_duplicate_occurrences, find_passed_runs, prepare_schedule_import
 
@@ -36,7 +37,7 @@ _WAITING = (JobState.READY, JobState.DELAYED, JobState.WAITING)
 NOT_STARTED = (*_WAITING, JobState.DOUBTFUL)
 _UNASSIGNED = (*NOT_STARTED, JobState.COMPLETED)
 _LIVE = (*NOT_STARTED, JobState.ASSIGNED, JobState.RUNNING)
-_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
+_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED, Status.LOST)
 """The statuses of a failed attempt that can make the job a failed job."""
 _FINISHED = (JobState.ABSENT, JobState.DEAD)
 
@@ -48,11 +49,13 @@ def merge(
     now_ms: int,
     *,
     had: Container[JobId] = (),
+    source_logs: Container[int] = (),
 ) -> int:
     """Merge a chunk of another shard into a local shard. The chunk's timestamps must be on the local clock.
 
     Args:
         had: The local jobs whose origins the source includes.
+        source_logs: The logs that the source has.
 
     Returns:
         The number of unfinished jobs that were added to the local shard.
@@ -66,7 +69,7 @@ def merge(
     # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time before
     # the job was revived as a failed job. With equal origins, neither side has revived the job.
     earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, origins[job])}
-    _end_holds(log, chunk)
+    undecided = merge_holds(log, chunk, source_logs, now_ms)
     finished = {item.job: item.outcome for item in chunk.results}
     finished = {
         job: outcome for job, outcome in finished.items() if not _is_possibly_stale_failure(shard, job, outcome)
@@ -102,7 +105,7 @@ def merge(
         if record.state is JobState.COMPLETED and shard.jobs.state(record.job) in _LIVE:
             _complete_step(log, record, source.primary, now_ms)
         elif record.worker is not None and shard.jobs.state(record.job) in NOT_STARTED:
-            if record.job in earlier or is_outdated_run(shard, record):
+            if record.job in earlier or record.job in undecided or is_outdated_run(shard, record):
                 continue
             set_step_params(log, record.job, record.params)
             log.append(Adopted([record.job], [record.attempt], record.worker))
@@ -173,19 +176,6 @@ def _accept_all(job: JobId) -> bool:
     return True
 
 
-def _end_holds(log: ShardLog, chunk: Chunk) -> None:
-    """Release the held jobs of which `chunk` has a copy that is not held."""
-    shard = log.shard
-    if not shard.jobs.count(JobState.DOUBTFUL):
-        return
-    waiting = [job for job, _ in (*chunk.ready, *chunk.delayed)]
-    waiting += [record.job for record in chunk.records if record.state in _WAITING]
-    waiting += [record.job for record in chunk.records if record.worker is not None and not record.header.once]
-    cleared = [job for job in waiting if shard.jobs.state(job) is JobState.DOUBTFUL]
-    if cleared:
-        log.append(DoubtCleared(cleared))
-
-
 def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bool:
     """Return whether to ignore a job failure that is recorded in a shard that is being merged into `shard`.
 
@@ -197,7 +187,7 @@ def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bo
         return False
     # The outcome alone does not show whether the failure came before or after a local retry. But the failure has also
     # created a failed job, which includes the attempt number and is merged separately.
-    return record.attempt > 0 and outcome.status in _FAILURES
+    return record.attempt > 0 and (outcome.status in _FAILURES or (outcome.is_expired and record.never_expires))
 
 
 def _supersedes_failed_job(shard: Shard, dead: JobRecord) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 
-from ..jobs.lineage import covers
+from ..jobs.lineage import covers, log_id_of
 from ..jobs.shard import Shard
 from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_results, export_schedules
 from ..lazy_dataclass import dataclass
@@ -21,13 +21,13 @@ from ..replication.log import ShardLog
 from ..replication.roles import BackupRole
 from ..schema.events import TakeoverCompleted
 from ..schema.ids import JobId
-from ..schema.members import Incarnation, ShardId
+from ..schema.members import NO_PRIMARY, Incarnation, ShardId
 from ..schema.messages import ShardMoved
 from ..schema.records import Chunk
 from ..schema.validation import misbehavior_event
 from ..schema.values import JobState
 from .context import FailoverContext
-from .hold import NO_PRIMARY, Doubt, Hold
+from .hold import Doubt, Hold
 from .owner import Ownership
 from .recovery_query import RecoveryQuery
 from .shard_merge import ShardMerge
@@ -130,7 +130,7 @@ class ReplicaImports:
 
     def _begin(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery, now_ms: int) -> Import:
         context, shard = self._context, replica.shard
-        hold = self._choose_hold(shard_id.primary, replica, query)
+        hold = self._choose_hold(shard_id, replica, query)
         replaced = None if replica.role is BackupRole.FROZEN else shard_id  # A frozen replica deposes no owner.
         replica.become(BackupRole.IMPORTING)
         target = context.shards.own if shard_id.name == "own" else self._ownership.become_owner(replaced)
@@ -145,13 +145,14 @@ class ReplicaImports:
         item.hold, self._imports[shard_id] = hold, item
         return item
 
-    def _choose_hold(self, primary: Incarnation, replica: Replica, query: RecoveryQuery) -> Hold | None:
+    def _choose_hold(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery) -> Hold | None:
+        primary = shard_id.primary
         if replica.is_damaged:
             return Hold(Doubt.DAMAGED)
         if query.is_forgotten:
             return Hold(Doubt.FORGOTTEN)
         if replica.is_outdated:
-            return Hold(Doubt.OUTDATED)
+            return Hold(Doubt.OUTDATED, awaited_log=log_id_of(shard_id))
         if replica.role is BackupRole.FROZEN:  # A primary that has returned without a job cannot report on it.
             return Hold(Doubt.MAY_HAVE_STARTED, NO_PRIMARY if self._members.get_by_node(primary.node) else primary)
         # A primary that only became unreachable may still start its at-most-once jobs, and one that continued without

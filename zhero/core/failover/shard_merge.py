@@ -55,7 +55,7 @@ class ShardMerge:
     def add(self, chunk: Chunk, now_ms: int) -> int:
         """Merge one chunk into the target shard, and return the number of unfinished jobs that were added."""
         try:
-            return merge(self.target, chunk, self._source, now_ms, had=self._missing)
+            return merge(self.target, chunk, self._source, now_ms, had=self._missing, source_logs=self._known)
         finally:
             for job in (*chunk.jobs, *[record.job for record in chunk.dead]) if self._missing else ():
                 self._missing.pop(job, None)

@@ -156,7 +156,7 @@ def adopt_reported(
         record = shard.jobs.records.get(job)
         if job not in reported and record is not None and record.worker == worker and shard.allows(job, Unassigned):
             if record.cancel_requested:
-                log.append(Done([job], [Outcome(Status.CANCELLED)], now_ms))
+                append_final(log, Done([job], [Outcome(Status.CANCELLED)], now_ms))
             else:
                 log.append(Unassigned([job]))
     for job, assignment in reported.items():
@@ -241,7 +241,7 @@ def requeue_jobs_of(
         if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
             append_final(log, Done([record.job], [_LOST], now_ms))
         elif record.cancel_requested:
-            log.append(Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
+            append_final(log, Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
         elif may_have_killed and suspects == [record.job] and record.crash_count + 1 >= POISON_DEATHS:
             append_final(log, MarkedFailed(record.job, poison_outcome(record), now_ms))
         else:

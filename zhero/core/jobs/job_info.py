@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from ..schema.ids import NO_JOB, parse_job_id
-from ..schema.members import Incarnation
+from ..schema.members import NO_PRIMARY, Incarnation
 from ..schema.policies import Policies, priority_of, work_of
 from ..schema.records import JobRecord
 from ..schema.schedules import SCHEDULE_TASK
@@ -51,7 +51,7 @@ def describe(
         run_at_ms=record.due_at_ms,
         started_at_ms=record.started_at_ms,
         primary=primary,
-        node=record.worker or record.target,
+        node=record.worker or (None if record.target == NO_PRIMARY else record.target),
         parent=parent,
         number=number,
         outcome=outcome,

@@ -114,6 +114,10 @@ class MemberUpdate:
     is_confirmed: bool = False
 
 
+NO_PRIMARY = Incarnation(NodeId(bytes(16)), 0, 0)
+"""The `target` of a held job for which no particular node is awaited."""
+
+
 class ShardId(NamedTuple):
     """The id of a shard (a set of jobs that one member manages).
 

@@ -52,6 +52,7 @@ class JobRecord:
         aliases: The ids that also refer to this job (see `jobs/aliases.py`).
         never_expires: Whether the job's deadline no longer applies. Either the job has started in time and must
             continue, or an operator has retried it.
+        awaited_log: For a job that is held because its replica was outdated, the log that has continued. Otherwise 0.
     """
 
     job: JobId
@@ -78,6 +79,7 @@ class JobRecord:
     superseded_by: JobId = NO_JOB
     aliases: bytes = b""
     never_expires: bool = False
+    awaited_log: int = 0
 
     @property
     def expires_at_ms(self) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ...core.failover.hold import NO_PRIMARY
+from ...core.schema.members import NO_PRIMARY
 from ...core.schema.values import JobState, Status, TaskSpec
 from ..processes.node import SimNode
 from ..trace import InvariantViolation

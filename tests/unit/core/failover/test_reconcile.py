@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from tests.support.engine_cluster import ALL
+import pytest
+
+from tests.support.engine_cluster import ALL, ONCE
 from zhero.core.failover.reconcile import merge
 from zhero.core.failover.schedule_merge import merge_schedules
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
-from zhero.core.schema.entries import Put
+from zhero.core.schema.entries import Adopted, MarkedFailed, Put, Revived
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.records import Chunk, ScheduleState, StoredResult
-from zhero.core.schema.values import SUCCEEDED
+from zhero.core.schema.values import EXPIRED, SUCCEEDED, JobState, Outcome, Status
 
 LOCAL, OTHER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
 
@@ -30,3 +32,13 @@ def test_waiting_broadcast_gets_the_outcomes_of_the_members_that_ran_it_elsewher
 def test_merged_schedule_keeps_the_higher_run_number():
     behind, ahead = (ScheduleState("tick", 1_000, False, number, 5_000) for number in (7, 9))
     assert merge_schedules(behind, ahead).number == merge_schedules(ahead, behind).number == 9
+
+
+@pytest.mark.parametrize("outcome", [Outcome(Status.LOST), EXPIRED])
+def test_old_result_does_not_finish_a_job_that_was_retried(outcome):
+    job, log = JobId(7), ShardLog(Shard("delayed", LOCAL, 0, Limits()), 1)
+    log.append(Put(ONCE.header(), [(job, NO_PARAMS)], 1_000))
+    for entry in (Adopted([job], [1], LOCAL), MarkedFailed(job, outcome, 2_000), Revived(job)):
+        log.append(entry)
+    merge(log, Chunk(results=[StoredResult(job, outcome, 2_000, 60_000, None)]), ShardId("delayed", OTHER, 1), 3_000)
+    assert log.shard.jobs.state(job) is JobState.READY
