@@ -166,6 +166,29 @@ def test_job_finishes_while_the_link_between_its_primary_and_its_worker_is_cut(r
     script.expect(script.runs[-1].at_s > script.now_s - 10, "P6: a job waits behind a cut link")
 
 
+def test_restarted_primary_accepts_jobs_but_starts_none_while_its_successor_is_blocked() -> None:
+    script = Script("a", "b", "c", tasks=[QUICK], workers=0)
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("c", QUICK)
+    script.kill("c")
+    script.wait_until_healthy()
+    (successor,) = [name for name in "ab" if script.node(name).engine.shards.find_job(job)]
+    (other,) = set("ab") - {successor}
+    script.cancel(successor, job)
+    script.stop(other)
+    script.replace_journal(other)
+    script.form_cluster(other)
+
+    script.block_loop(successor, seconds=40)
+    script.set_workers("c", 1)
+    script.start("c")
+    script.wait(seconds=10)
+    script.enqueue("c", QUICK)
+    script.expect(script.node(successor).loop.is_stalled, "P6: an enqueue has waited for a blocked member")
+    script.wait(seconds=40)
+    script.expect(not script.runs_of(job), "P7: a job started after its cancellation was confirmed", job)
+
+
 def start_outdated_backup() -> tuple[Script, JobId]:
     """Start only the backup b, which had stopped before its primary. Return the script and a job that has not run."""
     script, job = stop_backup_before_its_primary()

@@ -207,7 +207,7 @@ class Workload:
             (self._cancel, 12),
             (lambda ids: RetryFailedJob(self._pick_failed_job()), 5),
             (lambda ids: DiscardFailedJob(self._pick_failed_job()), 2),
-            (lambda ids: AwaitResult(self._pick_job()), 15),
+            (self._await_result, 15),
             (lambda ids: StopTask(rng.choice(self._periodic)), 2),
             (lambda ids: StartTask(rng.choice(self._periodic)), 4),
             (self._enqueue_periodic, 2),
@@ -221,7 +221,7 @@ class Workload:
         ]
         if is_small:
             generators = [(self.draw_enqueue, 30), (self._enqueue_for_seconds, 30), (self._cancel, 12)]
-            generators += [(self._enqueue_keyed, 4), (lambda ids: AwaitResult(self._pick_job()), 8)]
+            generators += [(self._enqueue_keyed, 4), (self._await_result, 8)]
         if "pauses" in features:
             # Long pauses use few tasks, so that several calls concern the same jobs.
             self._long_paused = [sim_task.spec.name for sim_task in rng.choices(self._enqueued_tasks, k=2)]
@@ -349,6 +349,9 @@ class Workload:
         if call.task in self._changing:  # One job cannot have two deduplication keys.
             call.jobs[2] = call.jobs[0]
         return call
+
+    def _await_result(self, ids: IdSource) -> Call:
+        return AwaitResult(self._pick_job())
 
     def _cancel(self, ids: IdSource) -> Call:
         return CancelJob(self._pick_job())

@@ -30,7 +30,7 @@ class _Round:
 
     Attributes:
         due_at_ms: When to send the query, or None if it has been sent.
-        required: The members that had a conflicting copy in the previous round. They get unlimited time to reply.
+        required: The members that have had a conflicting copy, or may have one. They get unlimited time to reply.
         is_stale: Whether a copy may have appeared or moved since the query was sent.
     """
 
@@ -75,6 +75,11 @@ class Gate:
         return self._stall_ends_at_ms is None and not self._gated_logs()
 
     # --- closing ------------------------------------------------------------------------------------------------------
+
+    def close(self, log: ShardLog, required: list[Incarnation], now_ms: int) -> None:
+        """Close the gate of a resumed shard until a round is clean, and the members `required` have replied to it."""
+        log.close_gate()
+        self._rounds[log] = _Round(now_ms, log.merged_index, required)
 
     def handle_copy(self, other: CopyInfo, logs: list[int]) -> None:
         """Close the gate of each shard that conflicts with a copy that a member has described."""

@@ -88,7 +88,7 @@ class Placement:
         self.offers = Offers(context, queries, self.takeover, imports, self.handoffs, self.ownership)
         self._duplicates = Duplicates(context, self.handoffs)
         self.gate = Gate(context, queries, self._duplicates)
-        self.rejoin = Rejoin(context, queries, imports, self.handoffs, self.ownership, on_resumed)
+        self.rejoin = Rejoin(context, queries, imports, self.handoffs, self.ownership, self.gate, on_resumed)
         self.responder = QueryResponder(context, self.takeover, imports, self.rejoin, self.gate)
         self._frozen = FrozenReplicas(context, queries, self.takeover, imports)
         self._durable_owner = DurableOwner(context, self.handoffs, self.ownership)

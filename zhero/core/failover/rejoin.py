@@ -16,6 +16,7 @@ from ..replication.roles import Role
 from ..schema.members import Incarnation
 from .context import FailoverContext
 from .copies import Copy
+from .gate import Gate
 from .handoff import Handoffs
 from .hold import Doubt, Hold
 from .owner import Ownership
@@ -38,6 +39,7 @@ class Rejoin:
         imports: ReplicaImports,
         handoffs: Handoffs,
         ownership: Ownership,
+        gate: Gate,
         on_resumed: Callable[[ShardLog, int], None],
     ) -> None:
         self._context = context
@@ -48,6 +50,7 @@ class Rejoin:
         self._imports = imports
         self._handoffs = handoffs
         self._ownership = ownership
+        self._gate = gate
         self._on_resumed = on_resumed
         self._may_have_missed_starts = False
 
@@ -90,13 +93,9 @@ class Rejoin:
         """Send the queries that are due. With `partition="majority"`, they wait until a majority is reachable."""
         for log in self._shards:
             if log.role is Role.VERIFYING and self._majority.has_lease and not self._queries.is_in_progress(log.id):
-                self._queries.start(Copy.of_shard(log), self._handle_result, now_ms, required=self._rivals(log))
-
-    def _rivals(self, log: ShardLog) -> list[Incarnation]:
-        """Return the members that may have continued the shard just before their event loops were blocked."""
-        if log.primary != self._members.local.incarnation:
-            return [member.incarnation for member in self._members.others] if len(log.shard) else []
-        return [*log.backups] if log.name == "delayed" else []  # Only a backup can replace a live owner.
+                # Only a backup can replace a live owner. It may have done so just before its own loop was blocked.
+                required = log.backups if log.name == "delayed" else ()
+                self._queries.start(Copy.of_shard(log), self._handle_result, now_ms, required=required)
 
     def _handle_result(self, query: RecoveryQuery, now_ms: int) -> None:
         log, local = self._shards.get(query.shard_id), self._members.local.incarnation
@@ -123,7 +122,9 @@ class Rejoin:
         # The announcements stand in for the members that have not described their copies.
         announced = [self._context.moves.resolve(query.moved_into or log.id).primary]
         announced += [self._ownership.owner] if log.name == "delayed" and self._ownership.owner else []
-        unknown = {*query.awaiting, *query.earlier_members} - self._handoffs.refused_by
+        # A restarted node does not offer its own shard to a blocked member, because it could accept no jobs meanwhile.
+        is_restarted_own = log.name == "own" and log.primary.boot != self._members.local.incarnation.boot
+        unknown = {*(() if is_restarted_own else query.awaiting), *query.earlier_members} - self._handoffs.refused_by
         serving += [member for member in announced if member in unknown]
         return next((member for member in serving if member in self._members), None)
 
@@ -151,6 +152,8 @@ class Rejoin:
             log.term = (max(log.term, taken_by.term) if log.name == "delayed" else log.term) + 1
         if may_have_rival:
             log.branch_from(log.shard)
-        log.close_gate()
+        # Any member that has not replied may have taken the shard over while this node was away.
+        was_away = query.shard_id.primary != local and len(log.shard) > 0
+        self._gate.close(log, [*query.awaiting] if was_away else [], now_ms)
         adopt_query_result(self._context, log, query, now_ms)
         self._on_resumed(log, now_ms)
