@@ -82,7 +82,11 @@ class QueryResponder:
         for log in self._context.shards:
             self.is_awaited |= log.role is Role.RECOVERED and Copy.of_shard(log).shares_log(logs)
         for shard_id, replica in list(self._context.replicas) if other.is_served else ():
-            if replica.role is BackupRole.RECOVERED and Copy.of_replica(shard_id, replica).shares_log(logs):
+            if replica.role is not BackupRole.RECOVERED:
+                continue
+            copy = Copy.of_replica(shard_id, replica)
+            # The jobs of a damaged replica will be held, so no former peer needs to be heard first.
+            if copy.shares_log(logs) or (replica.is_damaged and copy.overlaps(other, logs)):
                 self._takeover.freeze(shard_id, now_ms)
 
     def _reply(self, to: Incarnation, query: QueryAssignments) -> None:
