@@ -50,6 +50,8 @@ def dead_letters(history, expectations):
     for state in history["state"][-1:]:
         for task, key, error in state.dead:
             event = history.accepted.get((task, key))
+            if event is None and error.startswith("PlannedFailure") and key.endswith(".declined"):
+                continue  # The caller was killed before it had recorded that this job is meant to fail.
             if event is None or event.expect not in ("dead", "anything"):
                 runs = history.runs_of.get((task, key))
                 at, process = (runs[-1].start, runs[-1].process) if runs else (state.at, "")
