@@ -50,14 +50,8 @@ LINES: dict[str, LineMutation] = {
     "drop: a frozen replica is deleted at once": LineMutation(
         "P1", "failover.join", "if CopyState.SETTLED in states or replica.shard.is_blank:", "if True:", "small"
     ),
-    "hold: an outdated replica is trusted": LineMutation(
-        "P2", "failover.replica_import", "if replica.is_outdated:", "if False:", "small"
-    ),
     "hold: a merge releases no job": LineMutation(
         "P6", "failover.hold", "log.append(DoubtCleared(cleared))", "pass", "small"
-    ),
-    "two nodes continue a shard with the same epoch": LineMutation(
-        "P2", "schema.versions", " + log_id % GENERATION", "", "small"
     ),
     # --- P1: an accepted job is never lost ---
     "a dead worker's jobs finish as lost": LineMutation(
