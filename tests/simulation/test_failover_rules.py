@@ -14,7 +14,7 @@ from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Enqueue, Leave, RetryFailedJob
-from zhero.core.schema.values import JobState, TaskSpec
+from zhero.core.schema.values import JobState, Status, TaskSpec
 from zhero.sim.runner import run_seed
 from zhero.sim.tasks import SimTask
 
@@ -187,6 +187,23 @@ def test_restarted_primary_accepts_jobs_but_starts_none_while_its_successor_is_b
     script.expect(script.node(successor).loop.is_stalled, "P6: an enqueue has waited for a blocked member")
     script.wait(seconds=40)
     script.expect(not script.runs_of(job), "P7: a job started after its cancellation was confirmed", job)
+
+
+def test_old_journal_does_not_report_a_finished_at_most_once_job_as_lost() -> None:
+    once = SimTask(TaskSpec("once", once=True), run_ms=(1_000, 1_000))
+    script = Script("a", "b", tasks=[once])
+    script.set_workers("b", 0)
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", once)
+    script.wait_until(lambda: script.runs_of(job))
+    during_run = script.copy_journal("a")
+    script.wait(seconds=2)
+    script.stop("a")
+    script.replace_journal("a", during_run)
+
+    script.finish()
+    statuses = [finish.event.status for finish in script.simulation.cluster_checker.histories.jobs[job].finishes]
+    script.expect(statuses == [Status.SUCCEEDED], "P7: a finished job was reported as lost", job)
 
 
 def start_outdated_backup() -> tuple[Script, JobId]:

@@ -236,6 +236,8 @@ def requeue_jobs_of(
     assigned = [record for record in shard.jobs.records.values() if record.worker == incarnation]
     suspects = [record.job for record in assigned if is_suspect(record)]
     for record in assigned:
+        if record.header.once and log.role is Role.PREPARING:
+            continue  # The successor of this shard may know that the job has finished.
         # The job need not be RUNNING: a job that blocks the event loop kills its worker before the start is reported.
         may_have_killed = final_state is MemberState.DEAD and can_kill(record.header)
         if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
