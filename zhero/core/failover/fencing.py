@@ -1,7 +1,7 @@
 """Fencing: the one place that checks whether the sender of a message is still the primary of its shard.
 
 A shard's id includes its primary and its term, and changes with either of them. A message under an id that has been
-superseded is rejected. The sender is told where the shard has gone, and steps down (see `Placement`).
+superseded is rejected. The reply names the new shard, and the sender steps down (see `Placement`).
 """
 
 from __future__ import annotations

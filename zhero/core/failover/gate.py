@@ -94,7 +94,7 @@ class Gate:
             current.is_stale = True
 
     def handle_member_added(self, member: Incarnation) -> None:
-        """Describe to a new member the copies that nobody serves. An ordinary join therefore closes no gate."""
+        """Describe to a new member the copies that are not served. An ordinary join therefore closes no gate."""
         self.handle_change()
         for log in self._context.shards if self.absent else ():
             log.is_gated = True

@@ -85,7 +85,7 @@ class QueryResponder:
             if replica.role is not BackupRole.RECOVERED:
                 continue
             copy = Copy.of_replica(shard_id, replica)
-            # The jobs of a damaged replica will be held, so no former peer needs to be heard first.
+            # The jobs of a damaged replica will be held, so there is no need to wait for former peers.
             if copy.shares_log(logs) or (replica.is_damaged and copy.overlaps(other, logs)):
                 self._takeover.freeze(shard_id, now_ms)
 

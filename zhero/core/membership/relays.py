@@ -3,7 +3,7 @@
 Neither of the two is declared dead, because indirect pings succeed. Without a relay, their assignments and results
 would wait until the link is restored.
 
-A node that hears of a member only through indirect pings asks that member to send a second copy of its messages through
+A node that reaches a member only through indirect pings asks that member to send a second copy of its messages through
 the member that has answered. Each further indirect ping renews the request, so the copies end soon after the cut.
 """
 

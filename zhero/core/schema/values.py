@@ -395,8 +395,7 @@ class Progress:
 class JobState(Enum):
     """The state of a job. `jobs/transitions.py` lists the allowed transitions.
 
-    DOUBTFUL applies only to at-most-once jobs. It means that the job's primary became unreachable, so the other members
-    do not know whether the job has started.
+    DOUBTFUL is the state of a held job, which does not start because another node may have run or cancelled it.
 
     WAITING and COMPLETED apply only to the jobs of a workflow. A WAITING job waits for other steps. A COMPLETED step
     has succeeded, and keeps its result for later steps until the workflow finishes.
