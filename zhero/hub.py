@@ -587,7 +587,7 @@ class Hub(HubBase):
             times: The number of jobs after which the schedule ends.
             priority: The priority of each job, in place of the task's.
             announce: Whether to log the start and the end of each job, in place of the task's option.
-            headers: The headers of each job. The current values of the `Carry` variables are added to them.
+            headers: The headers of each job. `Carry` and the application's enqueue hooks add theirs in this call.
             **unsupported: Any other option, such as `max_late` or `jitter`, is rejected.
 
         Returns:

@@ -60,7 +60,7 @@ from .tasks import parsers
 from .tasks.decorator import task
 from .tasks.draft import Draft
 from .tasks.from_clients import validate_client_call
-from .tasks.job_context import context_for_children
+from .tasks.job_context import context_for_children, missing_in_child
 from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import is_collection, load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
@@ -229,6 +229,7 @@ class Node(Hub):
         self._tasks: dict[str, Task] = {}
         self._handlers: dict[str, Handler] = {}  # once the node has started, only its event loop may use this
         self._tasks_lock = threading.RLock()
+        self._checked_for_children: set[str] = set()
         self._driver: Driver | None = None
         self._data_directory: DataDir | None = None
         self._adoption: JournalAdopter | None = None
@@ -273,6 +274,18 @@ class Node(Hub):
                     driver.loop.call_soon_threadsafe(self._install_tasks, handlers, specs)
 
     def _describe_context(self) -> CarriedContext:
+        """Describe what child processes reproduce of the node's middleware, and warn once about the rest."""
+        for name, loaded in self._tasks.items():
+            definition = definition_of(loaded)
+            if definition.mode == "process" and name not in self._checked_for_children:
+                self._checked_for_children.add(name)
+                if missing := missing_in_child(self._middleware, definition.options.middleware):
+                    LOG.warning(
+                        "! node middleware does not run in child processes task=%s middleware=%s: the jobs get only "
+                        "its headers; add it to the task's `middleware`",
+                        name,
+                        ",".join(missing),
+                    )
         return context_for_children(self._middleware)
 
     def _install_tasks(self, handlers: dict[str, Handler], specs: list[TaskSpec]) -> None:

@@ -1,6 +1,7 @@
 """Every way in which a job enters a queue keeps the job's context, and applies deduplication."""
 
 import asyncio
+import json
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -16,6 +17,7 @@ from zhero.history import rows
 from zhero.history.queries import find
 from zhero.producer.session import close_sessions
 from zhero.runtime.inbox import reader
+from zhero.web.actions import run_action
 
 pytestmark = pytest.mark.anyio
 
@@ -162,9 +164,33 @@ async def test_job_without_context_does_not_get_that_of_the_operator():
     async with node_for(task, [zhero.Carry(tenant), region]) as node:
         job, plan = await finished(task, "a"), await node.plan("later", task, frequency=HOUR)
         with acting_for("operator"):
-            assert await (await plan.run_now()).result(PATIENCE_S) == ["public", None]
             region.name = "office"
-            assert await (await node.run_again(job.id)).result(PATIENCE_S) == ["public", None]
+            for call in (plan.run_now, lambda: node.run_plan("later"), lambda: node.run_again(job.id)):
+                assert await (await call()).result(PATIENCE_S) == ["public", None]
+            requests = {"run-plan": {"name": "later"}, "run-again": {"id": job.id}, "enqueue": {"task": task.name}}
+            for action, request in requests.items():
+                reply = await run_action(node, action, json.dumps(request).encode(), "ann")
+                assert await node.result(reply["done"], PATIENCE_S) == ["public", None], action
+
+
+async def test_schedule_keeps_the_headers_of_a_custom_hook():
+    task, region = WORK["async"], Region()
+    async with node_for(task, [zhero.Carry(tenant), region]) as node:
+        region.name = "acme"
+        await node.plan("often", task, frequency=10)
+        region.name = "office"
+        assert await (await node.run_plan("often")).result(PATIENCE_S) == ["acme", "acme"]
+        assert (await until(lambda: node.history(schedule="plan:often")))[0].result == ["acme", "acme"]
+
+
+async def test_hook_that_raises_in_plan_draws_a_warning(caplog):
+    class NeedsRequest(zhero.Middleware):
+        def enqueue(self, context):
+            raise LookupError("no request")
+
+    async with node_for(WORK["async"], [NeedsRequest()]) as node:
+        await node.plan("later", WORK["async"], frequency=HOUR)
+    assert "schedule has no headers from enqueue hooks" in caplog.text
 
 
 async def test_child_passes_on_the_context_that_it_cannot_restore(caplog):
@@ -176,6 +202,7 @@ async def test_child_passes_on_the_context_that_it_cannot_restore(caplog):
         found = await find(channel_of(node).ask, parse_job_id(job_id))
     assert dict(found.headers()) == {"tenant": "acme", "region": "eu"}
     assert "cannot set the variable 'local'" in caplog.text
+    assert caplog.text.count("does not run in child processes task=work_process middleware=Region:") == 1
 
 
 async def test_job_whose_headers_are_unknown_runs_again_only_with_given_headers(monkeypatch, caplog):
@@ -190,11 +217,16 @@ async def test_job_whose_headers_are_unknown_runs_again_only_with_given_headers(
     assert "runs again without headers" in caplog.text
 
 
-async def test_batch_that_changes_the_context_draws_a_warning(caplog):
+async def test_batch_that_changes_the_context_is_reported(caplog):
     def batch():
         with acting_for("acme"):
             yield {"key": "a"}
 
     async with node_for(WORK["async"]):
+        with pytest.raises(zhero.ParamsInvalid, match="separate call"):
+            await WORK["async"].enqueue_many(batch())
+    async with node_for(WORK["async"], [Region()]):
+        await WORK["async"].enqueue_many({"key": key} for key in "bc")
+        assert "batch changes" not in caplog.text
         await WORK["async"].enqueue_many(batch())
-    assert "batch changes a carried variable" in caplog.text
+    assert "batch changes a context variable" in caplog.text

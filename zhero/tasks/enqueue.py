@@ -13,7 +13,7 @@ Time can pass between the two steps, for example until a transaction commits or 
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import Context, copy_context
 from dataclasses import replace
@@ -26,7 +26,7 @@ from ..codec.values import encode_all
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, PAYLOAD_MAX_BYTES, Limits
 from ..core.schema.ids import JobId, keyed_id, step_id
-from ..core.schema.payloads import CarriedHeaders
+from ..core.schema.payloads import NO_PARAMS, CarriedHeaders, context_headers
 from ..core.schema.requests import Accepted, Answer, Enqueue, NewStep
 from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.workflows import StepSpec
@@ -34,9 +34,9 @@ from ..diagnostics.logger import LOG
 from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound
 from ..views.redaction import Redactor
 from .job import Job, ResultLoader
-from .job_context import StoredContext
+from .job_context import StoredContext, sets_context
 from .job_options import NO_OPTIONS
-from .middleware import run_enqueue_hooks, with_carried
+from .middleware import Carry, run_enqueue_hooks, with_carried
 from .shell_values import guess_values
 from .template import HubBase, JobTemplate
 
@@ -110,12 +110,9 @@ def prepare(
     if type(batch) is list:
         params = encode_params(template, batch, max_bytes, is_partial)  # pyright: ignore[reportUnknownArgumentType]
     else:  # A generator may change one dict and yield it again, and it may never end.
-        params, contexts = list[bytes](), set[CarriedHeaders]()
-        for item in islice(_iterate(task, batch), BATCH_MAX_COUNT + 1):
+        params = []
+        for item in _in_one_context(hub, template, islice(_iterate(task, batch), BATCH_MAX_COUNT + 1)):
             params += encode_params(template, [item], max_bytes, is_partial)
-            contexts.add(current_context(hub, template))
-        if contexts and contexts != {current_context(hub, template)}:
-            LOG.warning("! batch changes a carried variable task=%s: all its jobs get the last value; split it", task)
     if len(params) > BATCH_MAX_COUNT:
         raise ParamsInvalid(f"task {task}: the batch has more than {BATCH_MAX_COUNT} jobs: split it into several calls")
     if len(params) > 1 and options.key is not None:
@@ -127,17 +124,55 @@ def prepare(
     return Prepared(template, params)
 
 
+def _in_one_context(hub: HubBase | None, template: JobTemplate, batch: Iterable[Any]) -> Iterator[Any]:
+    """Yield the items of a batch, and then check that it has produced them in the context that its jobs will get."""
+    contexts, variables = set[CarriedHeaders](), list[Context]()
+    middleware = (hub._enqueue_middleware if hub else ()) + template.middleware
+    has_hooks = any(type(item) is not Carry and sets_context(item) for item in middleware)
+    for item in batch:
+        contexts.add(current_context(hub, template))
+        variables += [copy_context()] if has_hooks else []
+        yield item
+    advice = "all jobs of one call get the same headers: enqueue the jobs of each context in a separate call"
+    if contexts - {current_context(hub, template)}:
+        raise ParamsInvalid(f"task {template.task}: the batch changes a `Carry` variable, but {advice}")
+    # This is only a warning, because it is unknown which variables a custom hook reads.
+    last = copy_context()
+    if any(seen.get(variable) is not last.get(variable) for seen in variables for variable in (*seen, *last)):
+        LOG.warning("! batch changes a context variable task=%s: %s", template.task, advice)
+
+
 def current_context(hub: HubBase | None, template: JobTemplate) -> CarriedHeaders:
     """Return the option `headers` with the current values of the `Carry` variables, or raise `ParamsInvalid`."""
     middleware = (hub._enqueue_middleware if hub else ()) + template.middleware
     return with_carried(template.task, template.options.headers, middleware)
 
 
+def schedule_context(hub: HubBase, template: JobTemplate, name: str) -> CarriedHeaders:
+    """Return the headers that the dynamic schedule `name` stores for its jobs, or raise `ParamsInvalid`."""
+    headers = current_context(hub, template)
+    hooks = [*filter(sets_context, hub._enqueue_middleware + template.middleware)]
+
+    def ask_hooks() -> set[tuple[str, str]]:
+        call = Enqueue(template.task, [(next(hub._channel.ids), NO_PARAMS)], carried=template.options.headers)
+        with run_enqueue_hooks(call, hooks):
+            return set(context_headers(call.carried))
+
+    try:
+        # A header that differs between two calls, such as an id, is no context. The worker's hook sets it for each run.
+        return tuple((dict(headers) | dict(ask_hooks() & ask_hooks())).items())
+    except Exception as error:  # A hook may need a request, and a program that calls `plan` at startup must start.
+        LOG.warning("! schedule has no headers from enqueue hooks name=%r error=%r: pass `headers`", name, error)
+        return headers
+
+
 def prepare_texts(hub: HubBase, template: JobTemplate, params: Mapping[str, Any], texts: dict[str, str]) -> Prepared:
     """Prepare one job from the command line or the dashboard. `params` came from JSON, and `texts` are unparsed."""
     if template.definition is not None:
-        return prepare(hub, template, [template.definition.signature.read_typed(template.task, params, texts)])
-    return replace(prepare(hub, template, [{**params, **guess_values(texts)}]), texts=texts)
+        prepared = prepare(hub, template, [template.definition.signature.read_typed(template.task, params, texts)])
+    else:
+        prepared = replace(prepare(hub, template, [{**params, **guess_values(texts)}]), texts=texts)
+    return replace(prepared, stored=StoredContext(template.options.headers, is_complete=True))  # not the operator's
 
 
 def _iterate(task: str, batch: Any) -> Iterable[Any]:

@@ -21,7 +21,7 @@ class StoredContext(Middleware):
     """The innermost middleware of a call whose context was stored earlier, and overrides that of the caller.
 
     Args:
-        is_complete: Whether the headers have passed through all hooks before, so that a hook cannot add any.
+        is_complete: Whether the headers are the whole context, so that a hook cannot add the caller's.
     """
 
     def __init__(self, headers: CarriedHeaders, *, is_complete: bool) -> None:
@@ -52,10 +52,15 @@ class InheritedContext(Middleware):
         yield
 
 
+def sets_context(item: Middleware) -> bool:
+    """Return whether an enqueue hook can set headers of the application, and not only those of a trace."""
+    return type(item) in (Carry, InheritedContext) or _is_custom(item)
+
+
 def report_missing_context(job_id: str, middleware: Sequence[Middleware]) -> None:
     """Refuse to repeat a job whose headers are unknown. Only warn if the caller has no middleware that sets any."""
     advice = "the history does not have its headers; pass them as `headers`, or `headers={}` for none"
-    if any(type(item) is Carry or _is_custom(item) for item in middleware):
+    if any(map(sets_context, middleware)):
         raise ParamsInvalid(f"job {job_id} cannot run again: {advice}")
     LOG.warning("! job runs again without headers id=%r: %s", job_id, advice)
 
@@ -68,5 +73,17 @@ def context_for_children(middleware: Iterable[MiddlewareLike]) -> CarriedContext
     return CarriedContext([*map(locate_variable, variables)], any(map(_is_custom, hooks)))
 
 
-def _is_custom(item: Middleware) -> bool:
-    return not type(item).__module__.startswith("zhero.")
+def missing_in_child(of_node: Iterable[MiddlewareLike], of_task: Iterable[MiddlewareLike]) -> list[str]:
+    """Return the names of the application's node middleware that a child process neither runs nor gets from a task."""
+    repeated = [*map(_code_of, of_task)]
+    missing = [_code_of(item) for item in of_node if _is_custom(item) and _code_of(item) not in repeated]
+    return [getattr(code, "__qualname__", type(code).__qualname__) for code in missing]
+
+
+def _code_of(item: MiddlewareLike) -> object:
+    return type(item) if isinstance(item, Middleware) else item
+
+
+def _is_custom(item: MiddlewareLike) -> bool:
+    # The Flask integration passes `app.app_context`, and enters it in a child process too.
+    return not str(getattr(_code_of(item), "__module__", "")).startswith(("zhero.", "flask."))

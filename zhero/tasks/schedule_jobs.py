@@ -84,9 +84,10 @@ def job_options_of(record: ScheduleRecord) -> JobOptions:
     )
 
 
-def prepare_run(record: ScheduleRecord, template: JobTemplate) -> Prepared:
-    """Prepare a job with the arguments of a schedule. The headers in `template` override the caller's context."""
-    context = StoredContext(template.options.headers, is_complete=False)
+def prepare_run(record: ScheduleRecord, template: JobTemplate, *, is_regular: bool = False) -> Prepared:
+    """Prepare a job with the arguments of a schedule, and with the headers in `template` as its context."""
+    # Only a regular run has no caller whose context a hook could add.
+    context = StoredContext(template.options.headers, is_complete=not is_regular)
     return Prepared(template, [record.definition.params], stored=context)
 
 
@@ -98,7 +99,7 @@ async def _enqueue_run(hub: HubBase, record: ScheduleRecord, due_ms: int) -> Non
     options = job_options_of(record)._replace(key=run_key(record, due_ms))
     template = JobTemplate(definition.task, middleware=(_AddRunTimes(times),), options=options)
     try:
-        await submit(hub, prepare_run(record, template))
+        await submit(hub, prepare_run(record, template, is_regular=True))
     except (TaskNotFound, QueueFull, NoMajority, NotAccepted) as error:
         period_s = definition.timing.every_ms / 1000 or RETRY_MAX_S
         raise Snooze(str(error), run_in=min(period_s, RETRY_MAX_S)) from error

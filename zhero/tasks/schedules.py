@@ -28,7 +28,7 @@ from ..errors import JobNotFound, ParamsInvalid
 from ..views.models import to_json_value
 from ..views.redaction import redact_params
 from . import parsers
-from .enqueue import current_context, prepare, submit
+from .enqueue import prepare, schedule_context, submit
 from .job import Job
 from .job_options import NO_OPTIONS, JobKeywords
 from .schedule_jobs import job_options_of, prepare_run, stored_options
@@ -150,7 +150,7 @@ async def set_schedule(
         template.definition.refuse_sensitive(arguments, "a schedule")
     (data,) = prepare(hub, template._replace(options=NO_OPTIONS), [arguments]).params
     _check_options(name, template)
-    options = stored_options(template.options._replace(headers=current_context(hub, template)))
+    options = stored_options(template.options._replace(headers=schedule_context(hub, template, name)))
     definition = ScheduleDefinition(0, timing, template.task, data, options)
     wanted = new_record(name, definition, channel.time_of_day_ms(), next_occurrence_ms)
     record = await send_request(channel, ScheduleRequest("set", wanted), "" if template.definition else template.task)
