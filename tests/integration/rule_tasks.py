@@ -4,6 +4,7 @@ import asyncio
 import os
 import time
 from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
 
 import zhero
@@ -72,6 +73,19 @@ def end(key: str = "", action: str = ""):
     if action in errors:
         raise errors[action]
     return key
+
+
+@dataclass
+class Receipt:
+    name: str
+
+
+def collect(one: Receipt, many: list[Receipt]):
+    return [receipt and receipt.name for receipt in (one, *many)]
+
+
+collect_thread = zhero.task(name="collect_thread")(collect)
+collect_process = zhero.task(name="collect_process", executor="process")(collect)
 
 
 @zhero.task

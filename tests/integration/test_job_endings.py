@@ -1,13 +1,12 @@
 """Every way in which a job ends, against its status, the failed jobs, `on_failure`, the history and its workflow."""
 
 import asyncio
-from dataclasses import dataclass
 from typing import NamedTuple
 
 import pytest
 
 import zhero
-from tests.integration.rule_tasks import END, END_ONCE, EXECUTORS, report
+from tests.integration.rule_tasks import END, END_ONCE, EXECUTORS, Receipt, collect_process, collect_thread, report
 from tests.support.waiting import PATIENCE_S, until
 from zhero.testing import TestNode
 
@@ -98,26 +97,53 @@ async def test_lost_job_is_a_failed_job_that_is_retried_only_on_request(executor
         assert await node.retry_failed(error="lost") == 2
 
 
-@dataclass
-class Receipt:
-    name: str
+async def test_at_most_once_job_whose_child_dies_is_lost():
+    task = END_ONCE["process"]
+    async with zhero.Node([task], durability="memory", drain_timeout=0) as node:
+        await node.pause(report)
+        for is_step in (False, True):
+            await node.pause(task)
+            job_id, flow = await enqueue(node, task, "key", "crash", is_step)
+            await node.resume(task)
+            await check(node, job_id, flow, LOST._replace(error=zhero.JobCrashed))
+        await node.pause(task)
+        assert await node.retry_failed() == 0
+        assert await node.retry_failed(error="lost") == 2
+
+
+@zhero.task
+async def names():
+    return ["bob", "ann"]
+
+
+@zhero.task
+async def send(name: str) -> Receipt:
+    if name == "bob":
+        raise zhero.Skip("unsubscribed")
+    return Receipt(name)
 
 
 async def test_skipped_element_has_the_result_none():
-    @zhero.task
-    async def names():
-        return ["ann", "bob"]
-
-    @zhero.task
-    async def send(name: str) -> Receipt:
-        if name == "bob":
-            raise zhero.Skip("unsubscribed")
-        return Receipt(name)
-
     async with TestNode([names, send]):
         flow = zhero.Flow("newsletter")
         flow.map(send, flow.add(names))
-        assert await (await flow.enqueue()).result(PATIENCE_S) == [Receipt("ann"), None]
+        assert await (await flow.enqueue()).result(PATIENCE_S) == [None, Receipt("ann")]
+
+
+async def test_map_over_a_skipped_step_has_no_elements():
+    async with TestNode([send]) as node:
+        flow = zhero.Flow("newsletter")
+        flow.map(send, flow.add(send, "bob"))
+        assert await (await flow.enqueue()).result(PATIENCE_S) == []
+        assert not await node.failed_jobs()
+
+
+@pytest.mark.parametrize("collect", [collect_thread, collect_process])
+async def test_annotated_step_accepts_the_results_of_skipped_steps(collect):
+    async with zhero.Node([names, send, collect], durability="memory"):
+        flow = zhero.Flow("newsletter")
+        flow.add(collect, flow.add(send, "bob"), flow.map(send, flow.add(names)))
+        assert await (await flow.enqueue()).result(PATIENCE_S) == [None, None, "ann"]
 
 
 async def test_each_job_with_a_reused_id_gets_a_failure_handler():

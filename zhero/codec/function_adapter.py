@@ -124,14 +124,17 @@ class FunctionAdapter:
             raise ParamsInvalid(f"task {task}: {error}") from None
         return plain
 
-    def load_params(self, params: dict[str, Any]) -> dict[str, Any]:
+    def load_params(self, params: dict[str, Any], *, is_step: bool = False) -> dict[str, Any]:
         """Convert received job arguments to the types that the function's annotations name.
+
+        Args:
+            is_step: Whether the job is a workflow step, which receives None as the result of a skipped step.
 
         Raises:
             ParamsUnfit: An argument does not match its annotation. The process that enqueued the job may have used
                 another version of the task, or only the task's name.
         """
-        return self._convert(params, load_part)
+        return self._convert(params, _load_unless_skipped if is_step else load_part)
 
     def dump_result(self, value: Any) -> Any:
         """Convert a result to plain data. A result that does not match its annotation is returned unchanged."""
@@ -179,6 +182,23 @@ def scope_of(function: Callable[..., Any]) -> AnnotationScope:
     while isinstance(inner, partial):
         inner = inner.func  # pyright: ignore[reportUnknownVariableType, reportUnknownMemberType]  # any function
     return AnnotationScope(getattr(inner, "__module__", None))
+
+
+def _load_unless_skipped(adapter: Adapter | None, value: Any, path: str) -> Any:
+    """Convert an argument, but keep None as the argument or as an item of its list, whatever the annotation says."""
+    try:
+        return load_part(adapter, value, path)
+    except AnnotationMismatch:
+        if value is None:
+            return None
+        if type(value) is not list or None not in (items := cast("list[Any]", value)):
+            raise
+    loaded = load_part(adapter, [item for item in items if item is not None], path)
+    if not isinstance(loaded, list | tuple):
+        return loaded
+    remaining = iter(cast("Sequence[Any]", loaded))
+    restored = [None if item is None else next(remaining) for item in items]
+    return restored if isinstance(loaded, list) else tuple(restored)
 
 
 def _adapter_for_parameter(parameter: Parameter, scope: AnnotationScope) -> Adapter | None:

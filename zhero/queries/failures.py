@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId
-from ..core.schema.values import JobInfo
+from ..core.schema.values import JobInfo, Status
 from ..errors import JobNotFound
 from ..views.models import JobView, JobViews, to_job_view, to_json_value
 
@@ -24,6 +24,8 @@ JOBS_PER_ITERATION = 500
 """The number of failed jobs that are grouped before other coroutines run."""
 CONCURRENT_COUNT = 100
 """The number of failed jobs that are retried or discarded concurrently."""
+LOST = Status.LOST.value
+"""The `FailureGroup.error` of all lost at-most-once jobs."""
 
 _STATUS_CODE = r"(?i:^|\b(?:http|status|code|error|errno|signal)\b)[ :=('\"]{0,3}-?\d{1,3}\b(?![.:-]\d)"
 _VARYING_WORD = r"(?<![\w.@/+:-])[\w.@/+:-]*?[\d@](?:[\w.@/+:-]*\w)?"
@@ -72,6 +74,8 @@ class FailureGroups(list[FailureGroup]):
 
 def error_pattern(job: JobView) -> str:
     """Return the `FailureGroup.error` of a failed job."""
+    if job.status == LOST:
+        return LOST
     return _pattern((job.error or job.status or "").partition("\n")[0][:PATTERN_LENGTH])
 
 

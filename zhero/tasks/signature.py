@@ -29,6 +29,7 @@ from ..codec.function_adapter import FunctionAdapter, scope_of
 from ..core.schema.definitions import Definition
 from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
+from ..runtime.execution.context import RUNNING
 from .functions import POSITIONAL, VARIADIC, parameters_of
 from .shell_values import guess_value, parse_as, refuses_strings
 
@@ -233,7 +234,7 @@ class Signature:
         """
         self.adapter.read_annotations()
         call, loaded = self._make_raw_caller(function, api), self.adapter.load_params
-        return call if self.adapter.is_plain else lambda params: call(loaded(params))
+        return call if self.adapter.is_plain else lambda params: call(loaded(params, is_step=_is_step()))
 
     def make_runner(self, function: Callable[..., Any], api: Any) -> Callable[[dict[str, Any]], Any]:
         """Return a callable that calls the task's function with a job's arguments, and makes the result serializable.
@@ -274,6 +275,10 @@ class Signature:
                 break
             positional.append(params.pop(name, default))
         return [*positional, *rest]
+
+
+def _is_step() -> bool:
+    return (running := RUNNING.get(None)) is not None and running.run.header.step is not None
 
 
 def _begins_with(parameters: list[Parameter], name: str) -> bool:

@@ -39,8 +39,10 @@ _FAILURES: dict[Status, tuple[type[JobFailed], str]] = {
 def error_from_outcome(outcome: Outcome, job_id: str, task: str) -> JobFailed:
     """Return the exception for a job that finished without a result."""
     is_expired = outcome.is_expired or is_expired_retry(outcome)
-    error_class, description = (JobExpired, "expired") if is_expired else _FAILURES[outcome.status]
     failure = outcome.failure
+    has_lost_child = outcome.status is Status.LOST and failure is not None and failure.kind == "JobCrashed"
+    status = Status.CRASHED if has_lost_child else outcome.status
+    error_class, description = (JobExpired, "expired") if is_expired else _FAILURES[status]
     if failure is None:
         return error_class(f"{task} {description} (job {job_id})", job_id=job_id, kind=outcome.status.value)
     text = f"{failure.kind}: {failure.message}" if failure.message else failure.kind

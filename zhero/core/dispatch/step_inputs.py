@@ -64,6 +64,9 @@ class StepInputs:
         step_input = next(item for item in step.inputs if item.name == step.each)
         if step_input.is_list:
             return [_result(graph, step_id(graph.flow, number)) for number in step_input.steps]
+        outcomes = [_outcome(graph, step_id(graph.flow, number)) for number in step_input.steps]
+        if any(outcome is not None and outcome.status is Status.SKIPPED for outcome in outcomes):
+            return []
         return self._codec.split(self._value(graph, step_input))
 
     def joined_results(self, graph: WorkflowGraph, jobs: Sequence[JobId]) -> bytes:
@@ -128,9 +131,14 @@ class StepInputs:
         return self._codec.join(encoded)
 
 
+def _outcome(graph: WorkflowGraph, job: JobId) -> Outcome | None:
+    """Return the outcome of a job that has succeeded or was skipped, and otherwise None."""
+    return graph.shard.jobs.record_of(job).outcome if job in graph.shard.steps.completed else None
+
+
 def _result(graph: WorkflowGraph, job: JobId) -> bytes:
     """Return the encoded result of a job, or an encoded None if the job has not succeeded."""
-    outcome = graph.shard.jobs.record_of(job).outcome if job in graph.shard.steps.completed else None
+    outcome = _outcome(graph, job)
     return ENCODED_NONE if outcome is None else outcome.result or ENCODED_NONE
 
 

@@ -254,6 +254,9 @@ class Runner:
             finished = interrupted_report(run, has_started=True)
         else:
             finished = active.handler.decide_disposition(run, result, stop, self._rng)
+        if run.header.once and finished.outcome.status is Status.CRASHED and active.is_start_reported:
+            # As after the death of a node, nobody knows how much of the job was done.
+            finished = replace(finished, outcome=replace(finished.outcome, status=Status.LOST))
         step = run.header.step
         is_needed = step is not None and step.is_result_used  # Without its result, such a step fails on its primary.
         if finished.outcome.status is Status.SUCCEEDED and finished.outcome.failure is not None and not is_needed:

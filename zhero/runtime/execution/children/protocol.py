@@ -41,6 +41,7 @@ from ....core.limits import MIB
 from ....core.schema.ids import JobId
 from ....core.schema.requests import Answer, Call
 from ....core.schema.values import SUCCEEDED, Failure, Header, Outcome, Run, Status
+from ....core.schema.workflows import StepSpec
 from ..context import RunningJob
 from ..handlers import TaskSource
 from ..results import CallResult, Raised
@@ -133,7 +134,8 @@ class FrameReader:
 def pack_run(running: RunningJob, source: TaskSource, run_options: RunOptions) -> Message:
     """Build the message that gives a job to a child."""
     run = running.run
-    header = (run.header.task, run.header.key, run.header.carried)
+    step = run.header.step and (run.header.step.flow.to_bytes(16), run.header.step.number)
+    header = (run.header.task, run.header.key, run.header.carried, step)
     counters = (run.attempt, run.tries, run.epoch, run.enqueued_at_ms, run.number)
     options = (running.zone, running.sensitive, running.is_last_attempt)
     location = (source.module, source.path, source.attribute, source.finder)
@@ -143,11 +145,12 @@ def pack_run(running: RunningJob, source: TaskSource, run_options: RunOptions) -
 
 def unpack_run(message: Message) -> tuple[RunningJob, TaskSource, RunOptions]:
     """Return the arguments of the `pack_run` call that built the message."""
-    _, job, (task, key, headers), counters, checkpoint, options, location, run_options = message.fields
+    _, job, (task, key, headers, step), counters, checkpoint, options, location, run_options = message.fields
     attempt, tries, epoch, enqueued_at_ms, number = counters
     zone, sensitive, is_last_attempt = options
     module, path, attribute, finder = location
-    header = Header(task, key=key, carried=tuple([(name, value) for name, value in headers]))
+    step = step and StepSpec(JobId(int.from_bytes(step[0])), step[1])
+    header = Header(task, key=key, carried=tuple([(name, value) for name, value in headers]), step=step)
     job_id = JobId(int.from_bytes(job))
     run = Run(job_id, header, message.payload, attempt, tries, epoch, enqueued_at_ms, number, checkpoint)
     running = RunningJob(run, None, zone, tuple(sensitive), is_last_attempt)
