@@ -12,7 +12,7 @@ import itertools
 import os
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
@@ -122,10 +122,10 @@ def channel_of(holder: HasChannel[C]) -> C:
     return holder._channel  # pyright: ignore[reportPrivateUsage]
 
 
-def error_for(answer: Answer, jobs: Sequence[JobId] = ()) -> ZheroError:
-    """Return the exception for a reply that is not the expected one. `jobs` are the jobs of an enqueue call."""
+def error_for(answer: Answer, jobs: Sequence[JobId] = (), tasks: Iterable[str] = ()) -> ZheroError:
+    """Return the exception for a reply that is not the expected one. See `error_from_refusal`."""
     if isinstance(answer, Refused):
-        return error_from_refusal(answer, jobs)
+        return error_from_refusal(answer, jobs, tasks)
     return Bug(f"unexpected reply: {type(answer).__name__}")
 
 

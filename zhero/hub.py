@@ -40,9 +40,11 @@ from .core.schema.requests import (
 from .core.schema.search import Stage
 from .core.schema.values import Queue
 from .diagnostics.logger import LOG
+from .diagnostics.spelling import did_you_mean
 from .errors import JobNotFound, ParamsInvalid
 from .history import queries as history_queries
-from .history.arguments import parse_fields, parse_search, parse_series, parse_text
+from .history.arguments import equal_fields, parse_search, parse_series, parse_text
+from .history.rows import SCHEDULE_PREFIX
 from .history.views import HistoryPage, LastRuns, Timeline
 from .queries import filters, jobs
 from .queries.failures import FailureGroups, group_failures
@@ -208,8 +210,8 @@ class Hub(HubBase):
         Args:
             name: List only jobs of this task.
             text: List only jobs that contain this text in an argument or in their error, as for `all_jobs`.
-            error: List only the jobs of the `FailureGroup` with this `error`. A page can then be shorter than `limit`,
-                and `total` also counts the other errors.
+            error: List only the jobs of the `FailureGroup` with this `error`, or with exactly this `JobView.error`. A
+                page can then be shorter than `limit`, and `total` also counts the other errors.
             limit: The page size. The newest jobs come first. By default, all failed jobs are listed.
             after: The `more` cursor of the previous page.
 
@@ -395,7 +397,8 @@ class Hub(HubBase):
         counted = await self._channel.request(CountJobs(), JobCounts)
         counts = counted.named_queues | counted.queues
         if not isinstance(name, str) or name not in counts:  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise ValueError(f"there is no queue {name!r}; expected one of {', '.join(sorted(counts))}")
+            hint = did_you_mean(str(name), counts)
+            raise ValueError(f"there is no queue {name!r}; expected one of {', '.join(sorted(counts))}{hint}")
         return QueueLength(counts[name], counted.unreachable)
 
     async def cancel(self, job_id: str) -> bool:
@@ -473,7 +476,7 @@ class Hub(HubBase):
 
         Args:
             name: A task or its name.
-            params: Argument values. They are compared as text, so "7" also matches the number 7.
+            params: Argument values. Equal values match however they are written, so "7" and 7.0 match the number 7.
             status: One or more outcomes, such as "succeeded", "failed", "cancelled" or "expired".
             text: A text that occurs in the job's id, task name, error or any argument value, ignoring case.
             queue: The name of the job's queue.
@@ -494,17 +497,20 @@ class Hub(HubBase):
         task, now_s = _name_of(name), self._channel.time_of_day_ms() / 1000
         search = parse_search(task, params, status, text, queue, schedule, (since, until), (limit, after), now_s)
         parent = None if parent is None else parse_text("parent", parent)
-        page = await history_queries.search(self._channel.ask, search, parent)
-        # The values are tried as given first, because older code may have enqueued the jobs.
-        if not page and name and params and (definition := template_for(name, self).definition) is not None:
+        converted, problem = dict[str, Any](), ""
+        if name and params and (definition := template_for(name, self).definition) is not None:
             try:
-                fields = parse_fields(definition.dump_selection(params, "a search"))
+                converted = definition.dump_selection(params, "a search")
             except ParamsInvalid as error:
-                LOG.warning("! nothing matches `params`: %s", error)
-            else:
-                if fields != search.fields:
-                    page = await history_queries.search(self._channel.ask, replace(search, fields=fields), parent)
-        return await self._checked(name, page)
+                problem = str(error)
+        search = replace(search, equal_fields=equal_fields(params or {}, converted))
+        page = await history_queries.search(self._channel.ask, search, parent)
+        if not page and problem:
+            LOG.warning("! nothing matches `params`: %s", problem)
+        if not page and queue:
+            await filters.warn_if_unknown_queue(self._channel, queue)
+        is_task_schedule = schedule and not schedule.startswith(SCHEDULE_PREFIX)
+        return await self._checked(name or (schedule if is_task_schedule else None), page)
 
     async def last_runs(self) -> LastRuns:
         """Return the last finished job of each periodic task and each dynamic schedule.
@@ -722,7 +728,10 @@ class Hub(HubBase):
             for_ms = 0 if until is None else time_left_ms(until, self._channel.wall_ms())
         except ValueError as error:
             raise ParamsInvalid(f"until={until!r}: {error}") from None
-        return (await set_pause(self, _pause_target(name, where, queue), where or {}, for_ms=for_ms)).unreachable
+        target = _pause_target(name, where, queue)
+        if queue is not None:  # before the pause, which makes the queue known
+            await filters.warn_if_unknown_queue(self._channel, queue)
+        return (await set_pause(self, target, where or {}, for_ms=for_ms)).unreachable
 
     async def resume(
         self, name: str | Task | None = None, where: Mapping[str, Any] | None = None, *, queue: str | None = None
@@ -743,7 +752,10 @@ class Hub(HubBase):
             TaskNotFound: No node has the task.
             ParamsInvalid: An argument in `where` is unknown or cannot be encoded.
         """
-        return (await set_pause(self, _pause_target(name, where, queue), where or {}, is_resume=True)).done
+        is_resumed = (await set_pause(self, _pause_target(name, where, queue), where or {}, is_resume=True)).done
+        if not is_resumed and queue is not None:
+            await filters.warn_if_unknown_queue(self._channel, queue)
+        return is_resumed
 
     # --- the cluster ----------------------------------------------------------------------------------------------
 

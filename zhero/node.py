@@ -710,6 +710,9 @@ class Node(Hub):
     def _find_task(self, name: str) -> Task | None:
         return self._tasks.get(name)
 
+    def _task_names(self) -> list[str]:
+        return [*self._tasks]
+
     def _running(self) -> Driver:
         return (self._substitute() or self)._own_channel.running()
 

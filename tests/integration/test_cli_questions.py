@@ -117,7 +117,9 @@ def test_wrong_selection_is_a_usage_error(cli: Cli, argv: list[str], message: st
 
 
 def test_queue_is_paused_listed_and_resumed(node: zhero.Node, cli: Cli) -> None:
-    assert "no task, node or waiting job uses the queue video" in cli("pause", "--queue", "video", "--for", "1h")
+    command = [sys.executable, "-m", "zhero", "pause", "--queue", "video", "--for", "1h", "--cluster", CLUSTER]
+    paused = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "no task, node or waiting job uses the queue video" in paused.stderr
     job_id = cli("enqueue", "receipt", "-p", "order=1", "--queue", "video", "--expires", "10m").strip()
     assert node.job_sync(job_id).expires_at is not None
     until_sync(lambda: "1 waiting in video" in cli("status"))
@@ -205,3 +207,19 @@ def test_run_command_serves_the_given_queues(cli: Cli, tmp_path: Path) -> None:
             assert [(row["QUEUE"], row["SLOTS"]) for row in rows(cli("queues"))] == [("default", "8"), ("video", "1")]
         finally:
             process.kill()
+
+
+def test_refused_retry_gives_its_reason(node: zhero.Node, cli: Cli) -> None:
+    assert "it has finished" in cli("retry", finished(node, 1).id, code=1)
+    once = receipt.options(unique="order")
+    failed = once.enqueue_sync(2, "down")
+    until_sync(node.failed_jobs_sync)
+    waiting = once.options(run_in=3600).enqueue_sync(2)
+    assert "its state is delayed" in cli("retry", waiting.id, code=1)
+    assert "a duplicate of it takes its place" in cli("retry", failed.id, code=1)
+    flow = zhero.Flow("receipts")
+    flow.add(receipt.options(run_in=3600), 3)
+    handle = flow.enqueue_sync()
+    node.cancel_sync(node.workflow_sync(handle.id).steps[0].id)
+    until_sync(lambda: handle.id in node.failed_jobs_sync())
+    assert "were cancelled or discarded" in cli("retry", handle.id, code=1)

@@ -1,5 +1,8 @@
 """A filter matches, or the caller learns why it cannot."""
 
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from functools import partial
 from uuid import UUID
 
 import pytest
@@ -10,10 +13,13 @@ from tests.support.waiting import PATIENCE_S
 pytestmark = pytest.mark.anyio
 
 ORDER = UUID(int=0xABC)
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
 
 @zhero.task
-async def send(customer: int = 0, order: UUID | None = None, code: str = "", note=None) -> None: ...
+async def send(customer: int = 0, order: UUID | None = None, code: str = "", note=None) -> None:
+    if code.startswith("no mailbox"):
+        raise OSError(code)
 
 
 @pytest.fixture
@@ -24,7 +30,13 @@ async def node():
 
 @pytest.mark.parametrize(
     ("name", "value", "given"),
-    [("customer", 7, "07"), ("customer", "7", "7"), ("order", ORDER, ORDER.hex), ("code", "7", 7), ("note", 7, "7")],
+    [
+        *[("customer", 7, "07"), ("customer", "7", "7"), ("order", ORDER, ORDER.hex), ("code", "7", 7)],
+        *[("note", 7, "7"), ("note", 1, 1.0), ("note", 1.0, 1), ("note", (1.0, 2), [1, 2])],
+        *[("note", Decimal("1.50"), Decimal("1.5")), ("note", Decimal("0.10"), 0.1), ("note", Decimal(100), "1E+2")],
+        *[("note", ORDER, ORDER.hex.upper()), ("note", NOON, "2030-01-01 12:00Z")],
+        ("note", NOON.astimezone(timezone(timedelta(hours=2))), NOON),
+    ],
 )
 async def test_value_of_another_type_matches(name, value, given, node):
     await node.pause("send", {name: given})
@@ -34,10 +46,18 @@ async def test_value_of_another_type_matches(name, value, given, node):
     assert await node.resume("send", {name: given})
     await paused.result(PATIENCE_S)
     assert [job.id for job in await node.history("send", params={name: given})] == [paused.id]
+    assert [job.id for job in await node.history(params={name: given})] == [paused.id]
+
+
+async def test_strings_match_only_as_written(node):
+    await node.pause("send", {"code": "07"})
+    await (await send.enqueue(code="7")).result(PATIENCE_S)
+    assert not await node.history("send", params={"code": "07"})
 
 
 @pytest.mark.parametrize(
-    ("where", "message"), [({"customer": "ann"}, "parsed as int"), ({"costumer": 7}, "'customer'")]
+    ("where", "message"),
+    [({"customer": "ann"}, "parsed as int"), ({"costumer": 7}, "'customer'"), ({"customer": [7, 8]}, "single value")],
 )
 async def test_argument_that_cannot_match_is_reported(where, message, node, caplog):
     with pytest.raises(zhero.ParamsInvalid, match=message):
@@ -49,7 +69,8 @@ async def test_argument_that_cannot_match_is_reported(where, message, node, capl
 async def test_unknown_task_gets_a_suggestion(node, caplog):
     async with zhero.Client() as client:
         for hub in (node, client):
-            for change in (hub.pause, hub.resume, hub.stop_task, hub.start_task):
+            plan = partial(hub.plan, "daily", cron="0 9 * * *")
+            for change in (hub.pause, hub.resume, hub.stop_task, hub.start_task, hub.enqueue, plan):
                 with pytest.raises(zhero.TaskNotFound, match="did you mean 'send'"):
                     await change("sent")
             queries = (hub.all_jobs, hub.failed_jobs, hub.failure_groups, hub.history, hub.timeline)
@@ -59,3 +80,28 @@ async def test_unknown_task_gets_a_suggestion(node, caplog):
                 assert "nothing matches" not in caplog.text
                 await select("sent")
                 assert "did you mean 'send'" in caplog.text
+
+
+async def test_unknown_queue_gets_a_suggestion(node, caplog):
+    with pytest.raises(ValueError, match="did you mean 'default'"):
+        await node.all_jobs(queue="defualt")
+    for select in (node.history, node.resume, node.pause):
+        caplog.clear()
+        await select(queue="default")
+        assert "uses the queue" not in caplog.text
+        await select(queue="defualt")
+        assert "did you mean 'default'" in caplog.text
+
+
+async def test_error_selects_a_group_or_one_error_or_draws_a_warning(node, caplog):
+    jobs = await send.enqueue_many([{"code": f"no mailbox {number}"} for number in (7, 8)])
+    for job in jobs:
+        with pytest.raises(zhero.JobFailed):
+            await job.result(PATIENCE_S)
+    for select in (node.failed_jobs, node.retry_failed, node.discard_failed):
+        caplog.clear()
+        assert not await select(error="OSError")
+        assert "did you mean 'OSError: no mailbox *'" in caplog.text
+    assert len(await node.failed_jobs(error="OSError: no mailbox *")) == 2
+    assert await node.discard_failed(error="OSError: no mailbox 7") == 1
+    assert list(await node.failed_jobs()) == [jobs[1].id]

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import cast
 
 from ..client import Client
 from ..core.schema.ids import NodeId
+from ..core.schema.workflows import WORKFLOW_TASK
+from ..errors import JobNotFound
 from ..queries.failures import CONCURRENT_COUNT, count_successes
 from ..runtime.journal.data_dir import unlocked_slots
 from ..settings import resolve as settings
@@ -257,11 +260,26 @@ async def retry(client: Client, args: argparse.Namespace) -> bool:
         count = await client.retry_failed(args.all, text=args.text, error=args.error)
         print(f"{_count_of(count, args.all)} will run again")
         return True
-    problem = (
-        f"job {args.id} is not in the list of failed jobs, or a duplicate of it takes its place, or it is a workflow "
-        "whose unfinished steps were cancelled, discarded or lost"
-    )
-    return report_if_failed(await client.retry(args.id), problem)
+    with suppress(JobNotFound):  # The history may have the job.
+        if await client.retry(args.id):
+            return True
+    return report_if_failed(False, f"job {args.id} was not retried, because {await _why_not_retried(client, args.id)}")
+
+
+async def _why_not_retried(client: Client, job_id: str) -> str:
+    try:
+        view = await client.queued_job(job_id)
+    except JobNotFound:
+        status = (await client.job(job_id)).status
+        return f"it has finished ({status}) and is not in the list of failed jobs; `zhero run-again` repeats it"
+    if view.state != "dead":
+        return f"it is not in the list of failed jobs: its state is {view.state}"
+    if view.name != WORKFLOW_TASK:
+        return f"a duplicate of it takes its place; `zhero jobs --name {view.name}` lists the unfinished jobs"
+    jobs = [job for step in (await client.workflow(job_id)).steps for job in step.elements or (step,)]
+    if lost := [job.id for job in jobs if job.state == "failed"]:
+        return f"only lost at-most-once steps have failed; check them, and retry them by id: {', '.join(lost)}"
+    return "the unfinished steps of this workflow were cancelled or discarded"
 
 
 async def discard(client: Client, args: argparse.Namespace) -> bool:

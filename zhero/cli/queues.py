@@ -84,7 +84,6 @@ def _format_rule(limit: LimitView) -> str:
 async def pause(client: Client, args: argparse.Namespace) -> bool:
     for_ms = 0 if args.for_s is None else max(1, round(args.for_s * 1000))
     if args.queue is not None:
-        await _check_queue(client, args.queue)
         silent = await client.pause(queue=args.queue, until=timedelta(milliseconds=for_ms) if for_ms else None)
     else:
         texts = dict(args.params)
@@ -102,13 +101,6 @@ async def resume(client: Client, args: argparse.Namespace) -> bool:
         is_resumed = (await set_pause(client, args.name, guess_values(texts), texts, is_resume=True)).done
         problem = f"task {args.name} is not paused with these arguments"
     return report_if_failed(is_resumed, f"nothing was resumed, because {problem}. `zhero status` lists the pauses")
-
-
-async def _check_queue(client: Client, name: str) -> None:
-    """Warn about an unknown queue. It can still be paused, because any enqueue call can start to use it."""
-    known = (await client.status()).named_queues
-    if name not in known:
-        print_notice(f"no task, node or waiting job uses the queue {name}; the queues are: {', '.join(known)}")
 
 
 def format_pause(pause: PauseView) -> str:

@@ -186,12 +186,13 @@ def scope_of(function: Callable[..., Any]) -> AnnotationScope:
 
 def _load_unless_skipped(adapter: Adapter | None, value: Any, path: str) -> Any:
     """Convert an argument, but keep None as the argument or as an item of its list, whatever the annotation says."""
+    items: Any = value  # Prevent type checkers from narrowing the value.
     try:
         return load_part(adapter, value, path)
     except AnnotationMismatch:
         if value is None:
             return None
-        if type(value) is not list or None not in (items := cast("list[Any]", value)):
+        if type(value) is not list or None not in items:
             raise
     loaded = load_part(adapter, [item for item in items if item is not None], path)
     if not isinstance(loaded, list | tuple):

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from ..core.schema.constraints import UniqueRule
 from ..errors import ParamsInvalid
-from .texts import text_of
+from .texts import canonical_text, canonical_texts
 from .values import decode, decode_dict, encode
 
 EARLIER_KEYS_MAX_COUNT = 32
@@ -34,9 +34,15 @@ def matches(params: bytes, where: bytes) -> bool:
 
 
 def _is_same(value: object, wanted: object) -> bool:
+    if value == wanted:
+        return True
+    if type(value) is type(wanted) and type(value) in _CANONICAL_TYPES:
+        return False
     # A parameter may have no annotation, and a caller may not have the task, so either side can be unconverted text.
-    other = wanted if type(value) is str else value if type(wanted) is str else None
-    return value == wanted or (isinstance(other, _WRITTEN_AS_TEXT) and text_of(value) == text_of(wanted))
+    if type(value) is str or type(wanted) is str:
+        text, other = (value, wanted) if type(value) is str else (wanted, value)
+        return isinstance(other, _WRITTEN_AS_TEXT) and canonical_text(other) in canonical_texts(text)
+    return canonical_text(value) == canonical_text(wanted)
 
 
 @lru_cache(maxsize=1000)

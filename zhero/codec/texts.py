@@ -20,6 +20,8 @@ from .zones import load_zone
 
 _READINGS_COUNT = 8
 """The number of ways in which an ambiguous list or dict is read. Each one makes a search of the history slower."""
+_PLAIN_DIGITS_MAX_COUNT = 400
+"""The largest exponent of a number that `canonical_text` writes out in digits. It covers every float."""
 _COLLECTIONS = (list, tuple, set, frozenset)
 _CONSTANTS = {"true": True, "false": False, "null": None, "utc": UTC}
 _TYPES: dict[str, Callable[..., object]] = {
@@ -37,26 +39,50 @@ _ARGUMENT = rf"([^\s=]+)=({_LITERAL}|.*?)(?:\s++(?=[^\s=]++=)|\Z)"
 
 def text_of(value: object) -> str:
     """Return a value as a user would type it on a command line. History files store hashes of these texts."""
-    if type(value) is str:
-        return value
+    return value if type(value) is str else _text(value, text_of)
+
+
+def _text(value: object, part_text: Callable[[object], str]) -> str:
     if type(value) is int:
         return _digits_of(value)
     if value is None or isinstance(value, bool):
         return {None: "null", True: "true", False: "false"}[value]
     if isinstance(value, Enum):
-        return text_of(value.value)
+        return part_text(value.value)
     if isinstance(value, bytes):
         return value.decode(errors="replace")
     if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, Mapping):
         items = cast("Mapping[object, object]", value).items()
-        return "{" + ", ".join(sorted(f"{text_of(key)}: {text_of(item)}" for key, item in items)) + "}"
+        return "{" + ", ".join(sorted(f"{part_text(key)}: {part_text(item)}" for key, item in items)) + "}"
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(text_of, cast("Iterable[object]", value))) + "]"
+        return "[" + ", ".join(map(part_text, cast("Iterable[object]", value))) + "]"
     if isinstance(value, set | frozenset):
-        return "[" + ", ".join(sorted(map(text_of, cast("Iterable[object]", value)))) + "]"
+        return "[" + ", ".join(sorted(map(part_text, cast("Iterable[object]", value)))) + "]"
     return _digits_of(value) if isinstance(value, int) else str(value)
+
+
+def canonical_text(value: object) -> str:
+    """Return a text that equal values share, such as 1 and 1.0, or one moment in two time zones. Files store hashes."""
+    if isinstance(value, float | Decimal):
+        number = Decimal(str(value) if isinstance(value, float) else value)
+        if number.is_finite() and abs(number.adjusted()) <= _PLAIN_DIGITS_MAX_COUNT:
+            digits = f"{number or 0:f}"
+            return digits.rstrip("0").rstrip(".") if "." in digits else digits
+    if isinstance(value, datetime) and value.utcoffset() is not None:
+        with suppress(OverflowError):
+            return value.astimezone(UTC).isoformat()
+    return _text(value, canonical_text)
+
+
+def canonical_texts(value: object) -> set[str]:
+    """Return `canonical_text` of a filter's value. A string is also read as a number, a UUID and a time."""
+    texts = {canonical_text(value)}
+    for parse in (Decimal, UUID, datetime.fromisoformat, time.fromisoformat) if isinstance(value, str) else ():
+        with suppress(ValueError, ArithmeticError):
+            texts.add(canonical_text(parse(cast("str", value))))
+    return texts
 
 
 def _digits_of(value: int) -> str:

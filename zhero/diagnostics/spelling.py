@@ -12,3 +12,9 @@ def closest_match(word: str, known: Iterable[str], min_similarity: float = 0.6) 
     except (ImportError, OSError):  # out of file descriptors, or the interpreter is exiting: omit the hint
         return None
     return next(iter(get_close_matches(word, list(known), 1, min_similarity)), None)
+
+
+def did_you_mean(word: str, known: Iterable[str]) -> str:
+    """Return the end of a message that suggests a similar known word, or "" if there is none."""
+    similar = closest_match(word, [other for other in known if other != word])
+    return f"; did you mean {similar!r}?" if similar else ""

@@ -11,7 +11,7 @@ from ..core.schema.values import Status
 from ..errors import ParamsInvalid
 from .counts import DAY_S, HOUR_S, MINUTE_S
 from .records import LAST_POSITION, Search, Series, position_at
-from .terms import field_hash
+from .terms import field_hash, wanted_hashes
 
 PAGE_MAX_COUNT = 1_000
 TEXT_MAX_LENGTH = 1_000
@@ -56,7 +56,7 @@ def parse_search(
         parse_text("schedule", schedule),
         _statuses(status),
         fold(typed_text),
-        parse_fields(params),
+        _parse_fields(params),
         typed_text=typed_text,
     )
 
@@ -111,7 +111,16 @@ def _statuses(status: object) -> list[str]:
     return sorted({str(item) for item in items})
 
 
-def parse_fields(params: object) -> list[bytes]:
+def equal_fields(given: Mapping[str, object], converted: Mapping[str, object]) -> list[list[bytes]]:
+    """Return `Search.equal_fields` for the filter `params`, as it was given and as the annotations convert it."""
+    # The given form counts too, because older code may have enqueued the jobs.
+    return [
+        sorted(wanted_hashes(name, value) | wanted_hashes(name, converted.get(name, value)))
+        for name, value in given.items()
+    ]
+
+
+def _parse_fields(params: object) -> list[bytes]:
     """Return the filter `params` as `Search.fields`, or raise `ParamsInvalid`."""
     if params is None:
         return []

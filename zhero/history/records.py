@@ -39,7 +39,7 @@ class Row:
         schedule: The name of the periodic task, or "plan:" and the name of the dynamic schedule.
         expires_at_ms: In a store in memory, when the row is deleted.
         words: The case-folded task, id, error and argument values. An attempt has only its error.
-        fields: For each argument, 8 bytes of a hash of its name and value.
+        fields: For each argument, one or two 8-byte hashes of its name and value (`argument_hashes`).
         children: The ids of the jobs that the attempt has enqueued.
         details: The encoded `Details`.
     """
@@ -129,9 +129,10 @@ class Search:
         first: The lowest position to return.
         before: The position above the highest one to return.
         text: The case-folded search text. A member of 0.3.0 sends and reads only this form.
-        fields: The hashes of the required arguments.
+        fields: The hashes of the required arguments. A member of 0.3.0 sends and reads only this form.
         parent: The id of the workflow or broadcast. The jobs in `children` match as well.
         typed_text: The search text as it was given.
+        equal_fields: For each required argument, the hashes of which a job must have one. It replaces `fields`.
     """
 
     limit: int
@@ -146,6 +147,7 @@ class Search:
     parent: bytes = b""
     children: list[bytes] = field(default_factory=list[bytes])
     typed_text: str = ""
+    equal_fields: list[list[bytes]] = field(default_factory=list[list[bytes]])
 
 
 @dataclass(slots=True)

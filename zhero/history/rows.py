@@ -27,7 +27,7 @@ from ..views.redaction import HIDDEN, Redactor, redact_keys, safe_repr
 from .buffer import Attempt, Ending
 from .large_arguments import DECODED_MAX_BYTES, large_placeholder, outline_arguments
 from .records import POSITION_SHIFT, Details, Row, pack_details, position_at
-from .terms import field_hash, words_of
+from .terms import argument_hashes, words_of
 
 PARAMS_MAX_BYTES = 16 * 1024
 """The size up to which a job's encoded arguments are stored in full."""
@@ -191,7 +191,7 @@ class _Shown:
                 for name, value in values.items()
             }
         public = {name: value for name, value in values.items() if name not in self._sensitive}
-        fields = b"".join([field_hash(name, value) for name, value in public.items()])
+        fields = b"".join([argument_hashes(name, value) for name, value in public.items()])
         return self._params if values is self._values else _encode(values), [*public.values()], fields
 
     def result(self, header: Header, outcome: Outcome) -> bytes:

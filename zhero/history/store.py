@@ -256,8 +256,8 @@ class Store:
             conditions.append(condition)
             arguments.extend(values)
 
-        for field in search.fields:
-            require("instr(fields, ?)", field)
+        for hashes in search.equal_fields or [[field] for field in search.fields]:
+            require(f"({' OR '.join(['instr(fields, ?)'] * len(hashes)) or 0})", *hashes)
         has_text = None
         if text := search.typed_text or search.text:
             params = ParamsSearch(text)

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 
 from ..codec.search import ParamsSearch, binary_markers
-from ..codec.texts import scalars, text_of
+from ..codec.texts import canonical_text, canonical_texts, scalars, text_of
 from ..core.schema.search import TextSearch, fold
 
 WORDS_MAX_LENGTH = 20_000
@@ -23,6 +23,18 @@ _VALUES = "substr(details, instr(details, x'a361'))"
 def field_hash(name: str, value: object) -> bytes:
     """Return the hash by which a search finds the jobs whose argument `name` has this value."""
     return blake2b(f"{name}{_SEPARATOR}{text_of(value)}".encode(errors="backslashreplace"), digest_size=8).digest()
+
+
+def argument_hashes(name: str, value: object) -> bytes:
+    """Return the hashes that a row stores for an argument: that of its text, and one that equal values share."""
+    # A string gets no second hash, so that "07" does not find the string "7".
+    equal = b"" if isinstance(value, str) else field_hash(name + _SEPARATOR, canonical_text(value))
+    return field_hash(name, value) + equal
+
+
+def wanted_hashes(name: str, value: object) -> set[bytes]:
+    """Return the hashes of which a row has at least one if its argument `name` is equal to `value`."""
+    return {field_hash(name, value), *[field_hash(name + _SEPARATOR, text) for text in canonical_texts(value)]}
 
 
 def words_of(texts: Iterable[str], values: Iterable[object]) -> str:

@@ -13,6 +13,8 @@ from typing import Any, TypeVar
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId
 from ..core.schema.values import JobInfo, Status
+from ..diagnostics.logger import LOG
+from ..diagnostics.spelling import did_you_mean
 from ..errors import JobNotFound
 from ..views.models import JobView, JobViews, to_job_view, to_json_value
 
@@ -105,17 +107,36 @@ async def group_failures(failed: JobViews) -> FailureGroups:
     return FailureGroups(groups, failed.silent)
 
 
-def has_error(job: JobInfo, error: str | None) -> bool:
-    """Return whether a failed job belongs to a group with this `FailureGroup.error`. None matches every error."""
-    return error is None or error_pattern(to_job_view(job)) == error.rstrip()
+def _has_error(job: JobInfo, error: str) -> bool:
+    """Return whether a failed job has this `FailureGroup.error` or `JobView.error`."""
+    view = to_job_view(job)
+    return error.rstrip() in (error_pattern(view), (view.error or LOST).rstrip())
 
 
-async def apply_to_all(jobs: Sequence[JobInfo], error: str | None, action: Callable[[JobId], Awaitable[bool]]) -> int:
-    """Apply an action to the failed jobs that have `error`, and return the number of times that it succeeded."""
+def _warn_about_error(jobs: Sequence[JobInfo], error: str) -> None:
+    """Warn that none of the failed `jobs` has `error`, and suggest the error of a group."""
+    groups = sorted({error_pattern(to_job_view(job)) for job in jobs[:JOBS_PER_ITERATION]})
+    containing = [group for group in groups if error.casefold() in group.casefold()]
+    hint = f"; did you mean {containing[0]!r}?" if containing else did_you_mean(_pattern(error), groups)
+    LOG.warning("! nothing matches `error`: it needs a whole error, and `text` finds a part of one%s", hint)
+
+
+async def with_error(jobs: Sequence[JobInfo], error: str, *, warns: bool = True) -> list[JobInfo]:
+    """Return the failed jobs that have `error`. With `warns`, warn if there are only others."""
+    selected: list[JobInfo] = []
+    for begin in range(0, len(jobs), CONCURRENT_COUNT):
+        selected += [info for info in jobs[begin : begin + CONCURRENT_COUNT] if _has_error(info, error)]
+        await asyncio.sleep(0)
+    if warns and jobs and not selected:
+        _warn_about_error(jobs, error)
+    return selected
+
+
+async def apply_to_all(jobs: Sequence[JobInfo], action: Callable[[JobId], Awaitable[bool]]) -> int:
+    """Apply an action to failed jobs, and return the number of times that it succeeded."""
     count = 0
     for begin in range(0, len(jobs), CONCURRENT_COUNT):
-        batch = [info.job for info in jobs[begin : begin + CONCURRENT_COUNT] if has_error(info, error)]
-        count += await count_successes(action, batch)
+        count += await count_successes(action, [info.job for info in jobs[begin : begin + CONCURRENT_COUNT]])
         await asyncio.sleep(0)
     return count
 

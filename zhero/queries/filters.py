@@ -1,35 +1,61 @@
-"""Checks of the task name in a filter, so that a misspelled name does not look like an empty result."""
+"""Checks of the names in a call, so that a misspelled name gets a suggestion and does not look like an empty result."""
 
 from __future__ import annotations
 
-from ..channel import Channel
-from ..core.schema.requests import ActionResult, ClusterStatus, GetStatus, PauseJobs, StartTask, StopTask
+from collections.abc import Sequence
+from contextlib import suppress
+
+from ..channel import Channel, error_for
+from ..core.schema.ids import JobId
+from ..core.schema.requests import (
+    ActionResult,
+    Answer,
+    ClusterStatus,
+    CountJobs,
+    GetStatus,
+    JobCounts,
+    PauseJobs,
+    Refusal,
+    Refused,
+    StartTask,
+    StopTask,
+)
 from ..diagnostics.logger import LOG
-from ..diagnostics.spelling import closest_match
-from ..errors import TaskNotFound
+from ..diagnostics.spelling import did_you_mean
+from ..errors import ZheroError
 
 
 async def warn_if_unknown(channel: Channel, task: str) -> None:
     """Warn if no member has the task. This is no error, because jobs can outlive their task."""
     known = await _task_names(channel)
     if known and task not in known:
-        LOG.warning("! nothing matches task=%r: no member has this task%s", task, _suggestion(task, known))
+        LOG.warning("! nothing matches task=%r: no member has this task%s", task, did_you_mean(task, known))
+
+
+async def warn_if_unknown_queue(channel: Channel, queue: str) -> None:
+    """Warn if nothing uses a named queue. This is no error, because any enqueue call can start to use it."""
+    counts = await channel.ask(CountJobs())
+    if isinstance(counts, JobCounts) and queue not in counts.named_queues:
+        known = sorted(counts.named_queues)
+        hint = did_you_mean(queue, known) or f"; the queues are: {', '.join(known)}"
+        LOG.warning("! no task, node or waiting job uses the queue %s%s", queue, hint)
 
 
 async def change_task(channel: Channel, call: PauseJobs | StartTask | StopTask) -> ActionResult:
-    """Send a call about a task. If no member has the task, raise `TaskNotFound` with a similar name."""
-    try:
-        return await channel.request(call, ActionResult)
-    except TaskNotFound as error:
-        raise TaskNotFound(f"{error}{_suggestion(call.task, await _task_names(channel))}") from None
+    """Send a call about a task, and return its reply or raise its refusal."""
+    if isinstance(answer := await channel.ask(call), ActionResult):
+        return answer
+    raise await explain(channel, answer)
+
+
+async def explain(channel: Channel, answer: Answer, jobs: Sequence[JobId] = ()) -> ZheroError:
+    """Return `error_for` a refusal. For an unknown task, it suggests the name of a task that a member has."""
+    is_unknown = isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK
+    return error_for(answer, jobs, await _task_names(channel) if is_unknown else ())
 
 
 async def _task_names(channel: Channel) -> list[str]:
-    status = await channel.ask(GetStatus())
-    members = status.members if isinstance(status, ClusterStatus) else []
-    return sorted({task for member in members for task in member.tasks})
-
-
-def _suggestion(task: str, known: list[str]) -> str:
-    similar = closest_match(task, known)
-    return f"; did you mean {similar!r}?" if similar else ""
+    with suppress(ZheroError):  # The names only improve a message.
+        members = (await channel.request(GetStatus(), ClusterStatus)).members
+        return sorted({task for member in members for task in member.tasks})
+    return []

@@ -34,7 +34,7 @@ from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history import queries as history_queries
 from ..views.models import JobView, JobViews, as_finished, to_job_view
-from .failures import apply_to_all, has_error
+from .failures import LOST, apply_to_all, with_error
 
 R = TypeVar("R")
 
@@ -218,20 +218,17 @@ async def list_jobs(
     jobs = listed.jobs[:limit] if limit else listed.jobs
     at_ms, job = jobs[-1].sort_key if len(jobs) < len(listed.jobs) else (0, NO_JOB)
     views = JobViews((), listed.unreachable, listed.total, None if job == NO_JOB else f"{at_ms}.{format_job_id(job)}")
-    await _build_views(channel, jobs, views, lambda info: has_error(info, error))
+    if error is not None:
+        jobs = await with_error(jobs, error, warns=not limit)  # Another page may have the jobs.
+    await _build_views(channel, jobs, views)
     views.total = max(views.total, len(views))
     return views
 
 
-async def _build_views(
-    channel: Channel,
-    infos: list[JobInfo],
-    views: dict[str, JobView],
-    includes: Callable[[JobInfo], bool],
-) -> None:
+async def _build_views(channel: Channel, infos: list[JobInfo], views: dict[str, JobView]) -> None:
     """Move each job from the list `infos` to the dict `views`, and convert it to a `JobView` on the way.
 
-    Only the jobs that `includes` selects are kept. The function pauses regularly to let other coroutines run.
+    The function pauses regularly to let other coroutines run.
     """
     names: dict[Incarnation, str] | None = None
     # Empty `infos` gradually, because freeing a million objects at once would block the event loop.
@@ -240,8 +237,6 @@ async def _build_views(
         info = infos.pop()
         if infos and not len(infos) % VIEWS_PER_ITERATION:
             await asyncio.sleep(0)
-        if not includes(info):
-            continue
         if info.node is not None and names is None:
             names = await _member_names(channel)
         view = to_job_view(info, names)
@@ -261,8 +256,10 @@ async def change_failed(
     check_text(call.text)
     _check_error(error)
     listed = await channel.request(call, JobList)
-    selected = _without_lost(listed.jobs) if change is RetryFailedJob and error is None else listed.jobs
-    count = await apply_to_all(selected, error, lambda job: request_action(channel, change(job)))
+    selected = listed.jobs if error is None else await with_error(listed.jobs, error)
+    if change is RetryFailedJob and (error or "").rstrip() != LOST:
+        selected = _without_lost(selected)
+    count = await apply_to_all(selected, lambda job: request_action(channel, change(job)))
     if listed.unreachable:
         silent = ", ".join(listed.unreachable)
         raise NotReached(f"done for {count} failed jobs, but {silent} did not reply and may have more: try again")

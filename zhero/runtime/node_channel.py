@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
-from collections.abc import Container, Coroutine
+from collections.abc import Collection, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any
 
@@ -27,7 +27,7 @@ class NodeChannel(Channel):
         super().__init__()
         self._lifecycle = lifecycle
         self.driver: Driver | None = None
-        self.tasks: Container[str] = ()
+        self.tasks: Collection[str] = ()
 
     def running(self) -> Driver:
         """Return the driver, or raise `NotRunning` if the node has not been started in this process."""
@@ -56,7 +56,7 @@ class NodeChannel(Channel):
         refused = driver.foresee_refusal(call)
         # The engine may not have received the tasks that another thread has just set.
         if refused is not None and not (refused.reason is Refusal.UNKNOWN_TASK and call.task in self.tasks):
-            raise error_for(refused)
+            raise error_for(refused, tasks=self.tasks)
 
     def waiting(self) -> AbstractAsyncContextManager[None]:
         driver = self.running()

@@ -109,7 +109,7 @@ class TaskDefinition:
         """Convert the argument values of a filter to their annotated types, and return them in serializable form.
 
         Args:
-            shown: The name of the operation, if it must refuse sensitive arguments.
+            shown: The name of the operation, if it must refuse sensitive arguments and lists of alternatives.
             texts: The unparsed form of the values that came from the command line.
 
         Raises:
@@ -119,6 +119,7 @@ class TaskDefinition:
             raise ParamsInvalid(f"task {self.name}: {unknown}")
         if shown:
             self.refuse_sensitive(where, shown)
+            self.signature.refuse_collections(self.name, where)
         return self.dump(self.signature.read_typed(self.name, where, texts or {}), is_partial=True)
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:

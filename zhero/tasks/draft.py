@@ -67,7 +67,7 @@ class Draft:
             raise ParamsInvalid(f"a job needs the name of its task as a string, but got name={name!r}")
         template = template_for(name, hub)
         if template.definition is None:
-            raise error_from_refusal(Refused(Refusal.UNKNOWN_TASK, name))
+            raise error_from_refusal(Refused(Refusal.UNKNOWN_TASK, name), tasks=hub._task_names())  # pyright: ignore[reportPrivateUsage]
         self._hub = hub
         self._definition = template.definition
         self._prepared = prepare(hub, template.with_options(job_fields), [{} if params is None else params])

@@ -20,18 +20,19 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple
 
-from ..channel import Channel, error_for
+from ..channel import Channel
 from ..codec.sizes import any_larger_than
 from ..codec.values import encode_all
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import KEY_MAX_LENGTH, PAYLOAD_MAX_BYTES, Limits
 from ..core.schema.ids import JobId, keyed_id, step_id
 from ..core.schema.payloads import NO_PARAMS, CarriedHeaders, context_headers
-from ..core.schema.requests import Accepted, Answer, Enqueue, NewStep
+from ..core.schema.requests import Accepted, Enqueue, NewStep
 from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.workflows import StepSpec
 from ..diagnostics.logger import LOG
 from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound
+from ..queries.filters import explain
 from ..views.redaction import Redactor
 from .job import Job, ResultLoader
 from .job_context import StoredContext, sets_context
@@ -110,7 +111,7 @@ def prepare(
     if type(batch) is list:
         params = encode_params(template, batch, max_bytes, is_partial)  # pyright: ignore[reportUnknownArgumentType]
     else:  # A generator may change one dict and yield it again, and it may never end.
-        params = []
+        params = list[bytes]()
         for item in _in_one_context(hub, template, islice(_iterate(task, batch), BATCH_MAX_COUNT + 1)):
             params += encode_params(template, [item], max_bytes, is_partial)
     if len(params) > BATCH_MAX_COUNT:
@@ -240,9 +241,10 @@ async def submit(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     call = _build_call(channel, prepared)
     if hub._enqueue_middleware or prepared.template.middleware or prepared.flow:
         with _middleware_around(call, hub, prepared):
-            answer = _require_accepted(await channel.ask(call), call)
-    else:
-        answer = _require_accepted(await channel.ask(call), call)
+            if type(answer := await channel.ask(call)) is not Accepted:
+                raise await explain(channel, answer, [job for job, _ in call.jobs])
+    elif type(answer := await channel.ask(call)) is not Accepted:
+        raise await explain(channel, answer, [job for job, _ in call.jobs])
     load = _result_loader(prepared)
     handles: list[Job[Any]] = []
     for index, job in enumerate(answer.jobs):
@@ -323,12 +325,6 @@ def _build_step(hub: HubBase, flow: Enqueue, spec: StepSpec, step: Prepared) -> 
         *(call.task, data, spec, call.priority, call.announce),
         *(call.function, call.definition, call.queue, call.expires_ms, call.carried),
     )
-
-
-def _require_accepted(answer: Answer, call: Enqueue) -> Accepted:
-    if type(answer) is not Accepted:
-        raise error_for(answer, [job for job, _ in call.jobs])
-    return answer
 
 
 def _result_loader(prepared: Prepared) -> ResultLoader | None:

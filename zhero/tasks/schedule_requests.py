@@ -16,6 +16,7 @@ from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobInfo, JobState
 from ..cron.expressions import next_occurrence_ms
 from ..errors import NotAccepted, NotReached
+from ..queries.filters import explain
 from ..queries.jobs import LOOKUP_WAIT_S, find
 
 RETRY_S = 0.05
@@ -54,7 +55,7 @@ async def _require_unchanged(channel: Channel, request: ScheduleRequest, refusal
         raise error_for(refusal) from None
     is_temporary = isinstance(refusal, Refused) and refusal.reason in (Refusal.NO_MAJORITY, Refusal.LEAVING)
     if stored is None or not is_temporary:
-        raise error_for(refusal)
+        raise await explain(channel, refusal)
     if rules.apply_request(stored, request, channel.time_of_day_ms(), next_occurrence_ms) != stored:
         raise error_for(refusal)
     return stored

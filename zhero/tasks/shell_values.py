@@ -83,6 +83,11 @@ def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
     raise ValueError(f"{text!r} cannot be parsed as {names}")
 
 
+def is_scalar(hint: Any, scope: AnnotationScope) -> bool:
+    """Return whether the annotation `hint` allows only single values, such as numbers and strings."""
+    return all(kind in _PARSERS for kind in alternatives_of(hint, scope))
+
+
 def refuses_strings(hint: Any, scope: AnnotationScope) -> bool:
     """Return whether the annotation `hint` excludes `str` and allows only types that `parse_as` can parse from text."""
     return all(

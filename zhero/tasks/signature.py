@@ -31,7 +31,7 @@ from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
 from ..runtime.execution.context import RUNNING
 from .functions import POSITIONAL, VARIADIC, parameters_of
-from .shell_values import guess_value, parse_as, refuses_strings
+from .shell_values import guess_value, is_scalar, parse_as, refuses_strings
 
 
 class Signature:
@@ -192,6 +192,16 @@ class Signature:
                     f"task {task}: argument {name!r}: {error}, the type that the parameter's annotation requires"
                 ) from None
         return params
+
+    def refuse_collections(self, task: str, where: Mapping[str, Any]) -> None:
+        """Raise `ParamsInvalid` if a filter has a collection for a parameter that takes a single value."""
+        for name, hint in self.adapter.hints().items():
+            is_collection = isinstance(where.get(name), list | tuple | set | frozenset | dict)
+            if is_collection and name != self._var_positional and is_scalar(*hint):
+                raise ParamsInvalid(
+                    f"task {task}: argument {name!r} takes a single value, so a {type(where[name]).__name__} cannot "
+                    "match: make one call for each value"
+                )
 
     def _as_dict(self, task: str, kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the job's arguments for a task whose function takes one `params` dict, given the enqueue keywords.

@@ -36,6 +36,9 @@ class HubBase(ABC):
     def _find_task(self, name: str) -> TaskBase | None:
         return None
 
+    def _task_names(self) -> list[str]:
+        return []
+
 
 class TaskBase:
     """The part of a task that an enqueue uses. `Task` adds the public operations."""

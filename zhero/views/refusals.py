@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from ..core.schema.ids import JobId, format_job_id, parse_job_id
 from ..core.schema.requests import IN_DOUBT, Refusal, Refused
+from ..diagnostics.spelling import did_you_mean
 from ..errors import (
     AlreadyQueued,
     JobNotFound,
@@ -52,12 +53,13 @@ _ERRORS: dict[Refusal, tuple[type[ZheroError], str]] = {
 }
 
 
-def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroError:
+def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = (), tasks: Iterable[str] = ()) -> ZheroError:
     """Return the exception for a request that the engine refused.
 
     Args:
         refused: The engine's reply. Its `detail` field names the task, job or limit that caused the refusal.
         jobs: The ids of the jobs that the request tried to enqueue.
+        tasks: The names from which to suggest one in place of an unknown task.
     """
     if refused.reason is Refusal.NOT_ACCEPTED:
         return _not_accepted_error(refused.detail, jobs)
@@ -67,7 +69,8 @@ def error_from_refusal(refused: Refused, jobs: Sequence[JobId] = ()) -> ZheroErr
             f"the new job is a duplicate of unique job {existing_id}, so nothing was enqueued", job_id=existing_id
         )
     error_class, template = _ERRORS[refused.reason]
-    return error_class(template.format(refused.detail))
+    hint = did_you_mean(refused.detail, tasks) if refused.reason is Refusal.UNKNOWN_TASK else ""
+    return error_class(template.format(refused.detail) + hint)
 
 
 def _not_accepted_error(detail: str, jobs: Sequence[JobId]) -> NotAccepted:

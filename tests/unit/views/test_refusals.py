@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.fake_hub import FakeHub, enqueue_all
 from zhero.core.schema.ids import JobId, format_job_id
-from zhero.core.schema.requests import Enqueue, Refusal, Refused
+from zhero.core.schema.requests import Enqueue, GetStatus, Refusal, Refused
 from zhero.errors import (
     AlreadyQueued,
     JobNotFound,
@@ -51,6 +51,7 @@ def test_rejected_request_raises_the_exception_that_matches_the_reason(
     assert type(error) is error_class
     assert "the {detail}" in str(error)
     hub.answers[Enqueue] = Refused(reason, "it")
+    hub.answers[GetStatus] = Refused(Refusal.LEAVING, "the node is stopping")  # An unknown task asks for the names.
     with pytest.raises(error_class):
         asyncio.run(enqueue_all(hub, "tick", [{}]))
 
