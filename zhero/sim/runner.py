@@ -88,7 +88,7 @@ def run_seed(
         return _run_seed(create_simulation(seed, disks, features, required_features, profile), disks, profile)
     finally:
         gc.enable()
-        gc.collect()
+        gc.collect(0)  # Everything that was created since `disable` is in the youngest generation.
 
 
 def _run_seed(simulation: Simulation, disks: DiskMode, profile: SimProfile) -> SeedResult:
