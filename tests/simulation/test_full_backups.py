@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tests.support.scripts import Script
 from zhero.core.limits import Limits
 from zhero.core.schema.payloads import NO_PARAMS
@@ -53,3 +55,12 @@ def test_replicas_that_fill_a_backup_together_are_separated() -> None:
     fill(script, 49, delay_ms=0)
     expect_stable_backups(script)
     script.expect(engine.backups_of("own") != engine.backups_of("delayed"), "P6: a backup stays full")
+
+
+def test_replica_stays_if_the_backups_have_lower_limits_than_the_primary() -> None:
+    script = Script("a", "b", "c", tasks=[QUICK], limits=Limits(jobs_max=1_000), workers=0)
+    script.form_cluster("a")
+    script.simulation.options = replace(script.simulation.options, limits=Limits(jobs_max=100))
+    script.form_cluster("b", "c")
+    fill(script, 97)
+    expect_stable_backups(script)

@@ -23,7 +23,7 @@ from hashlib import blake2b
 from ..lazy_dataclass import dataclass
 from ..limits import FULL_PERCENT, SPARE_CAPACITY_PERCENT, Limits
 from ..membership.member_list import Member, MemberList
-from ..schema.members import Incarnation, MemberState
+from ..schema.members import Incarnation, MemberState, ShardName
 from .log import ShardLog
 
 SILENT_MS = 200
@@ -99,6 +99,8 @@ class BackupRanking:
         self._link_has_capacity = link_has_capacity
         self._slow_acks: dict[Incarnation, tuple[int, int]] = {}  # member -> the delay, and when to forget it
         self._avoided: dict[Incarnation, tuple[int, int]] = {}  # member -> since when, and until when
+        # The members that have got a shard's replica in place of a full backup, each with the shard's job count then.
+        self._relievers: dict[tuple[ShardName, Incarnation], int] = {}
         self.review_at_ms: int | None = None
 
     # --- slow members -------------------------------------------------------------------------------------------------
@@ -143,6 +145,7 @@ class BackupRanking:
     def choose(self, log: ShardLog, peers: list[Member], count: int, now_ms: int) -> BackupChoice:
         """Return the best `count` backups among `peers`. A current backup is kept unless another member is better."""
         choice = BackupChoice([], None, [], [])
+        self._record_relievers(log)
         # Nothing waits for the backups of an unused shard. When many nodes start together, all of them are slow, and
         # further snapshots would only make them slower.
         is_unused = log.name == "own" and not (log.last_index or len(log.shard) or any(log.commit_waiters.values()))
@@ -161,6 +164,20 @@ class BackupRanking:
             durable = [member for member in peers if member.info.durable_disk and self._can_store(log, member, choice)]
             choice.durable = self._best(log, durable, copies, choice) if durable else None
         return choice
+
+    def _has_full_backup(self, log: ShardLog) -> bool:
+        members = self._member_list.members
+        return any(members[key].full_percent > FULL_PERCENT for key in log.backups if key in members)
+
+    def _record_relievers(self, log: ShardLog) -> None:
+        """Remember each member that replaces a full backup, until the shard has shrunk to half."""
+        count = len(log.shard)
+        for member, backup in log.backups.items():
+            if backup.acked_index < 0 and self._has_full_backup(log):
+                self._relievers[log.name, member] = count
+        for (name, member), count_then in list(self._relievers.items()):
+            if member not in self._member_list or (name == log.name and 2 * count <= count_then):
+                del self._relievers[name, member]
 
     def _can_store(self, log: ShardLog, member: Member, choice: BackupChoice) -> bool:
         return self.has_room(log, member) and not self._is_unresponsive(log, member, choice)
@@ -219,7 +236,9 @@ class BackupRanking:
         is_full = member.full_percent > FULL_PERCENT
         # An almost full member would soon have to be replaced itself, so it replaces only an unresponsive backup.
         lacks_room = is_new and len(log.backups) >= len(copies) and not self.has_room(log, member)
-        if lacks_room and any(self._member_list.members[other].full_percent > FULL_PERCENT for other in log.backups):
+        # The estimate of `has_room` can be wrong, so each member replaces a full backup only once.
+        would_be_full = lacks_room or (is_new and (log.name, member.incarnation) in self._relievers)
+        if would_be_full and self._has_full_backup(log):
             is_full = True
         return (
             # A snapshot for a member that is leaving or full is wasted if the current backup is no worse.
