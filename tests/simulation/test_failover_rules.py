@@ -13,13 +13,14 @@ from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue, Leave, RetryFailedJob
+from zhero.core.schema.requests import Accepted, Enqueue, Leave, RetryFailedJob
 from zhero.core.schema.values import JobState, Status, TaskSpec
 from zhero.sim.runner import run_seed
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
 SLOW = SimTask(TaskSpec("slow"), run_ms=(20_000, 20_000))
+ONCE = SimTask(TaskSpec("once", once=True), run_ms=(10, 10))
 TICK = SimTask(TaskSpec("tick", frequency_ms=2_000), run_ms=(500, 500))
 NO_BACKUPS = Limits(backups=0)
 
@@ -328,6 +329,178 @@ def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script.heal_network()
     script.wait(seconds=3)
     script.expect(script.has_succeeded(job), "P6: a refused job waits for the periodic check", job)
+
+
+def test_resent_job_is_not_repeated_when_the_first_owner_returns_after_a_day() -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a", "b")
+    script.cut("a", "b", one_way=True)  # The owner journals the job, but neither replicates it nor replies.
+    job = script.new_job("b")
+    reply = script.send("b", Enqueue("quick", [(job, NO_PARAMS)], delay_ms=1_000))
+    script.wait(seconds=0.2)
+    script.kill("a")
+    script.require(script.wait_until(reply) == Accepted([job]), "the next owner accepts the resent job")
+    script.heal_network()
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait_until_healthy()
+    script.skip(hours=30)
+    script.wait_until_healthy()
+
+    script.start("a")
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
+def test_primary_that_missed_its_shutdown_deadline_does_not_repeat_a_job() -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", QUICK, delay_s=5)
+    script.send("a", Leave(0))
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.stop("b")
+
+    script.start("a")
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
+def leave_beside_blocked_backup() -> tuple[Script, JobId]:
+    """Stop the owner a while its backup b is blocked, so that the handoff fails. Return the script and a job."""
+    script = Script("a", "b", tasks=[QUICK, TICK])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", QUICK, delay_s=5)
+    script.block_loop("b", seconds=4)
+    script.send("a", Leave(500))
+    script.wait(seconds=3)
+    script.require(len(script.simulation.live_nodes) == 1, "a has stopped")
+    return script, job
+
+
+def test_primary_whose_handoff_was_not_confirmed_does_not_repeat_a_job() -> None:
+    script, job = leave_beside_blocked_backup()
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.stop("b")
+
+    script.start("a")
+    script.wait(seconds=20)
+    script.expect(script.runs[-1].node == "a", "P4: a periodic task waits for a held run")
+    script.finish()
+    jobs = [started.run.job for started in script.runs]
+    script.expect(len(set(jobs)) == len(jobs), REPEATED, job)
+
+
+@pytest.mark.parametrize("first_gap_s", [0, 20])
+def test_hold_of_a_primary_ends_when_its_backup_returns_without_having_continued(first_gap_s: int) -> None:
+    script, job = leave_beside_blocked_backup()
+    script.kill("b")
+    if first_gap_s:  # The hold must survive a further restart.
+        script.start("a")
+        script.wait(seconds=first_gap_s)
+        script.stop("a")
+    script.start("a")
+    script.wait(seconds=20)
+    script.require(script.delayed_queue("a").shard.jobs.state(job) is JobState.DOUBTFUL, "the job is held")
+
+    script.start("b")
+    script.wait(seconds=10)
+    script.expect(len(script.runs_of(job)) == 1, "P6: a held job did not run once", job)
+
+
+@pytest.mark.parametrize("first", ["a", "b"])
+def test_holds_end_when_primary_and_backup_each_expected_the_other_to_continue(first: str) -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", QUICK, delay_s=5)
+    script.cut("a", "b")
+    for name in "ab":
+        script.send(name, Leave(0))
+    script.wait_until(lambda: not script.simulation.live_nodes)
+
+    for name in first, *set("ab") - {first}:
+        script.start(name)
+        script.wait(seconds=15)
+    script.require(not script.runs, "both nodes hold the job")
+    script.heal_network()
+    script.finish()
+    script.expect(len(script.runs_of(job)) == 1, "P6: a held job did not run once", job)
+
+
+def stop_together(task: SimTask) -> tuple[Script, JobId]:
+    """Stop a and b, so that a leaves first with a ready job in its journal. Return the script and the job."""
+    script = Script("a", "b", tasks=[task], workers=0)
+    script.form_cluster("a", "b")
+    job = script.enqueue("b", task)
+    first, last = script.node("a"), script.node("b")
+    for name in "ab":
+        script.send(name, Leave(10_000))  # Their handoffs cross, so b becomes the owner and leaves last.
+    script.wait_until(lambda: not script.simulation.live_nodes)
+    script.require(first.observed.left_at_us < last.observed.left_at_us, "a has left first")
+    script.require(first.engine.shards.find_job(job), "a has the job")
+    for name in "ab":
+        script.set_workers(name, 1)
+    return script, job
+
+
+@pytest.mark.parametrize("starts", ["ab", "ba"])
+def test_only_one_of_two_nodes_that_stopped_together_runs_a_job_alone(starts: str) -> None:
+    script, job = stop_together(QUICK)
+    for name in starts:
+        script.start(name)
+        script.wait(seconds=15)
+        script.stop(name)
+    script.expect(len(script.runs_of(job)) == 1, "P2: a job did not run once", job)
+
+
+def test_primary_that_no_member_has_succeeded_holds_no_at_most_once_job() -> None:
+    script, job = stop_together(ONCE)
+    script.start("a")
+    script.wait(seconds=15)
+    script.expect(script.has_succeeded(job), "P6: a scale-down needs an operator", job)
+
+
+@pytest.mark.parametrize("is_backup_cut_off", [False, True])
+def test_restarted_primary_does_not_start_an_at_most_once_job_without_its_backup(is_backup_cut_off: bool) -> None:
+    script = Script("a", "b", tasks=[ONCE])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", ONCE, delay_s=8)
+    script.kill("a")
+    script.wait_until(lambda: script.owners() == ["b"])
+    if is_backup_cut_off:
+        script.cut("a", "b")
+    else:
+        script.wait_until(lambda: script.has_succeeded(job))
+        script.stop("b")
+
+    script.start("a")
+    script.wait(seconds=25)
+    script.finish()
+    script.expect([started.node for started in script.runs_of(job)] == ["b"], "P2: a job did not run once", job)
+
+
+def test_at_most_once_job_runs_when_a_late_peer_turns_out_not_to_have_continued() -> None:
+    script = Script("a", "b", "c", tasks=[ONCE])
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("a", ONCE, delay_s=3)
+    script.kill("a", "b", "c")
+    for name in "abc":
+        script.require(not script.runs, "the job is held")
+        script.start(name)
+        script.wait(seconds=12)
+    script.expect(len(script.runs_of(job)) == 1, "P6: a held job did not run once", job)
+
+
+def test_newly_founded_delayed_queue_does_not_postpone_a_periodic_task() -> None:
+    minutely = SimTask(TaskSpec("minutely", frequency_ms=60_000), run_ms=(10, 10))
+    script = Script("a", "b", tasks=[minutely])
+    script.form_cluster("a")
+    script.wait_until(lambda: script.runs)
+    script.wait(seconds=1)
+    script.stop("a")
+    script.wait(seconds=30)
+
+    script.form_cluster("b", "a")
+    script.wait_until(lambda: len(script.runs) == 2)
+    script.expect(script.runs[1].at_s - script.runs[0].at_s < 62, "P4: a periodic task is late")
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -59,7 +59,7 @@ DEADLINE_EXTENSION_MS = SLOW_MEMBER_TIMEOUT_MS + 500
 """The maximum time by which the deadline of a graceful shutdown is extended.
 
 The deadline is extended after the event loop was blocked, while the node checks whether it is still the primary of its
-shards, and while it cannot tell which lost jobs it must report.
+shards, while it cannot tell which lost jobs it must report, and while its journal would be left with an outdated shard.
 """
 LAST_START_PERCENT = 75
 """The percentage of the graceful shutdown timeout after which the node stops starting jobs.
@@ -199,8 +199,8 @@ class Draining:
             for log in list(self._shards):
                 if log.role is not Role.SERVING or (log.shard.is_blank and log.name != "delayed"):
                     continue
-                # After the deadline a backup takes over, and a handoff as well would create two primaries.
-                if now_ms < self._until_ms or not self._has_staying_replica(log):
+                # After the deadline a backup can take over, but that would leave an outdated shard in the journal.
+                if now_ms < self._until_ms or self._journal.is_current or not self._has_staying_replica(log):
                     target = self._caught_up_backup(log) or successor.incarnation
                     self._handoffs.hand_off(log, target, now_ms)
         else:  # Other draining members may need a job from this node.
@@ -225,9 +225,14 @@ class Draining:
             self._stop_by_ms = now_ms + STOP_MS
             self._lifecycle.enter(Stage.INTERRUPTING)
             self._assignments.interrupt_all()
-        is_extended = not is_draining and now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._is_loss_undecided()
+        is_extended = not is_draining and now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._needs_extension()
         if now_ms >= self._stop_by_ms or not (self._assignments.has_stoppable_runs or is_extended):
             self._leave(now_ms)
+
+    def _needs_extension(self) -> bool:
+        if self._journal.is_current:
+            return any(map(self._context.placement.would_continue_elsewhere, self._shards))
+        return self._is_loss_undecided()
 
     def _is_loss_undecided(self) -> bool:
         """Return whether jobs that will be lost may still move between this node and another stopping member.
@@ -236,7 +241,7 @@ class Draining:
         left at the same moment, neither would report them. If an older primary left first, both would.
         """
         local, peers = self._member_list.local, self._member_list.peers
-        if self._journal.is_current or any(member.info.durable_disk or not member.is_leaving for member in peers):
+        if any(member.info.durable_disk or not member.is_leaving for member in peers):
             return False
         has_jobs = self._shards.jobs_count > 0 or any(len(replica.shard) for _, replica in self._context.replicas)
         awaits_backup = any(backup.acked_index < 0 for log in self._shards for backup in log.backups.values())
@@ -272,7 +277,9 @@ class Draining:
         self._context.placement.handle_leaving(now_ms)
         self._lifecycle.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)
-        self._journal.finish()
+        # A leaving member may have no journal, unless it is durable. It would then run the jobs of its replicas.
+        is_last = all(member.is_leaving and member.info.durable_disk for member in self._member_list.peers)
+        self._journal.finish(is_final=is_last and all(log.role is Role.SERVING for log in self._shards))
         lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
         if self._has_vanishing_journal and (left_behind := self._inspection.count_lost_on_leave(has_journal=True)):
             self._outbox.emit(JobsLeftBehind(left_behind))

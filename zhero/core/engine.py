@@ -305,13 +305,14 @@ class Engine:
         Other members give such a node no shards or replicas.
         """
         self._components.draining.become_recovery_node()
+        self._context.awaited_journals.are_shared = True
 
     def await_local_journals(self) -> None:
         """Hold back the jobs with `in_order` limits while other journals on this host may have older jobs.
 
         Call this before the node joins, and call `handle_local_journals_open` later.
         """
-        self._context.awaited_journals.is_waiting = True
+        self._context.awaited_journals.is_waiting = self._context.awaited_journals.are_shared = True
 
     def handle_local_journals_open(self, now_ms: int) -> list[Effect]:
         """Record that every journal on this host has been recovered or belongs to a member."""

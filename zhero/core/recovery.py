@@ -78,6 +78,7 @@ class Recovery:
         self._shards = context.shards
         self._routing = routing
         self._former_peers: Sequence[NodeId] = ()  # The other members when this node stopped.
+        self._was_final = False
         self._joined_at_ms: int | None = None
         self._met_member_at_ms: int | None = None
         self._waiting_replicas: list[ShardId] = []
@@ -104,10 +105,12 @@ class Recovery:
                 continue
             log = ShardLog(shard, segment.shard_id.term, Role.RECOVERED)
             log.primary = segment.shard_id.primary
+            log.is_outdated = segment.shard_id in contents.metadata.outdated
             self._shards.activate(log)
             self._context.journal.attach(log, segment)
             job_count += len(shard)
         self._former_peers = self._context.placement.responder.former_peers = contents.metadata.nodes
+        self._was_final = contents.metadata.is_final
         self._context.journal.previous_metadata = contents.metadata
         self._context.majority.restore_voters(contents.metadata.nodes)
         delayed = contents.metadata.delayed
@@ -146,8 +149,10 @@ class Recovery:
             # In a minority, wait: the majority may have taken the shards over.
             if self._shards.has_role(Role.RECOVERED) and self._context.majority.has_lease:
                 endpoints = {member.info.endpoint for member in self._member_list.others}
-                may_have_missed_starts = bool(absent) and self._founding.may_have_hidden_peer(endpoints)
-                self._rejoin.start_after_restart(now_ms, may_have_missed_starts=may_have_missed_starts)
+                # Where the journals are shared, every peer that could return has done so during the wait.
+                may_return = not self._context.awaited_journals.are_shared
+                may_return = may_return or self._founding.may_have_hidden_peer(endpoints)
+                self._rejoin.start_after_restart(absent if may_return else [], now_ms, was_final=self._was_final)
             if has_timed_out or not self._former_peers:
                 self._context.ownership.awaits_previous_owner = False
         for shard_id in list(self._waiting_replicas):

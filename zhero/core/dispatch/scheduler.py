@@ -130,6 +130,7 @@ class Scheduler:
                     spec,
                     max(now_ms // spec.frequency_ms, 0 if scheduled_at_ms(last_number) else last_number),
                     due_at_ms,
+                    is_new=schedule is None,
                 )
                 self._emit_scheduled(spec.name, now_ms)
             elif schedule.frequency_ms != spec.frequency_ms or schedule.fixed_rate != spec.fixed_rate:
@@ -217,8 +218,8 @@ class Scheduler:
         self._emit_scheduled(schedule.task, now_ms)
         return True
 
-    def _put_schedule(self, spec: TaskSpec, number: int, due_at_ms: int) -> None:
-        self._append(ScheduleSet(spec.name, spec.frequency_ms, spec.fixed_rate, number, due_at_ms))
+    def _put_schedule(self, spec: TaskSpec, number: int, due_at_ms: int, *, is_new: bool = False) -> None:
+        self._append(ScheduleSet(spec.name, spec.frequency_ms, spec.fixed_rate, number, due_at_ms, is_new=is_new))
 
     def _emit_scheduled(self, task: str, now_ms: int) -> None:
         schedule = self._schedules[task]

@@ -20,6 +20,7 @@ from ..schema.timestamps import earliest
 from .context import FailoverContext
 from .copies import Copy, local_copies
 from .duplicates import Duplicates
+from .hold import awaited_nodes, release_answered
 from .recovery_query import RETRY_MS, RecoveryQueries, RecoveryQuery, Survey
 from .workers import requeue_orphans
 
@@ -96,8 +97,8 @@ class Gate:
     def handle_member_added(self, member: Incarnation) -> None:
         """Describe to a new member the copies that are not served. An ordinary join therefore closes no gate."""
         self.handle_change()
-        for log in self._context.shards if self.absent else ():
-            log.is_gated = True
+        for log in self._context.shards:
+            log.is_gated |= bool(self.absent) or member.node in awaited_nodes(log.shard)
         for copy in local_copies(self._context):
             if (copy.info.last_index or copy.info.is_damaged) and not (
                 copy.info.is_served or copy.info.state is CopyState.FOLLOWING
@@ -147,7 +148,9 @@ class Gate:
         elif current.is_stale or current.merged_index != log.merged_index or log.role is not Role.SERVING:
             current.due_at_ms = now_ms
         else:
-            self.absent -= {member.node for member in query.assignments}
+            answered = {self._members.local.incarnation.node, *[member.node for member in query.assignments]}
+            self.absent -= answered
+            release_answered(log, answered)
             self._open(log, now_ms)
 
     def _open(self, log: ShardLog, now_ms: int) -> None:

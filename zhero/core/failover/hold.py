@@ -1,24 +1,26 @@
 """The hold rule: a job does not start from a copy that is known to be unreliable.
 
 A held job has the state DOUBTFUL. The hold ends when a merge brings a reliable copy of the job, or shows that the job
-has finished (see `shard_merge.py`). An operator can also retry or discard the job.
+has finished (see `shard_merge.py`). The hold of a restarted primary also ends when its former peers have answered that
+they have nothing newer (see `gate.py`). An operator can also retry or discard the job.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Collection, Container, Sequence
 from dataclasses import replace
 from enum import Enum
 
+from ..dispatch.occurrences import drop_silently
 from ..jobs.lineage import log_id_of
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
-from ..schema.entries import DoubtCleared, Moved
+from ..schema.entries import DoubtCleared, Moved, ScheduleSet
 from ..schema.events import AtMostOnceJobsHeld, JobsHeld, JobsInDoubt
 from ..schema.exports import RESTORE_TASK
-from ..schema.ids import JobId
+from ..schema.ids import JobId, NodeId
 from ..schema.members import NO_PRIMARY, Incarnation
 from ..schema.records import Chunk, JobRecord
 from ..schema.schedule_records import INACTIVE_PREFIX
@@ -31,10 +33,11 @@ _STARTABLE = (*_NOT_RUNNING, JobState.RUNNING)
 
 
 class Doubt(Enum):
-    """The reason why a copy is unreliable. The first three concern all jobs, and the last only at-most-once jobs."""
+    """The reason why a copy is unreliable. The last one concerns only at-most-once jobs."""
 
     DAMAGED = "the journal is damaged"
-    OUTDATED = "their primary kept running after this node had stopped"
+    OUTDATED = "another node had their newest state when this node stopped"
+    UNCONFIRMED = "they were never confirmed to their callers, and the cluster no longer remembers their ids"
     FORGOTTEN = "the journal is older than the cluster's record of failovers"
     MAY_HAVE_STARTED = "another node may have started them"
 
@@ -45,14 +48,14 @@ class Hold:
 
     Attributes:
         awaited: The unreachable primary, whose shard will show whether it has started the jobs.
-        due_by_ms: If set, the jobs that are due later cannot have started.
         awaited_log: The log of an outdated replica. A copy that has never had this log is older still.
+        awaited_nodes: The absent former peers of a restarted primary, any of which may have continued its shard.
     """
 
     doubt: Doubt
     awaited: Incarnation = NO_PRIMARY
-    due_by_ms: int | None = None
     awaited_log: int = 0
+    awaited_nodes: tuple[NodeId, ...] = ()
 
     def apply(self, chunk: Chunk, source: Shard, now_ms: int) -> Chunk:
         """Return a chunk of the shard `source` in which the doubtful jobs are held."""
@@ -78,25 +81,28 @@ class Hold:
     def _held(self, record: JobRecord) -> JobRecord:
         # Another node may have finished the steps for which an at-most-once step waits.
         can_start = record.state in _STARTABLE or (record.state is JobState.WAITING and record.header.once)
-        is_early = self.due_by_ms is not None and record.state is JobState.DELAYED and record.due_at_ms > self.due_by_ms
         is_tombstone = record.header.task == SCHEDULE_TASK and record.params.startswith(INACTIVE_PREFIX)
+        if record.awaited_nodes:  # The answers of those nodes no longer suffice.
+            nodes = tuple(dict.fromkeys((*record.awaited_nodes, *self.awaited_nodes))) if self.awaited_nodes else ()
+            return replace(record, target=self.awaited, awaited_log=self.awaited_log, awaited_nodes=nodes)
         # A job for one member is lost with that member, and a cancelled job does not start again.
-        if not can_start or is_early or is_tombstone or record.target is not None or record.cancel_requested:
+        if not can_start or is_tombstone or record.target is not None or record.cancel_requested:
             return record
         if record.header.once and record.worker is not None and self.doubt is not Doubt.OUTDATED:
             return replace(record, target=self.awaited)  # It is held only if its worker returns it unstarted.
-        return replace(record, state=JobState.DOUBTFUL, worker=None, target=self.awaited, awaited_log=self.awaited_log)
+        held = replace(record, state=JobState.DOUBTFUL, worker=None, target=self.awaited)
+        held.awaited_log, held.awaited_nodes = self.awaited_log, self.awaited_nodes
+        return held
 
     def apply_in_place(self, log: ShardLog, now_ms: int, jobs: Sequence[JobId] | None = None) -> int:
         """Hold the doubtful jobs of a local shard, or only those among `jobs`, and return their number."""
         shard, count_before = log.shard, log.shard.jobs.count(JobState.DOUBTFUL)
         if jobs is None:
+            if self.doubt is Doubt.OUTDATED:
+                _skip_past_runs(log, now_ms)
             headers = [*shard.jobs.headers.from_number(0), *[job.header for job in shard.jobs.stored_records.values()]]
             jobs = list(shard.jobs.live()) if any(map(self._concerns, headers)) else []
-        for chunk in [self.apply(chunk, shard, now_ms) for chunk in export_jobs(shard, jobs)]:
-            if held := {record.job for record in chunk.records if record.state is JobState.DOUBTFUL}:
-                log.append(Moved(sorted(held)))
-                log.amend(chunk.filtered(held.__contains__, ()))
+        _store_held(log, [self.apply(chunk, shard, now_ms) for chunk in export_jobs(shard, jobs)])
         return shard.jobs.count(JobState.DOUBTFUL) - count_before
 
     def event(self, name: str, count: int) -> JobsHeld | JobsInDoubt | AtMostOnceJobsHeld:
@@ -104,6 +110,47 @@ class Hold:
         if self.doubt is not Doubt.MAY_HAVE_STARTED:
             return JobsHeld(name, count, self.doubt.value)
         return AtMostOnceJobsHeld(count) if self.awaited == NO_PRIMARY else JobsInDoubt(name, count)
+
+
+def _store_held(log: ShardLog, chunks: list[Chunk]) -> None:
+    """Replace the jobs of a local shard with the held jobs in `chunks`."""
+    for chunk in chunks:
+        if held := {record.job for record in chunk.records if record.state is JobState.DOUBTFUL}:
+            log.append(Moved(sorted(held)))
+            log.amend(chunk.filtered(held.__contains__, ()))
+
+
+def _await_nodes(log: ShardLog, nodes: dict[JobId, tuple[NodeId, ...]]) -> None:
+    """Let held jobs wait for nothing but the answers of these nodes."""
+    chunks = list(export_jobs(log.shard, list(nodes))) if nodes else []
+    for chunk in chunks:
+        chunk.records = [
+            replace(record, target=NO_PRIMARY, awaited_log=0, awaited_nodes=nodes[record.job])
+            for record in chunk.records
+        ]
+    _store_held(log, chunks)
+
+
+def _awaiting_nodes(shard: Shard) -> list[JobRecord]:
+    records = shard.jobs.stored_records.values() if shard.jobs.count(JobState.DOUBTFUL) else ()
+    return [record for record in records if record.awaited_nodes]
+
+
+def awaited_nodes(shard: Shard) -> set[NodeId]:
+    """Return the nodes for whose answers some held job waits."""
+    return {node for nodes in {record.awaited_nodes for record in _awaiting_nodes(shard)} for node in nodes}
+
+
+def release_answered(log: ShardLog, answered: Collection[NodeId]) -> None:
+    """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node."""
+    remaining = {
+        record.job: tuple(node for node in record.awaited_nodes if node not in answered)
+        for record in _awaiting_nodes(log.shard)
+        if any(node in answered for node in record.awaited_nodes)
+    }
+    _await_nodes(log, {job: nodes for job, nodes in remaining.items() if nodes})
+    if released := [job for job, nodes in remaining.items() if not nodes]:
+        log.append(DoubtCleared(released))
 
 
 def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int], now_ms: int) -> set[JobId]:
@@ -114,10 +161,11 @@ def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int], now_ms
     """
     shard, outdated = log.shard, dict[int, list[JobId]]()
     for record in chunk.records:
-        # A run that is known to be in progress continues, so that its result counts.
-        can_hold = record.state is JobState.DOUBTFUL and shard.jobs.state(record.job) in _NOT_RUNNING
-        if can_hold and record.awaited_log and record.awaited_log not in shard.lineage.known:
-            outdated.setdefault(record.awaited_log, []).append(record.job)
+        if record.awaited_log and record.awaited_log not in shard.lineage.known:
+            local = shard.jobs.peek_record(record.job)
+            # A run that is known to be in progress continues, so that its result counts.
+            if shard.jobs.state(record.job) in _NOT_RUNNING or (local is not None and local.awaited_nodes):
+                outdated.setdefault(record.awaited_log, []).append(record.job)
     for log_id, jobs in outdated.items():
         if log_id != log_id_of(log.id):
             Hold(Doubt.OUTDATED, awaited_log=log_id).apply_in_place(log, now_ms, jobs)
@@ -125,6 +173,10 @@ def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int], now_ms
         return set()
     held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.DOUBTFUL]
     undecided = {record.job for record in held if record.awaited_log and record.awaited_log not in source_logs}
+    # The copy of a restarted primary is reliable but for its absent peers, so its hold replaces any other.
+    replaceable = {record.job for record in held if not record.awaited_nodes} - undecided
+    incoming = {item.job: item.awaited_nodes for item in chunk.records if item.awaited_nodes}
+    _await_nodes(log, {job: nodes for job, nodes in incoming.items() if job in replaceable})
     # An assigned at-most-once job goes straight to its worker, and is never ready in between.
     kept = {item.job for item in chunk.records if item.state is JobState.DOUBTFUL or (item.worker and item.header.once)}
     if cleared := [record.job for record in held if record.job not in kept and record.job not in undecided]:
@@ -136,3 +188,13 @@ def _without_past_runs(chunk: Chunk, source: Shard, now_ms: int) -> Chunk:
     """Remove the scheduled runs that the primary may have finished. Their schedules continue from the present."""
     tasks = [item.task for item in chunk.schedules if item.due_at_ms > now_ms or item.stopped_version != NO_VERSION]
     return chunk.filtered(lambda job: job not in source.occurrences, tasks)
+
+
+def _skip_past_runs(log: ShardLog, now_ms: int) -> None:
+    """Do for a local shard what `_without_past_runs` does for a replica."""
+    shard = log.shard
+    drop_silently(log, [job for job in shard.occurrences if job not in shard.broadcasts])
+    for item in [item for item in shard.schedules.values() if item.due_at_ms <= now_ms and not item.stopped]:
+        number = max(item.number, now_ms if item.is_cron else now_ms // item.frequency_ms)
+        due_at_ms = now_ms if item.is_cron else now_ms + item.frequency_ms  # The owner recomputes that of a cron task.
+        log.append(ScheduleSet(item.task, item.frequency_ms, item.fixed_rate, number, due_at_ms, item.cron))

@@ -266,7 +266,7 @@ class Ownership:
         elif self._may_claim(now_ms) and not has_replica:
             log = self.become_owner(None)
             if log.term > 1:  # The lost shard may return. Its changes are older, and each term had one generation.
-                log.start_generation(log.term * GENERATION)
+                log.start_generation(log.term * GENERATION, is_takeover=True)
             log.close_gate()
             self.announce_if_new(now_ms)
         elif now_ms < self._claim_at_ms() and self._member_list.lifecycle.stage in SERVING_STAGES:

@@ -158,6 +158,9 @@ class Placement:
             workers = () if replica is None else replica.shard.jobs.assigned_counts
             if not is_in_journal or any(worker in self._members for worker in workers):
                 self.takeover.start(shard_id, now_ms)
+            elif replica is not None:
+                # Only one of the two journals may continue alone, or both would run the same jobs.
+                replica.is_outdated |= departed.info.durable_disk
 
     def handle_rejoined(self, now_ms: int) -> None:
         """Start all failovers again after this node has rejoined, because the messages in transit are lost."""
@@ -170,12 +173,22 @@ class Placement:
         self.rejoin.start_after_rejoin(now_ms)
 
     def handle_leaving(self, now_ms: int) -> None:
-        """Complete the moves that are in progress, and mark the replicas whose shards continue without this node."""
+        """Complete the moves that are in progress, and mark the copies whose shards continue without this node."""
         self.imports.finish(now_ms)
         self.handoffs.flush()
+        for log in self._shards:
+            log.is_outdated |= self.would_continue_elsewhere(log)
         for shard_id, replica in self._context.replicas:
             # The last node that has a shard never marks it, so some journal can always end the hold.
             replica.is_outdated |= (self._moves.successor_of(shard_id) or shard_id).primary in self._members
+
+    def would_continue_elsewhere(self, log: ShardLog) -> bool:
+        """Return whether a member would continue a local shard if this node left now."""
+        copies = [self._members.get(member) for member in (*log.backups, self.handoffs.successor_of(log)) if member]
+        local = self._members.local.incarnation
+        # A leaving backup takes over only to record the results of the runs that are in progress.
+        has_runs = any(worker != local and worker in self._members for worker in log.shard.jobs.assigned_counts)
+        return not log.shard.is_blank and any(item is not None and (has_runs or not item.is_leaving) for item in copies)
 
     def handle_pause(self, paused_ms: int, now_ms: int) -> bool:
         """Adjust the protocols after this process was stalled. Return whether it must verify that it is the owner."""

@@ -2,7 +2,7 @@
 
 The rules apply to each job separately:
 
-- A job that has finished in either shard is finished.
+- A job that has finished in either shard is finished. A success in one outranks a cancellation in the other.
 - A failed job in either shard stays a failed job, unless the job was retried later in the other shard.
 - An assigned job stays with its worker, unless the target has retried or replaced the job since. If two workers have
   the same job, both run it, and the primary accepts only one result.
@@ -119,9 +119,11 @@ def merge(
     new_part = chunk.filtered(_accept_all if not known and shard.knows_none(chunk.all_job_ids()) else is_new, ())
     # `ShardMerge` records the absorbed logs after the last chunk.
     new_part.origins, new_part.known_logs = chunk.origins, []
-    # A broadcast that this merge has finished still lacks the outcomes of its members.
     new_part.results += [
-        item for item in chunk.results if item.child_outcomes and shard.results.child_outcomes(item.job) == {}
+        item
+        for item in chunk.results
+        # A broadcast that this merge has finished still lacks the outcomes of its members.
+        if (item.child_outcomes and shard.results.child_outcomes(item.job) == {}) or shard.results.is_corrected_by(item)
     ]
     # Import child jobs only together with their broadcast.
     broadcasts = {item.job for item in new_part.broadcasts}

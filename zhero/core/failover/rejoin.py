@@ -9,10 +9,12 @@ stops the shard until every newer copy has been merged.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
+from ..jobs.lineage import INDEX_BITS, covers, log_id_of
 from ..replication.log import ShardLog
 from ..replication.roles import Role
+from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
 from .context import FailoverContext
 from .copies import Copy
@@ -52,15 +54,17 @@ class Rejoin:
         self._ownership = ownership
         self._gate = gate
         self._on_resumed = on_resumed
-        self._may_have_missed_starts = False
+        self._absent: Sequence[NodeId] = ()
+        self._was_final = False
 
-    def start_after_restart(self, now_ms: int, *, may_have_missed_starts: bool) -> None:
+    def start_after_restart(self, absent: Sequence[NodeId], now_ms: int, *, was_final: bool) -> None:
         """Verify the shards that were loaded from the journal. The runs of the old process count as interrupted.
 
         Args:
-            may_have_missed_starts: Whether a former peer that has not returned may have run the shards' jobs.
+            absent: The former peers that have not returned, and may still do so.
+            was_final: See `ClusterMetadata.is_final`.
         """
-        self._may_have_missed_starts = may_have_missed_starts
+        self._absent, self._was_final = absent, was_final
         for log in self._shards:
             if log.role is Role.RECOVERED:
                 self._verify_under_new_incarnation(log, now_ms, restarted=True)
@@ -105,9 +109,8 @@ class Rejoin:
         log.become(Role.PREPARING)
         successor = self._find_successor(log, query)
         is_restarted = log.primary.boot != local.boot
-        hold = self._hold_after_restart(query, now_ms) if is_restarted else None
-        if hold is not None and (count := hold.apply_in_place(log, now_ms)):
-            self._context.outbox.emit(hold.event(self._members.local.info.name, count))
+        if is_restarted:
+            self._hold_after_restart(log, query, now_ms)
         if successor is None:
             self._resume(log, query, now_ms)
             return
@@ -128,18 +131,40 @@ class Rejoin:
         serving += [member for member in announced if member in unknown]
         return next((member for member in serving if member in self._members), None)
 
-    def _hold_after_restart(self, query: RecoveryQuery, now_ms: int) -> Hold | None:
+    def _hold_after_restart(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
+        answered = {member.node for member in query.assignments}
+        absent = tuple(node for node in self._absent if node not in answered)
+        jobs = None
         if query.is_forgotten:
-            return Hold(Doubt.FORGOTTEN)
-        if self._may_have_missed_starts and query.moved_into is None:
-            return Hold(Doubt.MAY_HAVE_STARTED, due_by_ms=min(self._members.local.incarnation.boot, now_ms))
-        return None
+            hold = Hold(Doubt.FORGOTTEN)
+        elif query.moved_into is not None:
+            hold, jobs = Hold(Doubt.UNCONFIRMED), self._old_unconfirmed_jobs(log, query, now_ms)
+        elif absent and (log.is_outdated or not self._was_final):
+            hold = Hold(Doubt.OUTDATED if log.is_outdated else Doubt.MAY_HAVE_STARTED, awaited_nodes=absent)
+        else:
+            return
+        if count := hold.apply_in_place(log, now_ms, jobs):
+            self._context.outbox.emit(hold.event(self._members.local.info.name, count))
+
+    def _old_unconfirmed_jobs(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> list[JobId]:
+        """Return the jobs that the successor has never had from this log, and whose ids it may have forgotten.
+
+        Their callers got no reply, and may have sent them again. Only its id shows that such a job is the same one.
+        """
+        shard, log_id, forgotten_ms = log.shard, log_id_of(log.id), now_ms - self._context.limits.id_ttl_ms
+        return [
+            job
+            for job, origin in shard.lineage.origins.items()
+            if origin >> INDEX_BITS == log_id and not covers(query.known_logs, origin)
+            if shard.jobs.is_live(job) and (info := shard.info(job)) and info.enqueued_at_ms < forgotten_ms
+        ]
 
     def _resume(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
         local = self._members.local.incarnation
         query.expect_assignments_of(log.shard)
         query.expected.pop(log.shard.primary, None)
         log.become(Role.SERVING)
+        log.is_outdated = False  # The held jobs record that from now on.
         may_have_rival = self._handoffs.forget_offer(log) or log.primary.boot != local.boot
         taken_by = self._context.moves.resolve(log.id)
         if log.primary != local:
@@ -151,7 +176,7 @@ class Rejoin:
             self._context.replication.restart(log)
             log.term = (max(log.term, taken_by.term) if log.name == "delayed" else log.term) + 1
         if may_have_rival:
-            log.branch_from(log.shard)
+            log.branch_from(log.shard, is_takeover=False)
         # Any member that has not replied may have taken the shard over while this node was away.
         was_away = query.shard_id.primary != local and len(log.shard) > 0
         self._gate.close(log, [*query.awaiting] if was_away else [], now_ms)

@@ -136,7 +136,7 @@ class ReplicaImports:
         target = context.shards.own if shard_id.name == "own" else self._ownership.become_owner(replaced)
         if not target.arriving.keys().isdisjoint(shard.lineage.known):
             self.finish(now_ms, into=target)  # Two copies of the same jobs can be compared only when both are whole.
-        target.branch_from(shard)
+        target.branch_from(shard, is_takeover=True)
         target.close_gate()
         merge = ShardMerge(target, shard_id, shard.lineage.known.items(), replica.last_index)
         offset_ms = self._members.clock_offset_ms(shard_id.primary)

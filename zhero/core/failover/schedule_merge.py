@@ -5,7 +5,7 @@
 - The period or cron expression comes from the copy in which it changed last. In a tie, the longer period is kept.
 - The `stopped` flag comes from the copy in which it changed last. In a tie, the schedule is stopped.
 - The higher run number is kept, and the period counts from the more recent run.
-- If one copy is a cron schedule that has never run, the run number of the other copy is kept.
+- A copy that has never run does not postpone the other. If it is a cron schedule, its run number is ignored too.
 - Run numbers restart when a task changes between a fixed period and a cron expression. The copy with the latest such
   change supplies every field except `stopped`.
 
@@ -38,15 +38,16 @@ def merge_schedules(first: ScheduleState, second: ScheduleState) -> ScheduleStat
     numbering = max(_numbering(first), _numbering(second))
     sides = [side for side in (first, second) if _numbering(side) == numbering]
     defined = max(sides, key=lambda side: (side.definition_version, side.frequency_ms, side.fixed_rate, side.cron))
-    # A new cron schedule does not know which occurrences were missed, so of two new ones the older wins.
-    ahead = max(sides, key=lambda side: (not side.is_new, -side.number if side.is_new else side.number))
+    # A new schedule does not know which runs were missed, so of two new ones the older wins.
+    ahead = max(sides, key=lambda side: (False, -side.number) if _is_new_cron(side) else (True, side.number))
     # Due times are comparable only without their periods. Otherwise a stale, longer period would delay the next run.
-    period_start_ms = max(side.due_at_ms - side.frequency_ms for side in sides)
+    starts_ms = [(side.is_new, side.due_at_ms - side.frequency_ms) for side in sides]
+    period_start_ms = max([at_ms for is_new, at_ms in starts_ms if not is_new], default=min(starts_ms)[1])
     stopped_version, stopped = max((side.stopped_version, side.stopped) for side in (first, second))
     return replace(
         defined,
         number=ahead.number,
-        is_new=ahead.is_new,
+        is_new=all(side.is_new for side in sides),
         due_at_ms=period_start_ms + defined.frequency_ms,
         running=NO_JOB,
         stopped=stopped,
@@ -63,9 +64,13 @@ def _numbering(schedule: ScheduleState) -> tuple[Version, bool]:
     return schedule.numbering_version, schedule.is_cron
 
 
+def _is_new_cron(schedule: ScheduleState) -> bool:
+    return schedule.is_new and schedule.is_cron
+
+
 def _is_behind(schedule: ScheduleState, other: ScheduleState) -> bool:
     """Return whether `other` has reached a later run of the periodic task than `schedule` has."""
-    return not other.is_new and (_numbering(schedule), schedule.number) < (_numbering(other), other.number)
+    return not _is_new_cron(other) and (_numbering(schedule), schedule.number) < (_numbering(other), other.number)
 
 
 def find_passed_runs(shard: Shard, chunk: Chunk) -> list[JobId]:
@@ -80,7 +85,7 @@ def find_passed_runs(shard: Shard, chunk: Chunk) -> list[JobId]:
         job
         for job, task, number, own, other in runs
         if task in own and task in other and own[task].is_cron == other[task].is_cron
-        if not other[task].is_new and number <= other[task].number
+        if not _is_new_cron(other[task]) and number <= other[task].number
     ]
 
 

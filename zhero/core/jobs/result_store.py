@@ -29,7 +29,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.records import Chunk, StoredResult, UniqueWindow
 from ..schema.timestamps import earliest
-from ..schema.values import SUCCEEDED, Failure, Outcome
+from ..schema.values import SUCCEEDED, Failure, Outcome, Status
 from .aliases import AliasIndex
 
 STALE_MAX_COUNT = 1000
@@ -267,12 +267,12 @@ class ResultStore:
     def merge(
         self, results: list[StoredResult], ids: list[tuple[JobId, int]], tombstones: list[tuple[JobId, int]]
     ) -> None:
-        """Add the results, custom ids and tombstones of another shard. Existing data is not overwritten."""
+        """Add the results, custom ids and tombstones of another shard. See `is_corrected_by` for conflicts."""
         for job, expires_at_ms in tombstones:
             if job not in self._tombstones:
                 self.add_tombstone(job, expires_at_ms - TOMBSTONE_MIN_MS)
         for result in results:
-            if result.job not in self._groups:
+            if result.job not in self._groups or self.is_corrected_by(result):
                 self.add(
                     result.job,
                     result.outcome,
@@ -290,6 +290,14 @@ class ResultStore:
             if job not in self._keyed_ids:
                 self._keyed_ids[job] = expires_at_ms
                 insort(self._keyed_id_queue, (expires_at_ms, job))
+
+    def is_corrected_by(self, result: StoredResult) -> bool:
+        """Return whether a job that was cancelled here has succeeded elsewhere. No other outcome is ever replaced."""
+        group = self._groups.get(result.job)
+        if group is None or (group.outcome.status, result.outcome.status) != (Status.CANCELLED, Status.SUCCEEDED):
+            return False
+        # A much earlier success may belong to another job with the same custom id.
+        return result.at_ms > group.expires_at_ms - group.ttl_ms - self._limits.id_ttl_ms
 
     def mark_imported(self, jobs: list[JobId]) -> None:
         """Remember that `jobs` were merged into this shard from another primary's shard.

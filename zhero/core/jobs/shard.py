@@ -369,7 +369,7 @@ class Shard:
         for job in entry.jobs:
             self.jobs.require_transition(job, entry)
             record = self.jobs.records[job]
-            record.target, record.awaited_log = None, 0
+            record.target, record.awaited_log, record.awaited_nodes = None, 0, ()
             if self.queue.limiter is not None:
                 self.queue.limiter.adopt(job)
             self._queue_by_due_time(record)
@@ -553,8 +553,8 @@ class Shard:
             record = self.jobs.ensure_record(job)
             record.attempt, record.is_transferring = max(record.attempt, attempt), False
             record.tries = min(record.tries, record.attempt - 1)  # an attempt that two workers ran counts once
-            if record.state is JobState.DOUBTFUL:
-                record.target, record.awaited_log = None, 0  # The worker is known now, so the hold ends.
+            if record.state is JobState.DOUBTFUL:  # The worker is known now, so the hold ends.
+                record.target, record.awaited_log, record.awaited_nodes = None, 0, ()
             self.jobs.assign_to(record, entry.worker)
             if self.queue.limiter is not None:
                 self.queue.limiter.adopt(job)

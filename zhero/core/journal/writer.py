@@ -119,9 +119,10 @@ class JournalWriter:
         self._is_late = self._is_disk_full = self._is_finishing = False
         self._deferred_ops: list[JournalOp] = []  # Segment operations deferred while the journal is late.
         self._catch_up_ticket: int | None = None  # The ticket of the write that brings a late journal up to date.
-        self._written_metadata: tuple[int, ShardId | None, bool, list[Pause], list[ShardId]] | None = None
+        self._written_metadata: tuple[int, ShardId | None, bool, list[Pause], list[ShardId], bool] | None = None
         # The metadata from before the restart. It is kept until this process knows which members still exist.
         self.previous_metadata: ClusterMetadata | None = None
+        self._is_final = False
         if is_enabled:
             shards.enable_journal()
             replicas.has_journal = True
@@ -229,8 +230,8 @@ class JournalWriter:
     def _write_metadata(self, delayed: ShardId | None, ops: list[JournalOp]) -> None:
         """Write the cluster metadata if it has changed."""
         pauses = self._member_list.pauses.known
-        outdated = [shard_id for shard_id, replica in self._replicas if replica.is_outdated]
-        known = (self._member_list.view_hash, delayed, self.previous_metadata is None, pauses, outdated)
+        outdated = [name for log, name in self._all_logs() if log.is_outdated]
+        known = (self._member_list.view_hash, delayed, self.previous_metadata is None, pauses, outdated, self._is_final)
         if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
@@ -238,7 +239,7 @@ class JournalWriter:
         if self.previous_metadata is not None:
             nodes.update(dict.fromkeys(self.previous_metadata.nodes))
             delayed = delayed or self.previous_metadata.delayed
-        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated))
+        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, self._is_final))
 
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
@@ -404,11 +405,12 @@ class JournalWriter:
             self._catch_up_ticket = NEXT_TICKET
             self._outbox.pending_work.journal = True
 
-    def finish(self) -> None:
-        """Bring a late journal up to date with one more write, because the node is leaving.
+    def finish(self, *, is_final: bool) -> None:
+        """Record how the node is leaving (see `ClusterMetadata`), and bring a late journal up to date.
 
         The runtime completes all writes before it exits. Without this one, the next node would run finished jobs again.
         """
+        self._is_final = is_final
         if self._is_late and not self._is_disk_full:
             self._is_finishing = self._outbox.pending_work.journal = True
             if self._catch_up_ticket is None:

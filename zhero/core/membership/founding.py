@@ -76,7 +76,7 @@ class Founding:
         return self._silent_seeds
 
     def may_have_hidden_peer(self, member_endpoints: Collection[str]) -> bool:
-        """Return whether an absent peer may have state that this node cannot read.
+        """Return whether an absent peer may have a journal that the nodes of this host cannot recover.
 
         With `join`, the peer may be on another host. Without `join`, its journal is on this host, but is locked while
         the peer's process is running.

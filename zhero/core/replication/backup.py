@@ -67,7 +67,7 @@ class Replica:
         has_all_results: Whether all stored results have arrived as well.
         is_spare: Whether the primary no longer needs this replica.
         may_be_outdated: Whether the primary may have continued without this backup, which was down or declared dead.
-        is_outdated: Whether this node stopped gracefully while another node continued the shard.
+        is_outdated: Whether this node stopped gracefully while another node continued or kept the shard.
         backups: The members that have an in-sync replica of the shard.
         journaled_index: The index of the last entry in this node's journal, or -1.
         unjournaled_chunks: The chunks that have not been passed to the journal yet.

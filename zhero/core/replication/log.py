@@ -85,6 +85,7 @@ class ShardLog:
         is_strict: Whether a log entry is committed only after every in-sync backup has acknowledged it. This is true if
             `partition="majority"` is set.
         is_gated: Whether the shard must start no job, because a member may have newer state (see `failover/gate.py`).
+        is_outdated: Whether this node stopped gracefully while another node was about to continue the shard.
         merged_index: The index of the last entry of the latest merge.
         arriving: The position of the shards that are being merged in parts, as a map from log id to index.
         on_append: A callback that receives each new log entry and its index.
@@ -101,6 +102,7 @@ class ShardLog:
         "has_chosen_backups",
         "id",
         "is_gated",
+        "is_outdated",
         "is_strict",
         "journal_is_late",
         "journaled_index",
@@ -118,7 +120,7 @@ class ShardLog:
     def __init__(self, shard: Shard, term: int = 1, role: Role = Role.SERVING) -> None:
         self.shard = shard
         self.role = role
-        self.is_gated = False
+        self.is_gated = self.is_outdated = False
         self.merged_index = 0
         self.arriving: dict[int, int] = {}
         self.name: ShardName = shard.name
@@ -195,13 +197,14 @@ class ShardLog:
         # Even an empty log counts. A backup may have entries that the journal has lost, and they are not forgotten.
         self.amend(Chunk(known_logs=[(self._log_id, final_index)]))
 
-    def branch_from(self, source: Shard) -> None:
+    def branch_from(self, source: Shard, *, is_takeover: bool) -> None:
         """Give the next runs fencing tokens that differ from those of any other node that continues `source`."""
         if len(source) or source.dead or source.schedules:
-            self.start_generation(source.epoch)
+            self.start_generation(source.epoch, is_takeover=is_takeover)
 
-    def start_generation(self, after_epoch: int) -> None:
-        self.amend(Chunk(epoch=next_generation(max(self.shard.epoch, after_epoch), self._log_id)))
+    def start_generation(self, after_epoch: int, *, is_takeover: bool) -> None:
+        epoch = next_generation(max(self.shard.epoch, after_epoch), self._log_id, is_takeover=is_takeover)
+        self.amend(Chunk(epoch=epoch))
 
     def amend(self, chunk: Chunk) -> None:
         """Add state that comes from no other shard. The source of the entry has the term 0, which no shard has."""

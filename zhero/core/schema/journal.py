@@ -135,13 +135,15 @@ class ClusterMetadata:
         nodes: The ids of the other members. After a restart, the node waits for these members to return.
         delayed: The id of the shard that holds the cluster's delayed jobs, or None if the id is unknown.
         pauses: The rules that pause or resume jobs.
-        outdated: The replicas whose primaries kept running when this node stopped gracefully.
+        outdated: The shards and replicas that another node has continued or kept when this node stopped gracefully.
+        is_final: Whether this node stopped gracefully, and no member was left that could continue its other shards.
     """
 
     nodes: list[NodeId]
     delayed: ShardId | None
     pauses: list[Pause] = field(default_factory=list[Pause])
     outdated: list[ShardId] = field(default_factory=list[ShardId])
+    is_final: bool = False
 
 
 JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from ..lazy_dataclass import dataclass
 from ..limits import NUMBER_MAX
 from .constraints import LimitHistory, RateLimiterState
-from .ids import NO_JOB, JobId
+from .ids import NO_JOB, JobId, NodeId
 from .members import Incarnation
 from .payloads import ENCODED_NONE
 from .schedules import CRON_FREQUENCY_MS
@@ -53,6 +53,7 @@ class JobRecord:
         never_expires: Whether the job's deadline no longer applies. Either the job has started in time and must
             continue, or an operator has retried it.
         awaited_log: For a job that is held because its replica was outdated, the log that has continued. Otherwise 0.
+        awaited_nodes: For a job that its restarted primary holds, the former peers that have not answered yet.
     """
 
     job: JobId
@@ -80,6 +81,7 @@ class JobRecord:
     aliases: bytes = b""
     never_expires: bool = False
     awaited_log: int = 0
+    awaited_nodes: tuple[NodeId, ...] = ()
 
     @property
     def expires_at_ms(self) -> int:
@@ -149,7 +151,7 @@ class ScheduleState:
             to which all scheduled runs have been handled.
         due_at_ms: When the next run is due. Meaningless while `running` or `stopped` is set.
         cron: The task's cron expression; empty if the task has none, or if the expression is unknown.
-        is_new: Whether this is a cron schedule that has had no run yet. If so, `number` is its creation time.
+        is_new: Whether the schedule has had no run yet. The `number` of such a cron schedule is its creation time.
         definition_version: The log position of the last change to `frequency_ms`, `fixed_rate` or `cron`.
         stopped_version: The log position of the last change to `stopped`.
         numbering_version: The log position of the last switch between an interval and a cron expression. Such a switch

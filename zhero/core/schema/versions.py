@@ -22,8 +22,13 @@ NO_VERSION = Version(0, 0)
 
 GENERATION = 1 << 16
 """The number of epochs in one generation. A handoff adds 1 to the epoch, and a failover starts the next generation."""
+_FIRST_EPOCHS = GENERATION // 2 - 4_096  # The rest of each half is left for handoffs and merges.
 
 
-def next_generation(epoch: int, log_id: int) -> int:
-    """Return a higher epoch that depends on the log, so that two logs which continue one shard get different epochs."""
-    return (epoch // GENERATION + 1) * GENERATION + log_id % GENERATION
+def next_generation(epoch: int, log_id: int, *, is_takeover: bool) -> int:
+    """Return a higher epoch, such that two logs which continue one shard get different epochs.
+
+    A restarted primary uses the lower half of the generation, and a backup the upper half, so these two always differ.
+    Within a half, the epoch depends on the log. More bits would not fit into the 32-bit columns that store tokens.
+    """
+    return (epoch // GENERATION + 1) * GENERATION + is_takeover * (GENERATION // 2) + log_id % _FIRST_EPOCHS

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from ...core.jobs.shard import Shard
 from ...core.schema.members import NO_PRIMARY
+from ...core.schema.records import JobRecord
 from ...core.schema.values import JobState, Status, TaskSpec
 from ..processes.node import SimNode
 from ..trace import InvariantViolation
@@ -32,6 +34,7 @@ class HoldChecker:
     def find_held(self, live_nodes: list[SimNode]) -> InvariantViolation | None:
         """Return an error if a job is still held, although every journal has returned intact."""
         disk_history = self._fault_history.disk_history
+        now_ms = max((node.clock.now_ms() for node in live_nodes), default=0)
         shards = [log.shard for node in live_nodes for log in node.engine.shards]
         disks = [node.disk for node in live_nodes]
         have_returned = all(process.disk in disks for process in self._fault_history.processes)
@@ -40,7 +43,14 @@ class HoldChecker:
             return None
         for shard in shards:
             for record in shard.jobs.stored_records.values():
-                # No journal may show whether an at-most-once job had started, unless the job awaits its primary.
-                if record.state is JobState.DOUBTFUL and not (record.header.once and record.target == NO_PRIMARY):
+                if record.state is JobState.DOUBTFUL and not _is_undecidable(record, shard, now_ms):
                     return InvariantViolation("P6: a job is held, although all journals have returned", record.job)
         return None
+
+
+def _is_undecidable(record: JobRecord, shard: Shard, now_ms: int) -> bool:
+    """Return whether no journal can show what became of a held job."""
+    if record.target != NO_PRIMARY or record.awaited_log or record.awaited_nodes:
+        return False
+    # An at-most-once job may have started without a trace, and a resent job may have run under a forgotten id.
+    return record.header.once or record.enqueued_at_ms < now_ms - shard.limits.id_ttl_ms

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 
 from ...core.jobs.shard import Shard
 from ...core.schema.ids import JobId
+from ...core.schema.members import Incarnation
 from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import JobState
 from ...core.schema.workflows import WORKFLOW_TASK
@@ -165,6 +166,14 @@ class LossChecker:
         last_fault_us = max(self._fault_history.two_owners_at_us, self._fault_history.last_death_us())
         return history.revived_us > 0 and last_fault_us >= history.revived_us - REPAIR_US
 
+    def _has_state_of(self, node: SimNode, primary: Incarnation) -> bool:
+        """Return whether `node` is the process `primary`, or a later one that has read its intact journal."""
+        if node.incarnation[:2] == primary[:2]:
+            return True
+        losses = self._fault_history.disk_history.losses
+        is_intact = node.disk is not None and all(loss.address != node.address for loss in losses)
+        return is_intact and node.incarnation.node == primary.node
+
     def _can_progress(self, live_nodes: list[SimNode], primary: SimNode, job: JobId) -> bool:
         """Return whether the live nodes are able to run the job, or the other jobs that this job is waiting for."""
         log = primary.engine.shards.find_job(job)
@@ -175,8 +184,8 @@ class LossChecker:
         if info.state is JobState.BROADCAST:
             children = log.shard.broadcasts[job].pending
             return not children or any(self._can_progress(live_nodes, primary, child) for child in children)
-        if info.state is JobState.DOUBTFUL:  # `HoldChecker` covers the primaries that return with a journal.
-            return info.node is not None and any(node.incarnation[:2] == info.node[:2] for node in live_nodes)
+        if info.state is JobState.DOUBTFUL:
+            return info.node is not None and any(self._has_state_of(node, info.node) for node in live_nodes)
         able_nodes = [node for node in live_nodes if info.task in node.observed.specs and node.observed.capacity]
         if info.node is None:
             is_routed = info.scope != "all" and info.task not in (WORKFLOW_TASK, SCHEDULE_TASK)

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 
 from ...core.jobs.shard import Shard
 from ...core.replication.roles import Role
-from ...core.schema.entries import Imported, ScheduleAdvanced
+from ...core.schema.entries import Imported, ScheduleAdvanced, ScheduleSet
 from ...core.schema.ids import NO_JOB
 from ...core.schema.requests import CancelJob, Enqueue, PauseJobs, StartTask, StopTask
 from ...core.schema.values import Run, TaskSpec
@@ -99,6 +99,7 @@ class OccurrenceChecker:
         self._backups = backups  # the number of replicas of a schedule
         self._due_times: dict[str, tuple[int, int]] = {}  # task -> occurrence number and due time at the last blackout
         self._blackout_at_us = 0
+        self._outdated_owners: set[SimNode] = set()
         self._defined: dict[str, dict[str, TaskSpec]] = {}  # address -> its task definitions
         self._sim_tasks = {sim_task.spec.name: sim_task for sim_task in sim_tasks if sim_task.spec.is_periodic}
         self._definitions = definitions
@@ -118,6 +119,7 @@ class OccurrenceChecker:
         """
         self._check_numbers(node, step)
         self._record_merges(step)
+        self._record_skips(node, step)
         if step.method == "define":
             self._touch(self._changed_tasks(step), step.at_us)
         for _, call in step.calls:
@@ -163,6 +165,17 @@ class OccurrenceChecker:
             for schedule in entry.chunk.schedules if isinstance(entry, Imported) else ():
                 if schedule.task in self._series and self._series[schedule.task].creator == step.node:
                     self._series[schedule.task].merged_number = schedule.number
+
+    def _record_skips(self, node: SimNode, step: TraceStep) -> None:
+        """Record the number from which an outdated owner continues a schedule, to skip those of its successor."""
+        delayed = node.engine.shards.delayed
+        for _, entry in step.entries if node in self._outdated_owners else ():
+            if isinstance(entry, ScheduleSet) and entry.task in self._series:
+                self._series[entry.task].merged_number = entry.number
+        if delayed is not None and delayed.is_outdated:
+            self._outdated_owners.add(node)
+        else:
+            self._outdated_owners.discard(node)
 
     def _changed_tasks(self, step: TraceStep) -> Iterable[str]:
         """Return the names of the periodic tasks that may have changed when a node received new task definitions."""

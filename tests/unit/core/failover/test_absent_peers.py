@@ -54,11 +54,11 @@ def test_job_that_a_vanished_peer_has_run_is_held() -> None:
     store = restart_with_workers(cluster, "store", "web")
     cluster.run(60_000)
     assert (len(cluster.runs_of(once)), len(cluster.runs_of(ordinary))) == (1, 2)
-    assert len(cluster.runs_of(later)) == 1
-    assert store.events_of(AtMostOnceJobsHeld) == [AtMostOnceJobsHeld(1)]
+    assert not cluster.runs_of(later)  # The peer might only be cut off, and run the job itself.
+    assert store.events_of(AtMostOnceJobsHeld) == [AtMostOnceJobsHeld(3)]
     status = store.ask_and_wait(GetStatus())
     assert isinstance(status, ClusterStatus)
-    assert status.held == 1
+    assert status.held == 3
     store.ask_and_wait(RetryFailedJob(once[0]))
     cluster.run(1_000)
     assert len(cluster.runs_of(once)) == 2
@@ -88,6 +88,7 @@ def test_without_join_jobs_are_held_only_if_a_local_process_does_not_answer(is_p
     cluster.run(3_000)
     cluster.peers["old a"] = cluster.peers.pop("a")
     a = cluster.start("a", *["b"] * is_peer_running, disk=a.disk, has_older_local_node=is_peer_running)
+    a.engine.await_local_journals()
     a.run_duration_ms = 5
     a.define(T, ONCE)
     cluster.run(30_000)
@@ -96,3 +97,17 @@ def test_without_join_jobs_are_held_only_if_a_local_process_does_not_answer(is_p
     cluster.run(60_000)
     assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
     assert not a.ask_and_wait(GetStatus()).held
+
+
+def test_hold_ends_when_no_journal_on_the_host_is_left_to_recover() -> None:
+    cluster = form_cluster("a", "b", disks=True)
+    jobs = cluster.peers["a"].put("once", 3, 2_000)
+    cluster.run(100)
+    for peer in cluster.peers.values():
+        peer.running = False
+    a = restart_with_workers(cluster, "a")
+    cluster.run(30_000)
+    assert not cluster.runs_of(jobs)
+    a.do(a.engine.handle_local_journals_open)
+    cluster.run(1_000)
+    assert len(cluster.runs_of(jobs)) == 3

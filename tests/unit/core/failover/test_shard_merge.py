@@ -295,3 +295,17 @@ def test_suspended_owner_does_not_confirm_the_cancellation_of_a_job_that_has_suc
     prepared(cluster.restart(backup.name, old.name))
     cluster.until(lambda: ref in old.replies, 30_000)
     assert old.replies[ref] == ActionResult(False, is_unknown_job=True)  # The task keeps no results.
+
+
+def test_success_on_an_absent_node_replaces_a_later_cancellation() -> None:
+    cluster = form_cluster("a", "b", disks=True, specs=(*SPECS, TaskSpec("report")))
+    owner, backup = owner_first(cluster)
+    (job,) = owner.put("report", 1, 2_000)
+    cluster.run(100)
+    cluster.kill(backup.name)
+    cluster.run(5_000)
+    cluster.kill(owner.name)
+    backup = restart_without_workers(cluster, backup.name, wait_ms=15_000)
+    assert backup.ask_and_wait(CancelJob(job)) == ActionResult(True)
+    restart_without_workers(cluster, owner.name, backup.name)
+    assert backup.ask_and_wait(AwaitResult(job)).outcome.status is Status.SUCCEEDED
