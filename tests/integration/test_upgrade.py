@@ -208,6 +208,7 @@ def test_paused_jobs_are_listed_and_later_in_the_history(cluster: Cluster) -> No
     first("hub.resume('note')")
     for caller in cluster.callers:
         caller.wait_until(f"{{job.id for job in await hub.history('note', text='listed')}} == set({jobs})")
+        assert sorted(caller("[job.id for job in await hub.history(params={'text': 'listed'})]")) == sorted(jobs)
 
 
 def test_each_release_imports_the_export_of_the_other(cluster: Cluster, tmp_path: Path) -> None:
