@@ -18,6 +18,16 @@ SMALL_BOUNDS: dict[str, tuple[int, ...]] = {
     "dispatch.dispatcher.ASSIGN_MAX_COUNT": (2,),
     "dispatch.scheduler.DUE_MAX_COUNT": (8,),
     "replication.backup.REPLICAS_MAX_COUNT": (4,),
+    "jobs.copy_on_write.CHUNKS_MAX_COUNT": (1, 4),
+    "jobs.queue.EXACT_BACKLOG_MAX_COUNT": (2,),
+    "jobs.queue.STALE_MAX_COUNT": (1,),
+    "jobs.result_store.STALE_MAX_COUNT": (1,),
+    "dispatch.assignments.REJECTED_MAX_COUNT": (2,),
+    "dispatch.assignments.UNACKED_MAX_COUNT": (4,),
+    "dispatch.run_batches.MESSAGE_MAX_BYTES": (1,),
+    "membership.detector.RELAYED_CHECKS_MAX_COUNT": (2,),
+    "membership.link.BULK_IN_FLIGHT_MAX_BYTES": (1_000,),
+    "membership.member_list.MATCHES_MAX_COUNT": (2,),
 }
 """The constants of `zhero.core` that a simulation can lower. `SimOptions` draws the bounds that are in `Limits`."""
 
