@@ -38,7 +38,7 @@ from ...core.schema.entries import (
 from ...core.schema.ids import JobId
 from ...core.schema.schedule_records import ScheduleRecord
 from ...core.schema.schedules import SCHEDULE_TASK
-from ...core.schema.values import Status
+from ...core.schema.values import JobState, Status
 from ...core.schema.versions import NO_VERSION
 from ..coverage import count_exemption
 from ..processes.node import SimNode
@@ -148,6 +148,9 @@ class ChangeChecker:
         for node in live_nodes:
             for log in node.engine.shards:
                 finished = [job for job in log.shard.jobs.live() if job in self._completions]
+                if any(other.engine.shards.own.shard.lineage.is_full for other in live_nodes):
+                    # A journal that the cluster has forgotten cannot be compared, so its jobs stay held.
+                    finished = [job for job in finished if log.shard.jobs.state(job) is not JobState.DOUBTFUL]
                 for subject in (*self._lineages, *finished):
                     change = self._find_newer(log, subject)
                     if change is not None and not self._find_loss(change, now_us):

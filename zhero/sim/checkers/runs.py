@@ -86,7 +86,7 @@ class RunChecker:
         elif reason:
             if reason.startswith("P2") and run.header.once and not self._may_repeat_once(history, [node, *primaries]):
                 raise InvariantViolation(f"{reason} on {node.address}, but the job may run at most once", run.job)
-            exemption = self.find_exemption(history, [node, *primaries])
+            exemption = self.find_exemption(history, [node, *primaries]) or self._find_lost_cancellation(history)
             if not exemption:
                 raise InvariantViolation(f"{reason} on {node.address}, without any fault", run.job)
             if reason.startswith("P2") and self._last_worker_is_healthy(history):
@@ -101,6 +101,13 @@ class RunChecker:
             count_exemption(self._coverage, violation, exemption)
         if not history.runs and history.acceptor is not None and history.acceptor is not node:
             self._coverage["job ran elsewhere"] += 1
+
+    def _find_lost_cancellation(self, history: JobHistory) -> str:
+        """Name the fault if more disks than the job has backups have lost the write of its cancellation."""
+        losses = self._fault_history.disk_history.losses
+        disks = {loss.address for loss in losses if loss.since_us <= history.cancelled_us <= loss.at_us}
+        is_lost = history.cancelled_us and len(disks) > self._histories.backups(history)
+        return "every disk that had the cancellation lost it" if is_lost else ""
 
     def _check_token(self, history: JobHistory, run: Run) -> None:
         # A second enqueue call, or a schedule in a second cluster, creates a new job that has only its id in common.
