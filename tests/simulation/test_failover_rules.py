@@ -111,6 +111,7 @@ def test_runs_after_a_takeover_and_after_a_restart_have_different_tokens() -> No
 
 
 def test_scheduled_run_is_not_repeated_when_a_journal_returns_after_the_result_has_expired() -> None:
+    """Seeds 8310016 and 276787681."""
     script = Script("a", "b", tasks=[FailsOnce(TICK.spec)], limits=NO_BACKUPS)
     script.set_clock("b", ahead_s=-15)  # A new schedule takes its run numbers from the clock, so b repeats those of a.
     script.form_cluster("a", "b")

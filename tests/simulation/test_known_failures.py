@@ -6,38 +6,11 @@ When a defect is fixed, remove its marker, move the test to `test_scripted.py`, 
 
 from __future__ import annotations
 
-from tests.support.scripts import FailsOnce, Script, known_failure
-from zhero.core.limits import Limits
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Enqueue
+from tests.support.scripts import Script, known_failure
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
 
 QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
-NO_BACKUPS = Limits(backups=0)
-
-
-# --- a delayed queue that no member took over -------------------------------------------------------------------------
-
-
-@known_failure("P3: a job started while an earlier job was waiting", reason="the next owner starts an empty queue")
-def test_fifo_job_waits_for_an_earlier_job_in_the_journal_of_a_killed_owner() -> None:
-    serial = FailsOnce(TaskSpec("serial", limits=(LimitSpec("serial()", 1, in_order=True),)))
-    script = Script("a", "b", tasks=[serial], limits=NO_BACKUPS)
-    script.form_cluster("a", "b")
-    first = script.enqueue("a", serial)
-    script.wait_until(lambda: script.runs_of(first))
-    script.wait(seconds=0.5)
-    script.kill("a")  # The retry is only in its journal.
-
-    second = script.new_job("b")
-    script.send("b", Enqueue("serial", [(second, NO_PARAMS)]))
-    script.wait(seconds=10)
-    script.expect(not script.runs_of(second), "P3: a job started while an earlier job was waiting for a retry", second)
-
-
-# --- times during a failover ------------------------------------------------------------------------------------------
 
 
 @known_failure("P6: a delayed job is late", reason="a takeover uses the clock offset from before the suspension")

@@ -312,11 +312,11 @@ class Engine:
 
         Call this before the node joins, and call `handle_local_journals_open` later.
         """
-        self._context.awaited_journals.is_waiting = self._context.awaited_journals.are_shared = True
+        self._context.awaited_journals.await_local()
 
     def handle_local_journals_open(self, now_ms: int) -> list[Effect]:
         """Record that every journal on this host has been recovered or belongs to a member."""
-        return self._cluster_input(now_ms, self._context.awaited_journals.handle_all_open)
+        return self._cluster_input(now_ms, lambda: self._context.awaited_journals.handle_all_open(now_ms))
 
     def restore(self, contents: JournalContents, now_ms: int) -> list[Effect]:
         """Restore the shards from the journal.
@@ -543,8 +543,8 @@ class Engine:
             self._components.calls.resume_deferred(now_ms)
         context.replicas.process_pending()  # Send pending acks first, because a takeover may drop their replica.
         self._components.recovery.process_pending(now_ms)
-        context.awaited_journals.process_pending(now_ms)
         context.placement.process_pending(now_ms)
+        context.awaited_journals.process_pending(now_ms)
         for log, refused in context.dispatcher.take_rejected():
             context.dispositions.handle_returned(log, self.me.incarnation, refused, now_ms)
         context.reports.retry_early_reports(now_ms)

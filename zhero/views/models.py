@@ -415,7 +415,9 @@ class LossView:
         if self.jobs == 0:
             what += "; the shard was empty at the last heartbeat, so this affects only jobs that were accepted since"
         if self.awaits_journal:
-            return f"{what}; the jobs continue if a dead node returns with its durable disk, and are lost otherwise"
+            what += "; the jobs continue if a dead node returns with its durable disk, and are lost otherwise"
+            order = "; new jobs with `in_order` limits wait for them, until you run `zhero retry ID` for one such job"
+            return what if self.shard == "own" else what + order
         return f"{what}; the jobs are lost unless the node returns with its memory or its journal"
 
 

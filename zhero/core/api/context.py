@@ -105,7 +105,7 @@ class Context:
             self.membership.send_task_table,
         )
         self.ownership = self.placement.ownership
-        self.awaited_journals = AwaitedJournals(members, shards)
+        self.awaited_journals = AwaitedJournals(members, shards, self.placement.loss_detection)
         self.journal = JournalWriter(
             *(members, shards, replicas, outbox, assignments.moves.sources_of, limits.journal_wait_ms),
             is_enabled=has_journal,

@@ -13,6 +13,7 @@ from ..schema.entries import CancelRequested, CheckpointSaved, Done, DoubtCleare
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.messages import RecallJobs
+from ..schema.policies import limits_of
 from ..schema.requests import (
     ActionResult,
     AwaitResult,
@@ -149,8 +150,17 @@ class JobCalls:
         if log is not None and log.shard.allows(call.job, DoubtCleared):
             log.append(DoubtCleared([call.job]))
             self._replies.send_when_replicated(log, caller, ActionResult(True))
+        elif log is not None and self._waits_for_lost_shard(log, call.job, now_ms):
+            self._context.placement.loss_detection.give_up_delayed_shard(now_ms)
+            self._replies.send(caller, ActionResult(True))
         else:
             self._change_failed_job(caller, call.job, Revived, now_ms)
+
+    def _waits_for_lost_shard(self, log: ShardLog, job: JobId, now_ms: int) -> bool:
+        if log.name != "delayed" or log.shard.jobs.state(job) is not JobState.READY:
+            return False
+        is_ordered = any(limit.in_order for limit in limits_of(log.shard.jobs.header_of(job), log.shard.queue.policies))
+        return is_ordered and self._context.placement.loss_detection.awaits_delayed_shard(now_ms)
 
     def discard(self, caller: Caller, call: DiscardFailedJob, now_ms: int) -> None:
         """Delete a failed job, or cancel a job that waits for an operator's decision."""

@@ -55,6 +55,7 @@ class _Watch:
     jobs: int | None
     backups: tuple[NodeId, ...]
     calm_since_ms: int
+    is_given_up: bool = False
 
 
 class LossDetection:
@@ -83,6 +84,30 @@ class LossDetection:
     @property
     def is_idle(self) -> bool:
         return not self._watches
+
+    def awaits_delayed_shard(self, now_ms: int) -> bool:
+        """Return whether a delayed shard that no member has may still return from the journal of a dead node."""
+        return bool(self._awaited_losses(now_ms)) or any(
+            shard_id.name == "delayed" and not (watch.is_given_up or self._is_resolved(shard_id, watch))
+            for shard_id, watch in self._watches.items()
+        )
+
+    def _awaited_losses(self, now_ms: int) -> list[ShardLoss]:
+        losses = self._losses.current(self._members.pauses.wall_clock_ms(now_ms))
+        delayed = [loss for loss in losses if loss.shard_id.name == "delayed"]
+        return [loss for loss in delayed if loss.awaits_journal and not loss.is_given_up]
+
+    def give_up_delayed_shard(self, now_ms: int) -> None:
+        """Record on all members that the missing delayed shards are no longer expected."""
+        for watch in self._watches.values():
+            watch.is_given_up = True
+        if losses := [replace(loss, is_given_up=True) for loss in self._awaited_losses(now_ms)]:
+            self._publish(losses, self._members.pauses.wall_clock_ms(now_ms))
+
+    def _publish(self, losses: list[ShardLoss], wall_ms: int) -> None:
+        self._losses.merge(losses, wall_ms)
+        for member in self._members.others:
+            self._send_losses(member.incarnation)
 
     def deadline_ms(self) -> int | None:
         """Return when `process_pending` must run again, or None."""
@@ -185,11 +210,9 @@ class LossDetection:
         info, wall_ms = watch.departed.info, members.pauses.wall_clock_ms(now_ms)
         awaits_journal = info.durable_disk or self._has_absent_durable_backup(watch)
         loss = ShardLoss(shard_id, info.incarnation, info.name, watch.jobs, wall_ms, awaits_journal)
-        self._losses.merge([loss], wall_ms)
+        self._publish([replace(loss, is_given_up=watch.is_given_up)], wall_ms)
         self._losses.reported_count += not awaits_journal
         self._context.outbox.emit(ShardLost(loss))
-        for member in members.others:
-            self._send_losses(member.incarnation)
 
     def _has_absent_durable_backup(self, watch: _Watch) -> bool:
         """Return whether a backup of the shard is gone too, and has its replica on a durable disk."""

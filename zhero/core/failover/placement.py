@@ -92,7 +92,7 @@ class Placement:
         self.responder = QueryResponder(context, self.takeover, imports, self.rejoin, self.gate)
         self._frozen = FrozenReplicas(context, queries, self.takeover, imports)
         self._durable_owner = DurableOwner(context, self.handoffs, self.ownership)
-        self._loss_detection = LossDetection(context, queries, self.takeover, send_losses)
+        self.loss_detection = LossDetection(context, queries, self.takeover, send_losses)
         self.handlers: dict[type[Any], Callable[[Incarnation, Any, int], None]] = {
             ReplicaPosition: self.takeover.handle_replica_position,
             QueryAssignments: self._handle_query,
@@ -139,7 +139,7 @@ class Placement:
     def handle_member_removed(self, departed: DepartedMember, now_ms: int) -> None:
         """Requeue the jobs of a member that has died or left, and start to take over the member's shards."""
         context, incarnation = self._context, departed.info.incarnation
-        self._loss_detection.handle_member_removed(departed, self.ownership.delayed_shard_id, now_ms)
+        self.loss_detection.handle_member_removed(departed, self.ownership.delayed_shard_id, now_ms)
         self.ownership.handle_member_removed(incarnation, now_ms)
         self.handoffs.handle_member_removed(incarnation, now_ms)
         self.offers.handle_member_removed(incarnation)
@@ -248,7 +248,7 @@ class Placement:
             self.responder.process_pending(now_ms)
             self.takeover.process_pending(now_ms)
             self.rejoin.process_pending(now_ms)
-            self._loss_detection.process_pending(now_ms)
+            self.loss_detection.process_pending(now_ms)
             self._queries.process_pending(now_ms)
             self._yield_to_owner(now_ms)  # A takeover may have given this node a second delayed shard.
         self.offers.process_pending(now_ms)
@@ -289,7 +289,7 @@ class Placement:
         return (
             self._is_settled
             and not self._context.replicas.frozen()
-            and self._loss_detection.is_idle
+            and self.loss_detection.is_idle
             and self._durable_owner.is_idle
         )
 
@@ -317,6 +317,6 @@ class Placement:
             self.offers.check_at_ms,
             self.gate.deadline_ms(),
             self._frozen.deadline_ms(),
-            self._loss_detection.deadline_ms(),
+            self.loss_detection.deadline_ms(),
             self._durable_owner.deadline_ms(),
         )

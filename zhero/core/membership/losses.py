@@ -9,9 +9,10 @@ from ..schema.losses import ShardLoss
 from ..schema.members import ShardId
 
 
-def _rank(loss: ShardLoss) -> tuple[bool, int, bool, int, str]:
-    """Return the key by which one of two records of a shard is chosen. A recovery is final; then the earlier wins."""
-    return loss.is_recovered, -loss.at_ms, loss.awaits_journal, -1 if loss.jobs is None else loss.jobs, loss.name
+def _rank(loss: ShardLoss) -> tuple[bool, bool, int, bool, int, str]:
+    """Return the key by which one of two records of a shard is chosen. A decision is final; then the earlier wins."""
+    jobs = -1 if loss.jobs is None else loss.jobs
+    return loss.is_recovered, loss.is_given_up, -loss.at_ms, loss.awaits_journal, jobs, loss.name
 
 
 class LossList:

@@ -17,6 +17,7 @@ class ShardLoss:
         at_ms: When the loss was detected, in ms since the epoch.
         awaits_journal: Whether a dead member has the shard on a durable disk, so that the jobs are expected to return.
         is_recovered: Whether the shard has returned since.
+        is_given_up: Whether the jobs with `in_order` limits no longer wait for the journal.
     """
 
     shard_id: ShardId
@@ -26,3 +27,4 @@ class ShardLoss:
     at_ms: int
     awaits_journal: bool
     is_recovered: bool = False
+    is_given_up: bool = False

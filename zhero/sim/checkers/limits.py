@@ -23,6 +23,7 @@ from ...codec.matching import read_param
 from ...core.schema.constraints import LimitSpec
 from ...core.schema.entries import Assigned, Unassigned
 from ...core.schema.ids import JobId
+from ...core.schema.requests import RetryFailedJob
 from ...core.schema.values import Run, RunReport, TaskSpec
 from ..coverage import count_exemption
 from ..processes.node import SimNode
@@ -83,6 +84,7 @@ class LimitChecker:
         self._fault_window_us = fault_window_us(scenario)
         self._coverage = coverage
         self._usages: dict[tuple[str, bytes], _LimitUsage] = {}
+        self._given_up: set[JobId] = set()  # the jobs that were missing when an operator asked for a retry
 
     def _get_usages(self, task: str, params: bytes, node: SimNode | None = None) -> list[_LimitUsage]:
         found: list[_LimitUsage] = []
@@ -152,6 +154,7 @@ class LimitChecker:
             fault_history.find_fault(live_nodes, since_us)
             or fault_history.find_partitioned_owners(since_us)
             or ("the owner and its backups may have died" if may_be_lost else "")
+            or ("the queue of a dead owner was given up" if not self._given_up.isdisjoint(usage.awaiting_retry) else "")
         )
         if not exemption:
             raise InvariantViolation(f"P3: {message}", job)
@@ -174,6 +177,8 @@ class LimitChecker:
         for spec in specs:
             for limit in spec.limits:
                 self._limits.setdefault(spec.name, {}).setdefault(limit.name, limit)
+        if any(isinstance(call, RetryFailedJob) for _, call in step.calls):
+            self._record_given_up()
         for name, entry in step.entries:
             if name != "delayed":
                 continue
@@ -181,6 +186,13 @@ class LimitChecker:
                 self._forget_assignments(entry.jobs)
             elif isinstance(entry, Assigned):
                 self._on_assigned(entry.jobs, step.at_us)
+
+    def _record_given_up(self) -> None:
+        for node in self._fault_history.processes:
+            log = None if node.has_exited else node.engine.shards.delayed
+            if log is not None:
+                jobs = [job for usage in self._usages.values() for job in usage.awaiting_retry]
+                self._given_up.update(job for job in jobs if job not in log.shard)
 
     def _forget_assignments(self, jobs: Sequence[JobId]) -> None:
         for usage in self._usages.values():

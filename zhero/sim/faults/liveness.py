@@ -18,7 +18,9 @@ from collections.abc import Callable
 
 from ...core.limits import SOLO_AFTER_MS
 from ...core.schema.ids import JobId
-from ...core.schema.requests import Answer, ClusterStatus, GetStatus, Leave, PauseJobs
+from ...core.schema.policies import limits_of
+from ...core.schema.requests import Answer, ClusterStatus, GetStatus, Leave, PauseJobs, RetryFailedJob
+from ...core.schema.values import JobState
 from ..checkers.cluster import ClusterChecker
 from ..checkers.leftovers import find_leftovers
 from ..checkers.membership import find_disagreement
@@ -197,6 +199,18 @@ class LivenessPhase:
                 job.task not in job_model.specs for job in job_model.state.live.values()
             )
 
+    def _give_up_lost_queue(self) -> None:
+        """Decide as an operator that a delayed queue whose journal is still missing will not return."""
+        for address in self._simulation.addresses:
+            log = None if address.live_node is None else address.live_node.engine.shards.delayed
+            if log is None or address.local_caller is None or not log.shard.queue.expects_older_jobs:
+                continue
+            jobs, policies = log.shard.jobs, log.shard.queue.policies
+            ready = [job for job in jobs.live() if jobs.state(job) is JobState.READY]
+            ordered = [job for job in ready if any(item.in_order for item in limits_of(jobs.header_of(job), policies))]
+            for job in ordered[:1]:
+                address.local_caller.call(RetryFailedJob(job))
+
     def _check_cluster_finishes(self, cluster_checker: ClusterChecker) -> None:
         simulation = self._simulation
         low_priority_count = sum(
@@ -215,6 +229,8 @@ class LivenessPhase:
                 and reply_checker.find_unanswered(simulation.live_nodes) is None
             )
 
+        simulation.run_until(simulation.now_us + self.heal_bound_us(), is_done)
+        self._give_up_lost_queue()
         # Keep waiting while the backlog moves. It may move slowly if periodic tasks take most of the slots. Its size
         # does not show that, because a call that has waited for a node to recover can still add jobs.
         while not is_done():
