@@ -441,9 +441,11 @@ class Node(Hub):
             and config.uses_journal_slot
             and can_run_recovery_nodes(setup.network_config, driver.endpoint, majority=config.limits.majority)
         )
+        inbox = None if data_directory is None or config.data_dir is None else Inbox(config.data_dir)
+        awaits_inbox = inbox is not None and inbox.has_entries()
         with self._tasks_lock:
             self._driver = self._own_channel.driver = driver
-            driver.start(self._specs(), awaits_local_journals=recovers_journals)
+            driver.start(self._specs(), awaits_local_journals=recovers_journals, awaits_inbox=awaits_inbox)
         running_nodes.append(self)
         if recovers_journals:
             self._adoption = adoption = JournalAdopter(setup, config.slots, config.durability, driver)
@@ -451,8 +453,7 @@ class Node(Hub):
             driver.before_leaving = adoption.stop
             driver.lookups.is_recovering = adoption.is_recovering
             adoption.start()
-        if data_directory is not None and config.data_dir is not None:
-            inbox = Inbox(config.data_dir)
+        if inbox is not None:
             inbox.record_node(has_join=bool(config.join))
             self._inbox = InboxReader(
                 inbox,
@@ -462,7 +463,7 @@ class Node(Hub):
                 lambda: {spec.name: spec.unique for spec in self._specs()},
             )
             stack.push_async_callback(self._inbox.close)
-            await self._inbox.start()
+            await self._inbox.start(driver.handle_inbox_read if awaits_inbox else None)
         reloader_watch = asyncio.create_task(self._stop_if_reloader())
         stack.callback(lambda: reloader_watch.get_loop().is_closed() or reloader_watch.cancel())
         return driver

@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 import zhero
-from tests.integration.rule_tasks import ALERT, EDIT, EXECUTORS, WORK, tenant
+from tests.integration.rule_tasks import ALERT, EDIT, EXECUTORS, WORK, edit, tenant
 from tests.support.waiting import PATIENCE_S, until
 from zhero.channel import channel_of
 from zhero.core.schema.ids import parse_job_id
@@ -115,7 +115,10 @@ async def test_no_entrance_adds_a_duplicate(executor, tmp_path, caplog):
             "run_now": (plan.run_now, lambda job: job.existed),
             "retry": (lambda: node.retry(failed.id), lambda is_retried: not is_retried),
             "bulk retry": (node.retry_failed, lambda count: count == 0),
-            "import": (lambda: node.import_jobs(export), lambda summary: not summary.is_repeated),
+            "import": (
+                lambda: node.import_jobs(export),
+                lambda summary: (summary.added.jobs, summary.merged) == (0, 1),
+            ),
         }
         await node.pause(task)
         for entrance, (call, is_expected) in entrances.items():
@@ -127,7 +130,7 @@ async def test_no_entrance_adds_a_duplicate(executor, tmp_path, caplog):
 
 
 @pytest.mark.parametrize("executor", EXECUTORS)
-async def test_newest_call_wins_with_its_context_in_the_inbox_and_in_an_import(executor, tmp_path, monkeypatch):
+async def test_newest_call_wins_with_its_context_in_the_inbox_and_in_an_import(executor, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(reader, "BATCH_COUNT", 1)
     task, export = EDIT[executor], tmp_path / "export"
     async with node_for(task, data_dir=tmp_path / "data"):
@@ -143,10 +146,67 @@ async def test_newest_call_wins_with_its_context_in_the_inbox_and_in_an_import(e
     await asyncio.to_thread(close_sessions)
     async with node:
         assert [await node.result(job.id, PATIENCE_S) for job in jobs] == [["last", "last"]] * 3
+        assert f"merged into their duplicates task={task.name} count=2" in caplog.text
         await node.import_jobs(export)
         assert await node.result(exported.id, PATIENCE_S) == ["globex", "exported"]
         assert not await node.all_jobs()
         assert (await node.stats()).totals["started"] == 2
+
+
+def write_to_inbox(task, *actions):
+    jobs = [task.enqueue_sync("a", action) for action in actions]
+    close_sessions()
+    return jobs
+
+
+@pytest.mark.parametrize("executor", EXECUTORS)
+@pytest.mark.parametrize("tasks", [EDIT, WORK], ids=["replace", "keep"])
+async def test_overdue_job_in_the_journal_merges_with_the_inbox_before_it_starts(executor, tasks, tmp_path):
+    task = tasks[executor]
+    async with node_for(task, data_dir=tmp_path, workers=0):
+        stored = await task.enqueue("a", "journal")
+    node = node_for(task, data_dir=tmp_path)
+    (late,) = await asyncio.to_thread(write_to_inbox, task, "inbox")
+    async with node:
+        results = [await node.result(job.id, PATIENCE_S) for job in (stored, late)]
+        assert results == [["public", "inbox" if tasks is EDIT else None]] * 2
+        assert (await node.stats()).totals["started"] == 1
+
+
+async def test_client_that_overtakes_the_inbox_keeps_its_arguments(tmp_path, monkeypatch):
+    task, scan = EDIT["async"], reader.InboxReader._scan
+    is_scanning, may_read = asyncio.Event(), asyncio.Event()
+
+    async def scan_late(*arguments):
+        is_scanning.set()
+        await may_read.wait()
+        await scan(*arguments)
+
+    async def overtake():
+        await is_scanning.wait()
+        async with zhero.Client() as client:
+            await task.on(client).enqueue("a", "client")
+        may_read.set()
+
+    async with node_for(task, data_dir=tmp_path):
+        pass
+    node = node_for(task, data_dir=tmp_path)
+    jobs = await asyncio.to_thread(write_to_inbox, task, "first", "second")
+    monkeypatch.setattr(reader.InboxReader, "_scan", scan_late)
+    overtaking = asyncio.create_task(overtake())
+    async with node:
+        await overtaking
+        assert [await node.result(job.id, PATIENCE_S) for job in jobs] == [["public", "client"]] * 2
+        assert (await node.stats()).totals["started"] == 1
+
+
+async def test_run_again_within_the_window_of_a_unique_job_reports_the_duplicate(caplog):
+    task = zhero.task(name="once_an_hour", unique=zhero.Unique("key", per=HOUR))(edit)
+    async with node_for(task) as node:
+        done = await finished(task, "a")
+        again = await node.run_again(done.id)
+        assert (again.existed, again.id) == (True, done.id)
+        assert "the call was merged into its duplicate" in caplog.text
 
 
 class Region(zhero.Middleware):

@@ -106,8 +106,10 @@ def _import(args: argparse.Namespace) -> None:
         print(f"the cluster has already imported this export: nothing was added{' or paused' if args.paused else ''}")
         return
     print(f"imported {_describe(summary.added)}")
-    if summary.skipped:
-        print(f"skipped {pluralize(summary.skipped, 'job')} that the cluster already has or has finished")
+    if known_count := summary.skipped - summary.merged:
+        print(f"skipped {pluralize(known_count, 'job')} that the cluster already has or has finished")
+    if summary.merged:
+        print(f"merged {pluralize(summary.merged, 'unique job')} into duplicates in the cluster")
     if summary.paused:
         print(f"paused {', '.join(summary.paused)}: start each with `zhero resume NAME`")
     if summary.added.held:

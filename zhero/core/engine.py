@@ -318,6 +318,17 @@ class Engine:
         """Record that every journal on this host has been recovered or belongs to a member."""
         return self._cluster_input(now_ms, lambda: self._context.awaited_journals.handle_all_open(now_ms))
 
+    def await_inbox(self) -> None:
+        """Assign no jobs until `handle_inbox_read` is called, because calls in the inbox may be their duplicates.
+
+        Call this before `restore`.
+        """
+        self._context.unique.awaits_inbox = True
+
+    def handle_inbox_read(self, now_ms: int) -> list[Effect]:
+        """Record that the calls in the inbox are accepted, or that the node no longer waits for them."""
+        return self._cluster_input(now_ms, self._context.unique.handle_inbox_read)
+
     def restore(self, contents: JournalContents, now_ms: int) -> list[Effect]:
         """Restore the shards from the journal.
 
@@ -551,7 +562,8 @@ class Engine:
         context.ownership.announce_if_new(now_ms)
         context.scheduler.process_pending(now_ms)
         self._components.calls.routing.process_pending(now_ms)
-        context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or context.placement.gate.is_closed
+        is_incomplete = context.placement.gate.is_closed or context.unique.awaits_inbox
+        context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or is_incomplete
         pending_work.dispatch = pending_work.assignments = True
 
     def _process_queries(self, now_ms: int) -> None:
@@ -697,6 +709,8 @@ class JobPipeline:
                 self._context.unique.process_pending(log, now_ms)
             if shard.queue.has_deadlines and not self._context.dispatcher.is_unconfirmed:
                 self.expiry.process_pending(log, now_ms)
+                if shard.unique.standby:  # The job for which they stand by may have expired.
+                    self._context.unique.process_pending(log, now_ms)
             if shard.steps.changed or shard.steps.deferred:
                 self.flows.process_pending(log, now_ms)
         return must_repeat

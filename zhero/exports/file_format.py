@@ -28,7 +28,8 @@ from ..runtime.journal.data_dir import sync_directory
 from .contents import Contents, ExportedJob, ExportedSchedule, Origin, Progress, is_dynamic_schedule
 from .json_values import converter_for
 
-FORMAT, VERSION = "zhero-export", 1
+FORMAT, VERSION = "zhero-export", 2
+"""Version 2 adds the field `called_at_ms` to `unique`. A file without that field has version 1, which 0.3.0 reads."""
 BATCH_COUNT = 500
 """The number of lines that are validated together, and between two progress reports."""
 _CHECKSUM_KEY = b',"crc32":'
@@ -132,7 +133,8 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
 
 def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
-    header = _HeaderLine(FORMAT, VERSION, contents.id, contents.created_at_ms, contents.epoch)
+    has_call_times = any(job.record.called_at_ms for job in contents.jobs.values())
+    header = _HeaderLine(FORMAT, VERSION if has_call_times else 1, contents.id, contents.created_at_ms, contents.epoch)
     yield _encode("header", header)
     for pause in contents.pauses:
         yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms))
@@ -308,7 +310,7 @@ def _decode(text: bytes, *, is_first: bool) -> object:
         version = fields.get("version")
         is_newer = type(version) is int and version > VERSION
         _require(not is_newer, f"the format has version {version}, but this zhero reads version {VERSION}: upgrade")
-        _require(version == VERSION, "the version of the format is invalid")
+        _require(version in (1, VERSION), "the version of the format is invalid")
     if "crc32" in fields:  # A line that was edited on purpose has no checksum.
         _require(fields.pop("crc32") == crc32(text[: text.rfind(_CHECKSUM_KEY)]), "the checksum does not match")
     _require(type(kind) is str and kind in _LINE_TYPES, "unknown type of line")

@@ -60,7 +60,9 @@ async def restore(ask: Ask, contents: Contents, progress: Progress, *, paused: b
     except NotReached as error:
         advice = "The cluster imports all of the export or nothing, and it is safe to repeat the import"
         raise NotReached(f"{error}. {advice}") from error
-    return summary
+    count = 0 if summary.is_repeated else state.merged_count
+    added = replace(summary.added, jobs=summary.added.jobs - count)
+    return replace(summary, added=added, skipped=summary.skipped + count, merged=summary.merged + count)
 
 
 class _ClusterContents:
@@ -72,7 +74,7 @@ class _ClusterContents:
         self.pauses: set[Pause] = set()
         self.delayed_dead: list[JobRecord] = []
         self.schedules: set[str] = set()
-        self.unique_at_ms: dict[bytes, int] = {}  # deduplication key -> when its newest job was enqueued
+        self.unique_at_ms: dict[bytes, int] = {}  # deduplication key -> the time of its latest call
         for page in pages:
             chunk = page.chunk
             assert chunk is not None
@@ -82,7 +84,7 @@ class _ClusterContents:
             self.delayed_dead += chunk.dead if page.shard == "delayed" else []
             for record in chunk.records:
                 if (unique := record.header.unique) is not None and not record.cancel_requested:
-                    self.unique_at_ms[unique.key] = max(record.enqueued_at_ms, self.unique_at_ms.get(unique.key, 0))
+                    self.unique_at_ms[unique.key] = max(_call_time(record), self.unique_at_ms.get(unique.key, 0))
             for log_id, index in chunk.known_logs:
                 self.logs[log_id] = max(index, self.logs.get(log_id, 0))
 
@@ -93,10 +95,11 @@ class _ClusterContents:
 
     def has_newer_duplicate(self, record: JobRecord) -> bool:
         """Return whether an unfinished unique job of the cluster takes the place of the exported job."""
+        # The owner decides this too, unless it runs zhero 0.3.0.
         unique = record.header.unique
         if unique is None or record.state is JobState.DEAD:
             return False
-        return record.enqueued_at_ms <= self.unique_at_ms.get(unique.key, -1)
+        return _call_time(record) <= self.unique_at_ms.get(unique.key, -1)
 
     def missing_from(self, contents: Contents) -> Contents:
         """Return the part of `contents` that is new to the cluster."""
@@ -114,6 +117,10 @@ class _ClusterContents:
             pauses=[pause for pause in contents.pauses if pause not in self.pauses],
             warnings=[],
         )
+
+
+def _call_time(record: JobRecord) -> int:
+    return record.called_at_ms or record.enqueued_at_ms
 
 
 def _group_of(record: JobRecord) -> JobId:
@@ -146,7 +153,9 @@ class _Upload:
         added, everything = new.summary(), [job.record for job in contents.jobs.values()]
         dead_count = sum(record.state is JobState.DEAD for record in everything)
         skipped_count = count_unfinished(everything) + dead_count - added.jobs - added.dead_letters
-        self.summary = ImportSummary(added, skipped=skipped_count, paused=tuple(paused_tasks))
+        unknown = [job.record for job in contents.jobs.values() if not cluster.has_had(job)]
+        merged_count = sum(map(cluster.has_newer_duplicate, unknown))
+        self.summary = ImportSummary(added, skipped=skipped_count, paused=tuple(paused_tasks), merged=merged_count)
 
     async def send(self, ask: Ask, progress: Progress) -> RestoreState:
         """Stage and commit all parts. The returned state has no upload if the owner has lost a part."""

@@ -162,11 +162,14 @@ class Driver:
         self._engine.become_recovery_node()
         self._start([])
 
-    def start(self, specs: list[TaskSpec], *, awaits_local_journals: bool = False) -> None:
+    def start(self, specs: list[TaskSpec], *, awaits_local_journals: bool = False, awaits_inbox: bool = False) -> None:
         """Start the node with these task definitions. Call this in the same loop iteration in which `open` returned.
 
-        With `awaits_local_journals`, the caller must later call `handle_local_journals_open`.
+        With `awaits_local_journals`, the caller must later call `handle_local_journals_open`. With `awaits_inbox`,
+        no job starts until it calls `handle_inbox_read`.
         """
+        if awaits_inbox:
+            self._engine.await_inbox()
         if awaits_local_journals:
             self._engine.await_local_journals()
         self._history.start(self._executor.runner)
@@ -196,6 +199,10 @@ class Driver:
     def handle_local_journals_open(self) -> None:
         """Inform the engine that every journal on this host has been recovered or belongs to a member."""
         self._stepper.feed(self._engine.handle_local_journals_open)
+
+    def handle_inbox_read(self) -> None:
+        """Let the engine start jobs, which have waited for their duplicates in the inbox."""
+        self._stepper.feed(self._engine.handle_inbox_read)
 
     def define(self, specs: list[TaskSpec]) -> None:
         """Replace the node's tasks. Running jobs keep their old code."""

@@ -37,9 +37,11 @@ class ImportSummary:
         is_repeated: Whether the cluster had already imported this export, so that nothing was added.
         skipped: The number of jobs and failed jobs that the cluster already has, or has finished.
         paused: The names of the tasks that `paused=True` has paused.
+        merged: How many of the skipped jobs are unique jobs whose place a duplicate in the cluster takes.
     """
 
     added: ExportSummary
     is_repeated: bool = False
     skipped: int = 0
     paused: tuple[str, ...] = ()
+    merged: int = 0

@@ -14,7 +14,7 @@ from zhero.codec.values import decode, encode
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.exports import CommitRestore
 from zhero.core.schema.ids import JobId
-from zhero.core.schema.requests import Accepted, Call, Enqueue, PauseJobs
+from zhero.core.schema.requests import Accepted, ActionResult, Call, Enqueue, Leave, PauseJobs, RetryFailedJob
 from zhero.core.schema.values import Disposition, Outcome, Run, Status, TaskSpec
 from zhero.core.schema.workflows import StepInput
 
@@ -93,3 +93,52 @@ def test_unique_job_is_skipped_if_the_cluster_has_a_newer_duplicate(is_newer: bo
     peer.ask_and_wait(PauseJobs("sync", is_lifted=True))
     cluster.run(1_000)
     assert [decode(item.run.params)["note"] for item in cluster.started_runs] == notes
+
+
+def note(text: str) -> bytes:
+    return encode({"user": 7, "note": text}, "params")
+
+
+@pytest.mark.parametrize("change", ["restart", "kill and restart", "failover", "handoff"])
+@pytest.mark.parametrize("has_failed", [False, True], ids=["waiting", "failed"])
+def test_import_does_not_run_arguments_from_before_a_finished_call(change: str, has_failed: bool) -> None:
+    specs = (TaskSpec("sync", result_ttl_ms=0, unique=UniqueRule(("user",), "replace")),)
+    source = earlier_cluster("x", specs=specs, slots=int(has_failed))
+    source.work = lambda run: (Disposition.DEAD, Outcome(Status.FAILED))
+    source.peers["x"].run_duration_ms = 5
+    (old,) = source.peers["x"].put("sync", params=note("old"))
+    source.run(100)
+    cluster = form_cluster(*("a" if "restart" in change else "abc"), specs=specs, disks=True)
+    cluster.run(1_000)
+    owner = owner_of(cluster)
+    owner.put("sync", params=note("new"))
+    cluster.run(100_000)
+    if change in ("restart", "handoff"):
+        owner.ask_and_wait(Leave(5_000))
+    cluster.kill(owner.name)
+    if "restart" in change:
+        cluster.restart(owner.name).define(*specs)
+    cluster.run(10_000)
+    peer = owner_of(cluster)
+    summary = load(peer, export(source.peers["x"]))
+    assert (summary.added.jobs, summary.added.dead_letters, summary.merged) == (0, has_failed, not has_failed)
+    if has_failed:
+        assert peer.ask_and_wait(RetryFailedJob(old)) == ActionResult(False)
+    cluster.run(1_000)
+    assert [item.run.params for item in cluster.started_runs] == [note("new")]
+
+
+@pytest.mark.parametrize("latest", ["exported", "local"])
+def test_import_compares_the_latest_calls_of_replaced_jobs(latest: str) -> None:
+    specs = (TaskSpec("sync", unique=UniqueRule(("user",), "replace")),)
+    source, cluster = earlier_cluster("x", specs=specs), form_cluster("a", specs=specs)
+    peers = {"exported": source.peers["x"], "local": cluster.peers["a"]}
+    peers["local"].ask_and_wait(PauseJobs("sync"))
+    for name in (latest, *peers.keys() - {latest}, latest):
+        peers[name].ask_and_wait(Enqueue("sync", [(cluster.new_id(), note(name))]))
+        source.run(5_000)
+        cluster.run(5_000)
+    assert load(peers["local"], export(peers["exported"])).merged == (latest == "local")
+    peers["local"].ask_and_wait(PauseJobs("sync", is_lifted=True))
+    cluster.run(1_000)
+    assert [item.run.params for item in cluster.started_runs] == [note(latest)]

@@ -87,6 +87,16 @@ def test_version_1_is_written_and_read_unchanged() -> None:
     assert read_export(GOLDEN, no_progress) == CONTENTS
 
 
+def test_time_of_a_call_needs_version_2() -> None:
+    header = Header("sync", unique=UniqueKey(b"\x07", called_at_ms=AT_MS))
+    contents = Contents(
+        AT_MS, jobs={JobId(1): ExportedJob(JobRecord(JobId(1), header, b"\x80", AT_MS, JobState.READY), None)}
+    )
+    lines = list(export_lines(contents, no_progress))
+    assert json.loads(lines[0])["version"] == 2
+    assert parse_export(lines, "jobs.jsonl", no_progress) == contents
+
+
 def test_truncation_at_any_byte_is_reported_with_its_line() -> None:
     data = b"".join(LINES)
     for size in range(0, len(data) - 1, 7):
@@ -110,7 +120,7 @@ def test_change_of_any_byte_is_reported_with_its_line(number: int) -> None:
         ([*LINES[:4], *LINES[3:]], 5, "same id"),
         ([*LINES, *LINES], len(LINES) + 1, "already ended"),
         (LINES[1:], 1, "not the header"),
-        (edited(1, version=2), 1, "reads version 1: upgrade"),
+        (edited(1, version=3), 1, "reads version 2: upgrade"),
         (edited(4, due_at_ms=-1), 4, "out of range"),
         (edited(4, due_at_ms="soon"), 4, "due_at_ms: expected int, not str"),
         (edited(4, state="waiting"), 4, "does not fit the state"),

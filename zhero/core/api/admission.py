@@ -239,8 +239,6 @@ class Admission:
         for entry in merged.entries(now_ms, due_at_ms, keyed=header.once or call.is_resent):
             log.append(entry)
         append_successors(log, merged.successors, now_ms)
-        for key, job in merged.newest.items():
-            log.shard.unique.record_call(key, call.called_at_ms or now_ms + wall_offset_ms, job)
         if self._outbox.listening:
             for job in merged.puts:
                 self._outbox.emit(JobQueued(job, call.task, header.announce, call.delay_ms))

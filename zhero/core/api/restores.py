@@ -11,6 +11,7 @@ becomes the owner therefore finishes step 3, without the caller.
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 from ..dispatch.occurrences import drop_silently
@@ -23,12 +24,13 @@ from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Caller
 from ..schema.entries import Imported, Put
+from ..schema.events import JobMerged
 from ..schema.exports import RESTORE_TASK, CommitRestore, FindRestore, RestorePart, RestoreState, StageRestore
 from ..schema.ids import JobId, keyed_id
 from ..schema.records import Chunk, RestoreReceipt, ScheduleState
 from ..schema.requests import Refusal, Refused
 from ..schema.validation import is_valid_restore_part
-from ..schema.values import Header, Pause
+from ..schema.values import Header, JobState, Pause
 from ..schema.workflows import NEVER_MS
 from .admission import Admission
 from .context import Context
@@ -41,6 +43,8 @@ STAGED_TTL_MS = 60_000
 PART_INTERVAL_MS = 2
 """The pause between two parts of step 3, in which the application has the event loop."""
 EXPIRY_INTERVAL_MS = 1_000
+COUNTED_EXPORTS_MAX_COUNT = 100
+"""The number of imports for which the owner remembers how many jobs it has merged into duplicates."""
 
 
 class Restores:
@@ -52,6 +56,7 @@ class Restores:
         self._replies = replies
         self._task_tables = task_tables
         self._next_at_ms = 0
+        self._merged_counts = Counter[JobId]()  # by export
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -74,7 +79,8 @@ class Restores:
             self._replies.send(caller, refused)
             return
         remaining_count = sum(key.export == call.export for key in table.committed_rows().values())
-        self._replies.send_when_replicated(log, caller, RestoreState(table.upload_of(call.export), remaining_count))
+        state = RestoreState(table.upload_of(call.export), remaining_count, self._merged_counts[call.export])
+        self._replies.send_when_replicated(log, caller, state)
 
     def _stage(self, log: ShardLog, call: StageRestore, now_ms: int) -> Refused | None:
         key = PartKey(call.export, call.upload, call.number)
@@ -133,18 +139,23 @@ class Restores:
             pauses.merge(part.pauses, now_ms)
             new = [pauses.make_update(task, Pause(task).where, 0, now_ms, lifted=False) for task in part.paused_tasks]
             self._task_tables.set_pauses(new, now_ms)
+        export, counts = log.shard.restores.rows()[row].export, self._merged_counts
         for chunk in part.chunks:
-            self._add_chunk(log, chunk.shifted(-pauses.wall_clock_offset_ms), now_ms)
+            counts[export] += self._add_chunk(log, chunk.shifted(-pauses.wall_clock_offset_ms), now_ms)
+        if len(counts) > COUNTED_EXPORTS_MAX_COUNT:
+            del counts[next(iter(counts))]
         # The row goes last. If the next owner has only some of these entries, it applies the row again.
         drop_silently(log, [row])
 
-    def _add_chunk(self, log: ShardLog, chunk: Chunk, now_ms: int) -> None:
+    def _add_chunk(self, log: ShardLog, chunk: Chunk, now_ms: int) -> int:
+        """Add the new jobs of a chunk. Return how many of them were merged into duplicates instead."""
         ids = [*chunk.jobs, *[record.job for record in chunk.dead]]
         known = {job for local in self._context.shards for job in local.shard.known_jobs(ids)}
         self._context.unique.process_pending(log, now_ms)
-        records = [record for record in chunk.records if record.job not in known]
+        records = [record for record in (*chunk.records, *chunk.dead) if record.job not in known]
         successors = deduplicate_import(log.shard, records, now_ms, self._context.members.pauses.wall_clock_offset_ms)
-        known.update(successors)
+        merged = [record for record in records if record.job in successors and record.state is not JobState.DEAD]
+        known.update(record.job for record in merged)
         new = chunk.filtered(lambda job: job not in known, ())
         live = new.jobs
         prepare_schedule_import(log, chunk, new, set(live))
@@ -157,6 +168,11 @@ class Restores:
         log.append(Imported(log.id, new))
         append_successors(log, list(successors.items()), now_ms)
         drop_duplicate_occurrences(log, chunk.schedules)
+        if self._context.outbox.listening:
+            for record in merged:
+                header = record.header
+                self._context.outbox.emit(JobMerged(successors[record.job], header.task, header.announce, False))
+        return len(merged)
 
 
 def _expired_rows(shard: Shard, now_ms: int) -> list[JobId]:

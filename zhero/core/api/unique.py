@@ -19,11 +19,14 @@ from ..limits import DURATION_MAX_MS
 from ..schema.codec import Codec
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
 from ..schema.entries import Entry, Put, Replaced
-from ..schema.ids import JobId, format_job_id
+from ..schema.ids import NO_JOB, JobId, format_job_id
 from ..schema.records import JobRecord
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
 from ..schema.values import Header, JobState
+
+CLOCK_SKEW_MAX_MS = 60_000
+"""How far in the future the time of a call may lie. A later time is from a wrong clock, and makes no call outdated."""
 
 
 class Deduplication(NamedTuple):
@@ -35,14 +38,12 @@ class Deduplication(NamedTuple):
         replaced: The entries that give existing jobs new arguments and options.
         successors: The older jobs that the call supersedes, and the requested ids that become aliases. Each is paired
             with the job that takes its place.
-        newest: The job of each key for which the call has the newest arguments.
     """
 
     jobs: list[JobId]
     puts: dict[JobId, tuple[Header, bytes]]
     replaced: dict[JobId, Replaced]
     successors: list[tuple[JobId, JobId]]
-    newest: dict[bytes, JobId]
 
     def entries(self, now_ms: int, due_at_ms: int, *, keyed: bool) -> list[Entry]:
         """Return the log entries that update the existing jobs and then add the new jobs as one atomic batch."""
@@ -83,7 +84,7 @@ def deduplicate(
     if rule.per_ms > header.result_ttl_ms:
         header = replace(header, result_ttl_ms=rule.per_ms)
     source = rule_hash(rule) if call.unique is None else CALLERS_RULE
-    result = Deduplication([], {}, {}, [], {})
+    result = Deduplication([], {}, {}, [])
     by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
     for job, params in call.jobs:
         if (target := shard.resolve(job)) != job or job not in new:
@@ -93,7 +94,7 @@ def deduplicate(
         if (
             rule.replaces
             and call.called_at_ms
-            and (newer := _called_after(shard, key, call.called_at_ms, wall_offset_ms))
+            and (newer := _called_after(shard, key, call.called_at_ms, now_ms, wall_offset_ms))
         ):
             result.jobs.append(newer)
             result.successors.append((job, newer))
@@ -103,7 +104,11 @@ def deduplicate(
             return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
         target = existing or job
         if existing is None or rule.replaces:
-            own_header = header.with_unique(UniqueKey(key, rule.per_ms, rule.then == "again", source))
+            called_at_ms = 0
+            if rule.replaces:  # The call is now the latest for its key, even if the clock was set back.
+                latest_ms, _ = _latest_call(shard, key, wall_offset_ms)
+                called_at_ms = max(call.called_at_ms or now_ms + wall_offset_ms, latest_ms)
+            own_header = header.with_unique(UniqueKey(key, rule.per_ms, rule.then == "again", source, called_at_ms))
             if existing is None or existing in result.puts:
                 result.puts[target] = own_header, params
             else:
@@ -118,7 +123,6 @@ def deduplicate(
             result.successors.extend(
                 (older, target) for older in _superseded_now(shard, key, now_ms) if older != target
             )
-            result.newest[key] = target
         if target != job and call.is_id_exposed:
             result.successors.append((job, target))
         by_key[key] = target
@@ -143,16 +147,20 @@ def deduplicate_import(
         task, unique = record.header.task, record.header.unique
         if unique is None or record.superseded_by:
             continue
-        rule = shard.unique.rules.get(task)
+        rule, is_failed = shard.unique.rules.get(task), record.state is JobState.DEAD
+        if is_failed and not (unique.called_at_ms or is_replacing(shard, task, unique)):
+            continue  # A retry of the failed job checks for duplicates.
+        called_at_ms = unique.called_at_ms or record.enqueued_at_ms + wall_offset_ms
         # If the rule is not known, the newer arguments win, which loses no update.
         if rule is not None and not rule.replaces and unique.rule_hash == rule_hash(rule):
-            if kept := _kept_job(shard, unique.key, now_ms):
+            if not is_failed and (kept := _kept_job(shard, unique.key, now_ms)):
                 successors[record.job] = kept
-        elif newer := _called_after(shard, unique.key, record.enqueued_at_ms + wall_offset_ms, wall_offset_ms):
+        elif newer := _called_after(shard, unique.key, called_at_ms, now_ms, wall_offset_ms):
             successors[record.job] = newer
         else:
-            for job in _superseded_now(shard, unique.key, record.enqueued_at_ms):
-                if (shard.dead.get(job) or shard.jobs.record_of(job)).enqueued_at_ms < record.enqueued_at_ms:
+            for job in _superseded_now(shard, unique.key, record.enqueued_at_ms, includes_started=is_failed):
+                other = shard.dead.get(job) or shard.jobs.record_of(job)
+                if called_at_ms > (other.called_at_ms or other.enqueued_at_ms + wall_offset_ms):
                     successors[job] = record.job
     return successors
 
@@ -162,24 +170,35 @@ def _kept_job(shard: Shard, key: bytes, now_ms: int) -> JobId | None:
     return shard.unique.first_live(key) or shard.results.find_duplicate(key, now_ms)
 
 
-def _called_after(shard: Shard, key: bytes, called_at_ms: int, wall_offset_ms: int) -> JobId | None:
-    """Return the job of a call for `key` that is known to be later than the wall clock time `called_at_ms`, or None."""
-    if (latest := shard.unique.latest_calls.get(key)) is not None:
-        return shard.resolve(latest[1]) if latest[0] > called_at_ms else None
-    newest = shard.unique.newest(key)
+def _latest_call(shard: Shard, key: bytes, wall_offset_ms: int) -> tuple[int, JobId]:
+    """Return the wall clock time and the job of the latest call for `key` that has run or will run, or zeros."""
+    finished, newest = shard.unique.finished_calls.get(key), shard.unique.newest(key)
+    latest = (0, NO_JOB) if finished is None else (finished.called_at_ms, shard.resolve(finished.job))
     # A job whose id is remembered may have come from an inbox, and then its enqueue time is not that of its call.
-    if newest is None or newest.job in shard.jobs.keyed:
-        return None
-    return newest.job if newest.enqueued_at_ms + wall_offset_ms > called_at_ms else None
+    if newest is None or (not newest.called_at_ms and newest.job in shard.jobs.keyed):
+        return latest
+    called_at_ms = newest.called_at_ms or newest.enqueued_at_ms + wall_offset_ms
+    return (called_at_ms, newest.job) if called_at_ms >= latest[0] else latest
 
 
-def _superseded_now(shard: Shard, key: bytes, enqueued_at_ms: int) -> Iterator[JobId]:
-    """Yield the jobs that a new job supersedes, except the assigned ones that `UniqueUpkeep` can recognize later."""
+def _called_after(shard: Shard, key: bytes, called_at_ms: int, now_ms: int, wall_offset_ms: int) -> JobId | None:
+    """Return the job of a call for `key` that is known to be later than the wall clock time `called_at_ms`, or None."""
+    latest_ms, job = _latest_call(shard, key, wall_offset_ms)
+    return job if called_at_ms < latest_ms <= now_ms + wall_offset_ms + CLOCK_SKEW_MAX_MS else None
+
+
+def _superseded_now(
+    shard: Shard, key: bytes, enqueued_at_ms: int, *, includes_started: bool = False
+) -> Iterator[JobId]:
+    """Yield the jobs that a new job supersedes, except the started ones that `UniqueUpkeep` can recognize later."""
+    newest = shard.unique.newest(key)
+    retrying = newest if newest is not None and newest.attempt else None
     for job in shard.unique.jobs_with(key):
         record = shard.jobs.record(job)
         if (
             record is None
-            or record.worker is None
+            or includes_started
+            or (record.worker is None and record is not retrying and job not in shard.unique.standby)
             or record.superseded_by
             or record.enqueued_at_ms >= enqueued_at_ms
             or not is_replacing(shard, record.header.task, shard.unique.keys[job])

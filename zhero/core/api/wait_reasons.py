@@ -6,6 +6,7 @@ Nothing is recorded for these answers. They are derived from the queues when som
 from __future__ import annotations
 
 from ..dispatch.host_limits import HostLimits
+from ..dispatch.unique import newer_duplicate
 from ..jobs.shard import Shard
 from ..jobs.steps import SCANNED_STEPS_MAX_COUNT
 from ..membership.member_list import Member, MemberList
@@ -108,8 +109,8 @@ def _earlier_duplicate(shard: Shard, job: JobId) -> Wait | None:
     record = shard.jobs.peek_record(job)
     if record is None or not shard.unique.is_blocked(record):
         return None
-    if record.superseded_by:
-        return Wait("superseded", job=record.superseded_by)
+    if record.superseded_by or job in shard.unique.standby:
+        return Wait("superseded", job=newer_duplicate(shard, record) or NO_JOB)
     return Wait("duplicate", job=next(shard.unique.jobs_with(shard.unique.keys[job].key), NO_JOB))
 
 

@@ -74,6 +74,8 @@ def _mark_failed(log: ShardLog, entry: MarkedFailed) -> None:
     record = log.shard.jobs.record_of(entry.job)
     # Only an assigned job can become a failed job, so the primary first assigns the job to itself.
     if record.worker is None:
+        if (failed := last_failure(record)) is not None and entry.outcome in (failed, expired_retry(failed)):
+            entry = replace(entry, tries=record.tries)
         is_last_run = entry.outcome.status in _RUN_FAILURES
         log.append(Adopted([entry.job], [record.attempt + (not is_last_run)], log.primary))
     _append_with_handlers(log, entry)

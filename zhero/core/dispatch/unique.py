@@ -4,8 +4,9 @@ With `then="replace"` or `"again"`, an enqueue *supersedes* the older jobs with 
 run that it has started, but it never starts again. When it would have to, it is merged into the newer job: it finishes,
 and its id becomes an alias of the newer job.
 
-That cannot be undone, and the newer job may be cancelled or expire. An assigned job is therefore superseded as late as
-possible: when it comes back from its worker, or when the newer job is assigned.
+That cannot be undone, and the newer job may be cancelled or expire. A job that has started is therefore superseded only
+when the newer job is assigned. If it comes back from its worker before that, it is on *standby*: it keeps its retries,
+but does not start while the newer job exists. Standby is not logged, because every primary can compute it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from itertools import chain
 
 from ..jobs.aliases import unpack_aliases
 from ..jobs.shard import Shard
+from ..jobs.unique import is_newer
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.codec import Codec
@@ -28,6 +30,7 @@ from ..schema.values import Failure, JobState, Outcome, Status
 from .failure_handlers import append_final, last_failure
 
 SUCCESSORS_PER_ENTRY = 1_000
+_WAITING = (JobState.READY, JobState.DELAYED)
 
 
 @lru_cache(maxsize=1_000)
@@ -44,10 +47,18 @@ def append_successors(log: ShardLog, successors: Sequence[tuple[JobId, JobId]], 
 
 
 class UniqueUpkeep:
-    """Keeps the deduplication keys of a shard current, and merges its superseded jobs into their successors."""
+    """Keeps the deduplication keys of a shard current, and merges its superseded jobs into their successors.
+
+    Attributes:
+        awaits_inbox: Whether this node assigns no jobs, because their duplicates may still be in its inbox.
+    """
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
+        self.awaits_inbox = False
+
+    def handle_inbox_read(self) -> None:
+        self.awaits_inbox = False
 
     def process_pending(self, log: ShardLog, now_ms: int) -> None:
         """Bring the index of unique jobs up to date. Call this before jobs are dispatched or deduplicated."""
@@ -56,8 +67,9 @@ class UniqueUpkeep:
             return
         if shard.name == "delayed":
             self._follow_policies(shard)
-            self._check_keys(log, now_ms)
-        for job in [job for job in index.superseded if shard.jobs.state(job) in (JobState.READY, JobState.DELAYED)]:
+            while index.unchecked:  # A job that gets another key leaves the jobs on standby unchecked.
+                self._check_keys(log, now_ms)
+        for job in [job for job in index.superseded if shard.jobs.state(job) in _WAITING]:
             _merge_into_successor(log, shard.jobs.record_of(job), now_ms)
         index.is_dirty = bool(index.superseded)
 
@@ -88,17 +100,23 @@ class UniqueUpkeep:
         )
         records = [record for job in unchecked if (record := shard.jobs.record(job) or shard.dead.get(job)) is not None]
         for record in records:
-            shard.queue.set_unique_key(record, self._current_key(record, index.rules))
+            if (unique := self._current_key(record, index.rules)) != index.keys.get(record.job):
+                unassigned.update(index.standby.intersection([record.job]))
+                shard.queue.set_unique_key(record, unique)
         outdated: dict[JobId, JobId] = {}
-        for record in records:
-            is_back = record.worker is None or record.state is JobState.DEAD
-            if (
-                is_back
-                and (record.attempt or record.job in unassigned)
-                and not record.superseded_by
-                and (newer := newer_duplicate(shard, record)) is not None
-            ):
+        for record in _with_duplicates(shard, records):
+            if record.superseded_by or (record.worker is not None and record.state is not JobState.DEAD):
+                continue
+            newer = newer_duplicate(shard, record)
+            live = None if newer is None else shard.jobs.record(newer)
+            has_started = record.attempt or record.job in unassigned or record.job in index.standby
+            if live is not None and not (has_started or _were_duplicates(record, live)):
+                newer = live = None  # Jobs that were waiting before they became duplicates all run.
+            is_standby = live is not None and _stands_by(record, live)
+            if newer is not None and not is_standby:
                 outdated[record.job] = newer
+            elif record.job in index.keys:
+                shard.queue.set_unique_key(record, index.keys[record.job], is_standby=is_standby)
         append_successors(log, list(outdated.items()), now_ms)
         supersede_running(log, [record.job for record in records if shard.jobs.is_assigned(record.job)], now_ms)
 
@@ -122,21 +140,45 @@ class UniqueUpkeep:
         explained = chain([key], self._codec.earlier_keys_of(header.task, record.params, rule))
         if stored is not None and is_from_old_version and stored.key not in explained:
             return stored
-        return UniqueKey(key, rule.per_ms, rule.then == "again", current_hash)
+        return UniqueKey(key, rule.per_ms, rule.then == "again", current_hash, record.called_at_ms)
+
+
+def _with_duplicates(shard: Shard, records: list[JobRecord]) -> list[JobRecord]:
+    """Return `records`, and the live jobs whose arguments they may replace."""
+    index = shard.unique
+    tasks = [(record.header.task, index.keys[record.job]) for record in records if record.job in index.keys]
+    keys = {unique.key: None for task, unique in tasks if is_replacing(shard, task, unique)}
+    return list({record.job: record for record in chain(records, *map(index.live_with, keys))}.values())
+
+
+def _stands_by(record: JobRecord, newer: JobRecord) -> bool:
+    """Return whether a job must be kept, because the newer job may still end without a run."""
+    return record.state in _WAITING and newer.worker is None
+
+
+def _were_duplicates(record: JobRecord, other: JobRecord) -> bool:
+    """Return whether one job would have replaced the other, if the same owner had accepted both."""
+    own, others = record.header.unique, other.header.unique
+    return bool(own and others and own.called_at_ms and others.called_at_ms and own.key == others.key)
 
 
 def is_replacing(shard: Shard, task: str, unique: UniqueKey) -> bool:
-    """Return whether newer arguments are known to replace older ones. A caller's own "replace" rule is not stored."""
+    """Return whether newer arguments are known to replace older ones."""
+    if unique.rule_hash == CALLERS_RULE and unique.called_at_ms:
+        return True
     rule = shard.unique.rules.get(task)
     return unique.is_sequential or (rule is not None and rule.replaces and unique.rule_hash == rule_hash(rule))
 
 
 def supersede_running(log: ShardLog, starting: Sequence[JobId], now_ms: int) -> None:
-    """Make the current run of each older duplicate its last, because the jobs in `starting` are about to run."""
+    """End the retries of each older duplicate, because the jobs in `starting` are about to run."""
     shard, keys = log.shard, log.shard.unique.keys
     for record in [shard.jobs.record_of(job) for job in starting if job in keys]:
         if is_replacing(shard, record.header.task, keys[record.job]):
-            append_successors(log, [(older, record.job) for older in shard.unique.assigned_before(record)], now_ms)
+            older = shard.unique.started_before(record)
+            append_successors(log, [(other.job, record.job) for other in older], now_ms)
+            for other in [other for other in older if other.worker is None]:
+                _merge_into_successor(log, other, now_ms)
 
 
 def newer_duplicate(shard: Shard, record: JobRecord) -> JobId | None:
@@ -147,14 +189,19 @@ def newer_duplicate(shard: Shard, record: JobRecord) -> JobId | None:
     if unique is None or not is_replacing(shard, record.header.task, unique):
         return None
     newest = shard.unique.newest(unique.key)
-    return newest.job if newest is not None and newest.enqueued_at_ms > record.enqueued_at_ms else None
+    if newest is not None and is_newer(newest, record):
+        return newest.job
+    finished = shard.unique.finished_calls.get(unique.key)
+    if finished is not None and finished.job != record.job and 0 < record.called_at_ms < finished.called_at_ms:
+        return finished.job
+    return None
 
 
 def _merge_into_successor(log: ShardLog, record: JobRecord, now_ms: int) -> None:
     successor = log.shard.resolve(record.superseded_by)
     ending = None if successor in log.shard else log.shard.results.outcome(successor)
-    is_abandoned = ending is not None and (ending.status is Status.CANCELLED or ending.is_expired)
-    if is_abandoned and (failed := last_failure(record)) is not None:  # Neither job has done the work.
+    # If the successor was cancelled after its assignment, neither job has done the work.
+    if ending is not None and ending.is_abandoned and (failed := last_failure(record)) is not None:
         append_final(log, MarkedFailed(record.job, failed, now_ms))
         return
     failure = Failure("Superseded", f"the newer job {format_job_id(successor)} has replaced this job")

@@ -8,7 +8,15 @@ from ..limits import Limits
 from ..schema.entries import Done
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
-from ..schema.records import PREFIX_BYTES, FinishedBatch, FinishedJob, InFlightBatch, JobRecord, UniqueWindow
+from ..schema.records import (
+    PREFIX_BYTES,
+    FinishedBatch,
+    FinishedCall,
+    FinishedJob,
+    InFlightBatch,
+    JobRecord,
+    UniqueWindow,
+)
 from ..schema.values import SUCCEEDED, Header, JobState, Outcome, Status
 from .lineage import Lineage
 from .queue import JobQueue
@@ -189,6 +197,8 @@ class Endings:
         unique, until_ms = record.header.unique, 0
         if unique is not None and outcome.status is Status.SUCCEEDED:
             until_ms = record.enqueued_at_ms + unique.per_ms
+        if unique is not None and unique.called_at_ms and not outcome.is_abandoned:
+            self._unique.record_call(FinishedCall(record.job, unique.key, unique.called_at_ms))
         if unique is not None and until_ms > at_ms:
             self.results.add_unique_window(record.job, UniqueWindow(unique.key, until_ms, record.aliases))
         elif record.aliases:

@@ -60,6 +60,8 @@ class LimitedQueue(Protocol):
     limiter_states: LimiterStates
 
     def is_ready(self, job: JobId) -> bool: ...
+
+    def is_standby(self, job: JobId) -> bool: ...
     def age_of(self, job: JobId) -> tuple[int, int, int]: ...
 
 
@@ -328,7 +330,7 @@ class Limiter:
     def _count_started(self, job: JobId) -> None:
         is_assigned = self._jobs.is_assigned(job)
         has_turn = is_assigned or self._jobs.is_retrying(job) or self._jobs.is_held_in_line(job)
-        lane = self._lane_of(job) if has_turn else None
+        lane = self._lane_of(job) if has_turn and not self._queue.is_standby(job) else None
         if lane is None:
             return
         if is_assigned and job not in self._assigned:

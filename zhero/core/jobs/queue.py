@@ -629,13 +629,24 @@ class JobQueue:
     def release_next_unique(self, record: JobRecord) -> None:
         self.enqueue_unblocked(self._shard.unique.remove(record))
 
-    def set_unique_key(self, record: JobRecord, unique: UniqueKey | None) -> None:
-        """Change or remove the deduplication key of a job, and queue the jobs that the old key has blocked."""
-        if self._shard.unique.keys.get(record.job) != unique:
-            was_blocked = record.state is JobState.READY and self._shard.unique.is_blocked(record)
-            self.enqueue_unblocked(self._shard.unique.set_key(record, unique))
-            self.enqueue_unblocked(record.job if was_blocked else None)
-            self.withdraw_blocked(record)
+    def set_unique_key(self, record: JobRecord, unique: UniqueKey | None, *, is_standby: bool = False) -> None:
+        """Change a job's deduplication key or whether it is on standby, and queue the jobs that this unblocks."""
+        index = self._shard.unique
+        was_standby = record.job in index.standby
+        if index.keys.get(record.job) == unique and was_standby == is_standby:
+            return
+        was_blocked = record.state is JobState.READY and index.is_blocked(record)
+        self.enqueue_unblocked(index.set_key(record, unique, is_standby=is_standby))
+        if is_standby:
+            self.withdraw(record)
+        if self.limiter is not None and (is_standby or was_standby):
+            self.limiter.release(record.job)  # The job's turn in strict FIFO order would block the newer job.
+            self.limiter.adopt(record.job)
+        self.enqueue_unblocked(record.job if was_blocked else None)
+        self.withdraw_blocked(record)
+
+    def is_standby(self, job: JobId) -> bool:
+        return job in self._shard.unique.standby
 
     def withdraw_blocked(self, record: JobRecord) -> None:
         """Take the jobs that the key of `record` now blocks out of the limiter, where they would hold up other jobs."""

@@ -446,7 +446,7 @@ class Shard:
         job = entry.job
         self.jobs.require_transition(job, entry)
         record = self.jobs.records[job]
-        record.tries += 1
+        record.tries = min(entry.tries, record.attempt) if entry.tries > 0 else record.tries + 1
         keyed, origin = job in self.jobs.keyed, self.lineage.export([job])
         ending = self.endings.finish(record, entry.outcome, entry.at_ms)
         self.lineage.import_origins(origin)
@@ -664,6 +664,8 @@ class Shard:
             self.queue.limiter.reload_states(
                 [(item.name, item.value) for items in (chunk.limiter_states, chunk.limit_histories) for item in items]
             )
+        for call in chunk.finished_calls:
+            self.unique.record_call(call)
         if chunk.restores:
             self.restores.merge(chunk.restores)
         self.jobs.keyed.update(chunk.keyed)

@@ -107,6 +107,7 @@ def export_schedules(shard: Shard) -> Chunk:
         limit_histories=list(shard.queue.limiter_states.histories.values()),
         known_logs=list(shard.lineage.known.items()),
         restores=shard.restores.receipts,
+        finished_calls=list(shard.unique.finished_calls.values()),
     )
 
 

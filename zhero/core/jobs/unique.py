@@ -12,17 +12,16 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from operator import attrgetter
+from functools import reduce
 
 from ..schema.constraints import UniqueKey, UniqueRule
 from ..schema.ids import JobId
-from ..schema.records import Chunk, JobRecord
+from ..schema.records import Chunk, FinishedCall, JobRecord
 from ..schema.values import JobState
 from .aliases import AliasIndex
 
 CALLS_MAX_COUNT = 10_000
-"""The number of keys for which the primary remembers the latest call that has replaced arguments."""
-_ENQUEUED_AT = attrgetter("enqueued_at_ms")
+"""The number of keys for which a shard remembers the latest call that has run."""
 
 
 class UniqueJobs:
@@ -34,7 +33,8 @@ class UniqueJobs:
         keys: The current key of each job that has one.
         unchecked: The jobs that were added since the primary last compared the keys with `rules`.
         unassigned: The unchecked jobs that have come back from a worker.
-        latest_calls: For the most recently replaced keys, the wall clock time of the latest call, and its job.
+        finished_calls: The latest call that has run, for the keys that were used most recently. This is replicated.
+        standby: The jobs that do not start while a newer job with their key is waiting. The primary decides this.
         superseded: The live jobs whose `superseded_by` is set.
         is_dirty: Whether the primary has to look at `rules`, `unchecked` or `superseded`.
     """
@@ -50,15 +50,21 @@ class UniqueJobs:
         self.unchecked: dict[JobId, None] = {}
         self.superseded: dict[JobId, None] = {}
         self.unassigned: set[JobId] = set()
-        self.latest_calls = OrderedDict[bytes, tuple[int, JobId]]()
+        self.standby: set[JobId] = set()
+        self.finished_calls = OrderedDict[bytes, FinishedCall]()
         self.is_dirty = False
 
-    def record_call(self, key: bytes, called_at_ms: int, job: JobId) -> None:
-        """Remember the call whose arguments are now the newest for `key`."""
-        self.latest_calls[key] = called_at_ms, job
-        self.latest_calls.move_to_end(key)
-        if len(self.latest_calls) > CALLS_MAX_COUNT:
-            self.latest_calls.popitem(last=False)
+    def record_call(self, call: FinishedCall) -> None:
+        """Remember a call that has run, unless a later call for its key has."""
+        calls = self.finished_calls
+        if call.called_at_ms >= calls.get(call.key, call).called_at_ms:
+            calls[call.key] = call
+            calls.move_to_end(call.key)
+            for record in self.live_with(call.key):  # The call may have run under another owner.
+                if 0 < record.called_at_ms < call.called_at_ms:
+                    self.check_later(record)
+        if len(calls) > CALLS_MAX_COUNT:
+            calls.popitem(last=False)
 
     def add(self, record: JobRecord) -> None:
         """Index a live job or a failed job that has entered the shard."""
@@ -99,9 +105,11 @@ class UniqueJobs:
         self.unassigned.discard(record.job)
         return self._unfile(record)
 
-    def set_key(self, record: JobRecord, unique: UniqueKey | None) -> JobId | None:
+    def set_key(self, record: JobRecord, unique: UniqueKey | None, *, is_standby: bool = False) -> JobId | None:
         """Change or remove the key of a job. Return the ready job that was waiting for it, if there is one."""
         following = self._unfile(record)
+        if is_standby:
+            self.standby.add(record.job)
         if unique is not None:
             self._file(record, unique)
         return following
@@ -117,7 +125,7 @@ class UniqueJobs:
         if record.state is not JobState.DEAD:
             records = self._live.setdefault(unique.key, [])
             position = len(records)
-            while position and _turn(record) < _turn(records[position - 1]):
+            while position and self._turn(record) < self._turn(records[position - 1]):
                 position -= 1
             records.insert(position, record)
         elif record.superseded_by:
@@ -138,6 +146,11 @@ class UniqueJobs:
         records = self._live[unique.key]
         position = next(position for position, item in enumerate(records) if item is record)
         del records[position]
+        if record.job in self.standby:
+            self.standby.remove(record.job)
+        elif records and records[-1].job in self.standby:  # The job for which they stand by may be gone.
+            self.unchecked.update({other.job: None for other in records if other.job in self.standby})
+            self.is_dirty = True
         if not records:
             del self._live[unique.key]
             return None
@@ -145,6 +158,10 @@ class UniqueJobs:
         # The next job is missing from `_records` if the same entry finishes it too.
         is_ready = following.state is JobState.READY and following.job in self._records
         return following.job if position == 0 and is_ready and self.keys[following.job].is_sequential else None
+
+    def _turn(self, record: JobRecord) -> tuple[bool, bool, int]:
+        """Return the sort key of a job among the jobs with its key. A job that is already assigned cannot wait."""
+        return record.job in self.standby, record.worker is None, record.enqueued_at_ms
 
     def blocked_near(self, record: JobRecord) -> list[JobId]:
         """Return the ready jobs that adding `record` to the index may just have blocked."""
@@ -161,10 +178,14 @@ class UniqueJobs:
         yield from [record.job for record in self._live.get(key, ())]
         yield from self._dead.get(key, ())
 
-    def assigned_before(self, record: JobRecord) -> list[JobId]:
-        """Return the older jobs with the key of `record` that are assigned to workers and not superseded."""
-        others = [other for other in self._live[self.keys[record.job].key] if other.worker and not other.superseded_by]
-        return [other.job for other in others if other.enqueued_at_ms < record.enqueued_at_ms]
+    def live_with(self, key: bytes) -> list[JobRecord]:
+        """Return the live jobs with `key` that are not superseded."""
+        return [record for record in self._live.get(key, ()) if not record.superseded_by]
+
+    def started_before(self, record: JobRecord) -> list[JobRecord]:
+        """Return the older jobs with the key of `record` that are assigned or on standby, and not superseded."""
+        others = self.live_with(self.keys[record.job].key)
+        return [other for other in others if (other.worker or other.job in self.standby) and is_newer(record, other)]
 
     def first_live(self, key: bytes) -> JobId | None:
         """Return the oldest live job with `key` that is not being cancelled, or None."""
@@ -172,17 +193,18 @@ class UniqueJobs:
 
     def newest(self, key: bytes) -> JobRecord | None:
         """Return the newest live job with `key` that is not superseded, or None."""
-        records = [record for record in reversed(self._live.get(key, ())) if not record.superseded_by]
-        return max(records, key=_ENQUEUED_AT, default=None)
+        records = self.live_with(key)
+        return reduce(lambda last, record: last if is_newer(last, record) else record, records) if records else None
 
     def is_blocked(self, record: JobRecord) -> bool:
         """Return whether a ready job must not start, because it is superseded or must wait for a job with its key."""
-        if record.superseded_by:
+        if record.superseded_by or record.job in self.standby:
             return True
         unique = self.keys.get(record.job)
         return unique is not None and unique.is_sequential and self._live[unique.key][0] is not record
 
 
-def _turn(record: JobRecord) -> tuple[bool, int]:
-    """Return the sort key of a job among the jobs with its key. A job that is already assigned cannot wait."""
-    return record.worker is None, record.enqueued_at_ms
+def is_newer(record: JobRecord, other: JobRecord) -> bool:
+    """Return whether the arguments of `record` are from a later call than those of its duplicate `other`."""
+    own, others = record.called_at_ms, other.called_at_ms
+    return own > others if own and others and own != others else record.enqueued_at_ms > other.enqueued_at_ms

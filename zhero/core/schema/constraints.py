@@ -103,12 +103,15 @@ class UniqueKey:
         per_ms: A copy of `UniqueRule.per_ms`.
         is_sequential: The job does not start until the previous job with this key has finished.
         rule_hash: A hash of the task's rule from which the key was computed, or `UNKNOWN_RULE` or `CALLERS_RULE`.
+        called_at_ms: The wall clock time of the call that gave the job its arguments, if the rule replaces arguments.
+            It is 0 for other rules, and if zhero 0.3.0 or earlier stored the job.
     """
 
     key: bytes
     per_ms: int = 0
     is_sequential: bool = False
     rule_hash: int = UNKNOWN_RULE
+    called_at_ms: int = 0
 
 
 class RateLimiterState(NamedTuple):

@@ -153,11 +153,16 @@ class StepCompleted:
 
 @dataclass(slots=True)
 class MarkedFailed:
-    """A log entry: a job became a failed job, because the job has no retries left or was discarded."""
+    """A log entry: a job became a failed job, because the job has no retries left or was discarded.
+
+    Attributes:
+        tries: The job's final `tries` if its failed run was already counted, or 0 to count one more.
+    """
 
     job: JobId
     outcome: Outcome
     at_ms: int
+    tries: int = 0
 
 
 @dataclass(slots=True)

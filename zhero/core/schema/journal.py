@@ -243,6 +243,7 @@ def consistent_subset(chunk: Chunk) -> Chunk:
         schedules=chunk.schedules,
         limiter_states=chunk.limiter_states,
         limit_histories=chunk.limit_histories,
+        finished_calls=chunk.finished_calls,
     )
     live = set(subset.jobs)
     tasks = {schedule.task for schedule in subset.schedules}

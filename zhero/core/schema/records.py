@@ -84,6 +84,11 @@ class JobRecord:
     awaited_nodes: tuple[NodeId, ...] = ()
 
     @property
+    def called_at_ms(self) -> int:
+        """The job's `UniqueKey.called_at_ms`, or 0."""
+        return 0 if self.header.unique is None else self.header.unique.called_at_ms
+
+    @property
     def expires_at_ms(self) -> int:
         """The time by which the job's next attempt must start, or 0 if there is no such limit."""
         header = self.header
@@ -277,6 +282,14 @@ class BroadcastRecord:
     finished: list[tuple[Incarnation, Outcome]]
 
 
+class FinishedCall(NamedTuple):
+    """The latest call for a deduplication key whose job has run. `called_at_ms` is on the wall clock."""
+
+    job: JobId
+    key: bytes
+    called_at_ms: int
+
+
 class RestoreReceipt(NamedTuple):
     """The record that a cluster has imported an export (see `api/restores.py`). `at_ms` is on the wall clock."""
 
@@ -311,6 +324,7 @@ class Chunk:
             `Imported` log entry.
         limit_histories: The last start and the last pause of the limits in `limiter_states`.
         restores: The exports that the cluster has imported.
+        finished_calls: For the unique keys whose arguments can be replaced, the latest call that has run.
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -332,6 +346,7 @@ class Chunk:
     progress: list[JobProgress] = field(default_factory=list[JobProgress])
     limit_histories: list[LimitHistory] = field(default_factory=list[LimitHistory])
     restores: list[RestoreReceipt] = field(default_factory=list[RestoreReceipt])
+    finished_calls: list[FinishedCall] = field(default_factory=list[FinishedCall])
 
     @property
     def jobs(self) -> list[JobId]:
@@ -342,6 +357,7 @@ class Chunk:
         """Copy the schedules, the list of their unfinished jobs, and the rate limiter states from the chunk `other`."""
         self.schedules, self.occurrences, self.limiter_states = other.schedules, other.occurrences, other.limiter_states
         self.known_logs, self.limit_histories, self.restores = other.known_logs, other.limit_histories, other.restores
+        self.finished_calls = other.finished_calls
 
     def all_job_ids(self) -> list[JobId]:
         """Return the ids of all jobs in the chunk, possibly with duplicates. Ids in `tombstones` are not included."""

@@ -248,6 +248,11 @@ class Outcome:
         return len(self.result) + (0 if failure is None else len(failure.message) + len(failure.traceback))
 
     @property
+    def is_abandoned(self) -> bool:
+        """Whether the job was cancelled or has expired, so that its work was not done."""
+        return self.status is Status.CANCELLED or self.is_expired
+
+    @property
     def is_expired(self) -> bool:
         """Whether the job did not start by its deadline."""
         return self.status is Status.SKIPPED and self.failure is not None and self.failure.kind == JOB_EXPIRED

@@ -11,16 +11,17 @@ import concurrent.futures
 import os
 import stat
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from operator import ne
 
 from ...cluster.files import try_lock
 from ...codec.encodings import WireError
 from ...concurrency.blocking import in_thread
 from ...core.schema.ids import JobId
-from ...core.schema.requests import IN_DOUBT, Answer, Enqueue, NewStep, Refusal, Refused
+from ...core.schema.requests import IN_DOUBT, Accepted, Answer, Enqueue, NewStep, Refusal, Refused
 from ...diagnostics.logger import LOG
 from ...errors import NotRunning
 from ...views.refusals import error_from_refusal
@@ -74,17 +75,27 @@ class InboxReader:
         self._retry_at: dict[InboxEntry, float] = {}
         self._in_doubt: set[InboxEntry] = set()  # at-most-once jobs that an unreachable owner may have started
         self._last_problems: set[str] = set()
+        self._has_scanned = asyncio.Event()
         self._caught_up = asyncio.Event()
         self._is_refused = False  # whether the cluster has refused the last batch, for example because it is full
         self._task: asyncio.Task[None] | None = None
 
-    async def start(self) -> None:
-        """Start reading. Return once the waiting calls are accepted, so that they precede those of this process."""
+    async def start(self, release_jobs: Callable[[], None] | None = None) -> None:
+        """Start reading. Return once the waiting calls are accepted, so that they precede those of this process.
+
+        Args:
+            release_jobs: Lets the node start jobs. It is called once, after the first scan.
+        """
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-inbox")
-        if not self._inbox.has_entries():
+        if release_jobs is None and not self._inbox.has_entries():
             return
         try:
             async with asyncio.timeout(START_WAIT_S):
+                try:
+                    await self._has_scanned.wait()
+                finally:  # Refused calls are not awaited, because a full queue has room only after jobs have run.
+                    if release_jobs is not None:
+                        release_jobs()
                 await self._caught_up.wait()
         except TimeoutError:
             LOG.warning(
@@ -119,6 +130,7 @@ class InboxReader:
                 problems.add(str(error))
             finally:
                 self.unlock()
+                self._has_scanned.set()
                 if not self._is_refused:
                     self._caught_up.set()
             for problem in sorted(problems - self._last_problems):
@@ -126,6 +138,7 @@ class InboxReader:
             self._last_problems = problems or (self._last_problems if self._retry_at else set())
             await asyncio.sleep(interval_s)
             interval_s = min(2 * interval_s, SCAN_INTERVAL_S)
+        self._has_scanned.set()
         self._caught_up.set()
 
     async def _scan(self, problems: set[str]) -> None:
@@ -142,11 +155,11 @@ class InboxReader:
         self._in_doubt.intersection_update(entries)
         waiting = deque(entry for entry in entries if self._retry_at.get(entry, now) <= now)
         replaced = await in_thread("zhero-inbox", partial(find_replaced, self._inbox, waiting, self._unique_rules()))
-        accepted_count = 0
+        accepted_count, merged = 0, Counter[str]()
         while waiting and not self._is_stopping():
             batch = await in_thread("zhero-inbox", partial(self._read_batch, waiting, problems))
             submitted = [(entry, call, self._submit_call(call, entry, replaced)) for entry, call in batch]
-            finished, may_continue = await self._wait_for_answers(submitted, problems)
+            finished, may_continue = await self._wait_for_answers(submitted, problems, merged)
             await in_thread("zhero-inbox", partial(self._inbox.remove, finished))
             accepted_count += len(finished)
             self._is_refused = not may_continue
@@ -154,6 +167,8 @@ class InboxReader:
                 self._postpone(*waiting)  # so that later jobs do not overtake the refused ones
                 break
         self._expect_jobs(False)
+        for task, count in sorted((+merged).items()):  # Their callers were given new ids, and `existed` was false.
+            LOG.warning("! jobs from the inbox merged into their duplicates task=%s count=%d", task, count)
         if accepted_count:
             await in_thread("zhero-inbox", self._inbox.remove_incomplete)
             LOG.info("· jobs taken from the inbox path=%s calls=%d", self._inbox.folder, accepted_count)
@@ -194,14 +209,20 @@ class InboxReader:
                 self._postpone(entry)
         return batch
 
-    async def _wait_for_answers(self, submitted: _Submitted, problems: set[str]) -> tuple[list[InboxEntry], bool]:
-        """Return the entries that can be removed, and whether the cluster can accept more calls now."""
+    async def _wait_for_answers(
+        self, submitted: _Submitted, problems: set[str], merged: Counter[str]
+    ) -> tuple[list[InboxEntry], bool]:
+        """Return the entries that can be removed, and whether the cluster can accept more calls now.
+
+        Count in `merged`, by task, the jobs that were duplicates.
+        """
         finished: list[InboxEntry] = []
         may_continue = True
         for entry, call, future in submitted:
             answer = await asyncio.wrap_future(future)
             if not isinstance(answer, Refused):
                 finished.append(entry)
+                merged[call.task] += _duplicate_count(call, answer)
             elif answer.reason is Refusal.ALREADY_QUEUED:
                 LOG.warning("! duplicate job in the inbox dropped task=%s: %s", call.task, error_from_refusal(answer))
                 finished.append(entry)
@@ -218,6 +239,12 @@ class InboxReader:
 
     def _postpone(self, *entries: InboxEntry) -> None:
         self._retry_at.update(dict.fromkeys(entries, time.monotonic() + RETRY_INTERVAL_S))
+
+
+def _duplicate_count(call: Enqueue, answer: Answer) -> int:
+    if not isinstance(answer, Accepted) or not answer.existed:
+        return 0
+    return len(call.jobs) if call.keyed else sum(map(ne, answer.jobs, [job for job, _ in call.jobs]))
 
 
 def _with_remaining_delay(call: Enqueue, entry: InboxEntry) -> Enqueue:

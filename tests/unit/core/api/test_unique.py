@@ -502,6 +502,59 @@ def test_job_keeps_its_retries_if_its_successor_never_runs(then: str, ending: st
     assert node.runs[first].attempt == 2
 
 
+@pytest.mark.parametrize("then", ["replace", "again"])
+@pytest.mark.parametrize("ending", ["cancelled", "expired", "started"])
+@pytest.mark.parametrize("limit", [(), (LimitSpec("sync", 1, in_order=True),)], ids=["free", "in order"])
+@pytest.mark.parametrize("is_callers_rule", [False, True])
+def test_failed_job_gives_up_its_retries_only_when_its_successor_starts(
+    then: str, ending: str, limit: tuple[LimitSpec, ...], is_callers_rule: bool
+) -> None:
+    rule = UniqueRule(("customer",), then)
+    node = Node(TaskSpec("sync", limits=limit, unique=None if is_callers_rule else rule), capacity=1)
+    first, second = node.new_id(), node.new_id()
+
+    def enqueue_as(job: JobId, **options: int) -> None:
+        call = Enqueue("sync", [(job, params(customer=7))], unique=rule if is_callers_rule else None)
+        node.ask(replace(call, **options))
+        node.tick(10)
+
+    enqueue_as(first)
+    enqueue_as(second, delay_ms=500)
+    node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
+    enqueue_as(node.new_id(), delay_ms=500, expires_ms=100 * (ending == "expired"))
+    node.tick(200)
+    assert node.runs[first].attempt == 1
+    if ending == "cancelled":
+        node.ask(CancelJob(second))
+    node.capacity(0 if ending == "expired" else 1)
+    node.tick(350)
+    node.tick(100)
+    node.capacity(1)
+    assert node.runs[first].attempt == (1 if ending == "started" else 2)
+    assert [info.job for info in node.jobs()] == [second if ending == "started" else first]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_job_keeps_its_retries_behind_a_waiting_successor_after_a_restart(is_cancelled: bool) -> None:
+    cluster, spec = Cluster(), replace(AGAIN, limits=(LimitSpec("again", 1, in_order=True),))
+    node = cluster.start("a", has_disk=True)
+    node.run_duration_ms = 600_000
+    node.define(spec)
+    first = resulting_job(node, enqueue(node, "again", customer=7, number=0))
+    cluster.run(100)
+    (second,) = node.put("again", delay_ms=30_000, params=params(customer=7, number=1))
+    cluster.run(100)
+    cluster.kill("a")
+    node = cluster.restart("a")
+    node.run_duration_ms = 5
+    node.define(spec)
+    cluster.run(20_000)
+    if is_cancelled:
+        node.ask_and_wait(CancelJob(second))
+    assert node.outcomes([first], 30_000) == {"succeeded": 1}
+    assert [item.run.job for item in cluster.started_runs] == [first, first if is_cancelled else second]
+
+
 def test_superseded_job_fails_visibly_if_its_successor_is_cancelled() -> None:
     node, rule = Node(TaskSpec("sync"), capacity=1), UniqueRule(then="replace")
     first, second = node.new_id(), node.new_id()
@@ -523,6 +576,32 @@ def test_call_from_the_inbox_does_not_replace_a_later_call(state: str) -> None:
     assert node.ask(late) == Accepted([newer], True)
     node.tick(200)
     assert [run.params for run in node.runs.values()] == [params(customer=7, text="new")]
+
+
+@pytest.mark.parametrize("sides", ["ab", "ba"])
+@pytest.mark.parametrize("delay_ms", [0, 70_000], ids=["finished", "waiting"])
+def test_later_call_wins_when_two_delayed_shards_merge(sides: str, delay_ms: int) -> None:
+    cluster = form_cluster("a", "b", specs=(REPLACE,))
+    cluster.cut("a", "b")
+    cluster.until(lambda: all(peer.is_owner for peer in cluster.peers.values()), 60_000)
+    for side, text, delay in zip(sides, ("old", "new"), (60_000, delay_ms), strict=True):
+        cluster.peers[side].put("replace", delay_ms=delay, params=params(customer=7, text=text))
+        cluster.run(1_000)
+    cluster.heal()
+    cluster.run(80_000)
+    assert [item.run.params for item in cluster.started_runs] == [params(customer=7, text="new")]
+
+
+def test_call_wins_over_one_from_a_clock_that_was_ahead() -> None:
+    node = Node(REPLACE, capacity=10)
+    node.set_wall_clock_offset(3_600_000)
+    node.finished(enqueue_one(node, "replace", customer=7)[0])
+    node.set_wall_clock_offset(0)
+    for called_at_ms in (1, 0):
+        job = node.new_id()
+        node.ask(Enqueue("replace", [(job, params(customer=7))], called_at_ms=called_at_ms))
+        node.finished(job)
+        assert job in node.runs
 
 
 def test_max_wait_limits_the_delay_of_the_first_call() -> None:
