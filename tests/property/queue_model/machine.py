@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 import tempfile
 import time
 from collections.abc import Coroutine
@@ -152,7 +153,8 @@ class QueueMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         try:
-            if self.is_consistent:
+            # Hypothesis does not count an example that it abandons with an exception, for example as too long.
+            if self.is_consistent and sys.exception() is None:
                 self.loop.run_until_complete(self.check_results())
                 self.drain()
                 self.loop.run_until_complete(self.check_results())
@@ -268,8 +270,7 @@ class QueueMachine(RuleBasedStateMachine):
     def restart(self) -> None:
         self.call(self.restart_node())
 
-    # The manual leaves open whether a job from the journal starts before the node has read the inbox.
-    @precondition(lambda self: self.folder is not None and not self.model.in_state("running", "ready"))
+    @precondition(lambda self: self.folder is not None and all(map(self.can_stop, self.model.in_state("running"))))
     @rule(calls=st.lists(st.tuples(tasks, keys, st.sampled_from([0, 0, 55])), min_size=1, max_size=4))
     def enqueue_while_stopped(self, calls: list[tuple[str, int, int]]) -> None:
         self.call(self.restart_node(calls))

@@ -134,6 +134,7 @@ class Queue:
         self.limit_pauses: list[tuple[Pool, int]] = []  # the pool that `TooMany` has paused, and the end
         self.changed_at = 0  # the last deploy or restart, after which a rate limit may start slowly
         self.start_count = self.inversion_count = 0
+        self._pools: dict[tuple[str, int], dict[Pool, Limit]] = {}  # a cache, by task and key
 
     # --- options, which always come from the current definition -------------------------------------------------------
 
@@ -153,15 +154,17 @@ class Queue:
         def pool(scope: str) -> Pool:
             return scope, job.task if scope in ("key", "task") else "", job.key if scope == "key" else 0
 
-        return {pool(limit.scope): limit for limit in self.tasks[job.task].limits}
+        if (job.task, job.key) not in self._pools:
+            self._pools[job.task, job.key] = {pool(limit.scope): limit for limit in self.tasks[job.task].limits}
+        return self._pools[job.task, job.key]
 
     def duplicates(self, job: Job, *states: str) -> list[Job]:
         """Return the jobs in `states` that have the same unique key as `job`, oldest first."""
         rule = self.tasks[job.task].unique
         if rule is None or job.flow is not None:
             return []
-        same_key = [other for other in self.jobs if (other.task, other.key, other.flow) == (job.task, job.key, None)]
-        return [other for other in same_key if other.state in states and (rule.by_key or other.text == job.text)]
+        same_key = [other for other in self.in_state(*states) if other.key == job.key and other.task == job.task]
+        return [other for other in same_key if other.flow is None and (rule.by_key or other.text == job.text)]
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -184,6 +187,7 @@ class Queue:
             return job
         older = [other for other in self.duplicates(job, *LIVE, "dead") if other.state != "dead" or not other.successor]
         newest = [other for other in older if other.state != "dead" and other.successor is None][-1:]
+        older = [other for other in older if not self._stands_by(other)]
         if newest and newest[0].state in WAITING:
             job = self._replace(newest[0], job, rule, delay_ms)
         else:
@@ -290,6 +294,7 @@ class Queue:
 
     def deploy(self, task: str, definition: Definition) -> None:
         self.tasks[task], self.changed_at = definition, self.now
+        self._pools.clear()
         # A rate limit that a deploy removes forgets its starts, even if a later deploy adds it again.
         pools = [self.pools(Job(name, key, "")) for name in self.tasks for key in (1, 2)]
         rates = {pool for limits in pools for pool, limit in limits.items() if limit.interval_ms}
@@ -301,10 +306,20 @@ class Queue:
     def _give_way(self, job: Job) -> None:
         """Keep a job that has run before from running again after a newer one."""
         rule, newest = self.tasks[job.task].unique, self.duplicates(job, *LIVE)[-1:]
-        if newest and rule.then in ("replace", "again") and newest[0].enqueued_at > job.enqueued_at:
+        if self._stands_by(job):
+            self._release_followers(job)
+        elif newest and rule.then in ("replace", "again") and newest[0].enqueued_at > job.enqueued_at:
             job.successor = job.successor or newest[0]
         if job.successor is not None and job.state in WAITING:
             self._merge(job)
+
+    def _stands_by(self, job: Job) -> bool:
+        """Return whether a job keeps its retries, but may not use them, because a newer job has not started yet."""
+        rule = self.tasks[job.task].unique
+        if rule is None or rule.then in ("keep", "raise") or job.state not in WAITING or not job.attempt:
+            return False
+        newer = [other for other in self.duplicates(job, *LIVE) if other.enqueued_at > job.enqueued_at]
+        return job.successor is None and bool(newer) and newer[-1].state in WAITING
 
     def restart(self) -> None:
         """Interrupt the running jobs, which run again without using a retry."""
@@ -377,7 +392,8 @@ class Queue:
 
     def _release_followers(self, job: Job) -> None:
         steps = [] if job.flow is None else [*job.flow.chain, job.flow.cleanup]
-        for other in filter(None, [*steps, *self.duplicates(job, "ready")[:1]]):
+        followers = [other for other in self.duplicates(job, "ready") if not self._stands_by(other)]
+        for other in filter(None, [*steps, *followers[:1]]):
             other.released_at = self.now
 
     def _end(self, job: Job, state: str) -> None:
@@ -404,16 +420,20 @@ class Queue:
 
     def start(self, job: Job) -> None:
         """Check that the job may start now, and start it."""
-        obstacle = self._obstacle(job, is_strict=False)
+        obstacle = self._obstacle(job, self.in_state("running"), is_strict=False)
         assert obstacle is None, f"a job started although {obstacle}: {job}"
         self.start_count += 1
-        rivals = [other for other in self.jobs if other is not job and self._obstacle(other, is_strict=True) is None]
-        rivals = [other for other in rivals if other.released_at < self.now]
+        rivals = [other for other in self._must_start() if other is not job and other.released_at < self.now]
         if self.now > self.changed_at:  # After a restart, an interrupted job becomes ready a moment later.
             self._check_order(job, rivals)
         self._count_losses(job)
         self.rate_starts += [(pool, self.now) for pool, limit in self.pools(job).items() if limit.interval_ms]
+        standby = [other for other in self.duplicates(job, *WAITING) if self._stands_by(other)]
         job.state, job.attempt, job.has_turn = "running", job.attempt + 1, False
+        for other in standby:
+            if other.enqueued_at < job.enqueued_at:
+                other.successor = job
+                self._merge(other)
         task = self.tasks[job.task]
         job.has_failed = False
         for other in self.duplicates(job, "running"):
@@ -435,11 +455,10 @@ class Queue:
                 other.losses += [] if other.losses[-1:] == [loss] else [loss]
                 assert len(other.losses) <= LOSSES_MAX, f"a job starves: {other}"
 
-    def _may_be_reserved(self, pool: Pool, job: Job) -> bool:
-        """Return whether another job may have reserved a permit. A job that ran when it arrived has passed it too."""
-        others = [other for other in self.in_state("ready") if other is not job and not self._is_paused(other)]
-        others = [other for other in others if other.lost_permits + 1 >= PASSES_BEFORE_RESERVING]
-        return any(pool in self.pools(other) and self._obstacle(other, is_strict=False) for other in others)
+    def _may_hold_reservations(self, running: list[Job]) -> list[Job]:
+        """Return the jobs that may have reserved their permits. A job that ran when one arrived has passed it too."""
+        jobs = [job for job in self.in_state("ready") if job.lost_permits + 1 >= PASSES_BEFORE_RESERVING]
+        return [job for job in jobs if not self._is_paused(job) and self._obstacle(job, running, is_strict=False)]
 
     def _blocks_other_runs(self, job: Job) -> bool:
         task = self.tasks[job.task]
@@ -478,12 +497,22 @@ class Queue:
 
     def check_idle(self) -> None:
         """Check that no waiting job could start."""
-        for job in self.jobs:
-            assert self._obstacle(job, is_strict=True) is not None, f"a job should have started: {job}"
+        jobs = self._must_start()
+        assert not jobs, f"a job should have started: {jobs[0]}"
 
-    def _obstacle(self, job: Job, *, is_strict: bool) -> str | None:
-        """Return why a job cannot start now, or None. With `is_strict`, everything that may delay it counts too."""
+    def _must_start(self) -> list[Job]:
+        """Return the jobs that nothing may delay."""
         running = self.in_state("running")
+        jobs = [job for job in self.in_state("ready") if self._obstacle(job, running, is_strict=True) is None]
+        holders = self._may_hold_reservations(running) if any(map(self.pools, jobs)) else []
+        return [
+            job
+            for job in jobs
+            if all(other is job or self.pools(other).keys().isdisjoint(self.pools(job)) for other in holders)
+        ]
+
+    def _obstacle(self, job: Job, running: list[Job], *, is_strict: bool) -> str | None:
+        """Return why a job cannot start now, or None. With `is_strict`, the margins of rates and order count too."""
         if job.state != "ready":
             return f"it is {job.state}"
         if self._is_paused(job):
@@ -498,8 +527,6 @@ class Queue:
         for pool, limit in self.pools(job).items():
             if 0 < (1 if limit.in_order else limit.running) <= sum(pool in self.pools(other) for other in running):
                 return f"the limit {pool} is used up"
-            if is_strict and self._may_be_reserved(pool, job):
-                return f"a permit of {pool} may be reserved"
             if any(paused == pool and self.now < until for paused, until in self.limit_pauses):
                 return f"the limit {pool} is paused"
             starts = [at for started, at in self.rate_starts if started == pool] + [self.changed_at] * is_strict
@@ -514,14 +541,14 @@ class Queue:
 
     def _waits_for_duplicate(self, job: Job) -> bool:
         rule = self.tasks[job.task].unique
-        if rule is None or rule.then != "again":
-            return False
-        others = [other for other in self.duplicates(job, *LIVE) if other is not job]
+        if rule is None or rule.then != "again" or self._stands_by(job):
+            return self._stands_by(job)
+        others = [other for other in self.duplicates(job, *LIVE) if other is not job and not self._stands_by(other)]
         return any(other.state == "running" or other.enqueued_at < job.enqueued_at for other in others)
 
     def _is_ahead(self, other: Job, job: Job, pool: Pool, *, is_strict: bool) -> bool:
         """Return whether `other` comes before `job` in a FIFO limit."""
-        if other is job or other.state not in WAITING or pool not in self.pools(other):
+        if other is job or other.state not in WAITING or pool not in self.pools(other) or self._stands_by(other):
             return False
         if job.has_turn or other.has_turn:
             return other.has_turn and (is_strict or not job.has_turn)

@@ -11,6 +11,7 @@ from zhero.core.dispatch import dispositions, failure_handlers, limit_pauses, st
 from zhero.core.dispatch import unique as unique_upkeep
 from zhero.core.dispatch.host_limits import HostLimits
 from zhero.core.dispatch.unique import UniqueUpkeep
+from zhero.core.engine import Engine
 from zhero.core.jobs import job_info
 from zhero.core.jobs.fifo import FifoOrder
 from zhero.core.jobs.queue import JobQueue
@@ -190,6 +191,25 @@ REGRESSIONS = {
         (REPLACE, PLAIN),
         [("enqueue_while_stopped", [("a", 1, 0), ("a", 1, 55)])],
         has_journal=True,
+    ),
+    "a job from the journal starts before the inbox is read": Regression(
+        (Engine, "await_inbox", lambda *_: None),
+        f"{WRONG_JOBS}|{WRONG_START}|wrong arguments|replaced",
+        (replace(REPLACE, limits=ONE_AT_A_TIME.limits), PLAIN),
+        [("enqueue", "a", 2, "other"), OLD, ("enqueue_while_stopped", [("a", 1, 0)])],
+        has_journal=True,
+    ),
+    "a job loses its retries to a waiting job": Regression(
+        (unique_upkeep, "_stands_by", lambda *_: False),
+        WRONG_JOBS,
+        (REPLACE, PLAIN),
+        [OLD, (*NEW, 405), ("finish", 0, "bug"), ("cancel", 1), ("advance", 300)],
+    ),
+    "an expired retry counts as a try": Regression(
+        (failure_handlers, "replace", lambda value, tries=0, **changes: replace(value, **changes)),
+        WRONG_JOBS,
+        (replace(REPLACE, expires_ms=33), PLAIN),
+        [OLD, ("finish", 0, "snooze"), NEW, ("advance", 300), ("finish", 0, "bug"), ("advance", 300)],
     ),
     "a failure is not handled": Regression(
         (failure_handlers, "_handler_job", lambda *_: None),
