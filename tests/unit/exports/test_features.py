@@ -14,8 +14,9 @@ from zhero.codec.values import decode, encode
 from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.exports import CommitRestore
 from zhero.core.schema.ids import JobId
+from zhero.core.schema.members import NO_PRIMARY
 from zhero.core.schema.requests import Accepted, ActionResult, Call, Enqueue, Leave, PauseJobs, RetryFailedJob
-from zhero.core.schema.values import Disposition, Outcome, Run, Status, TaskSpec
+from zhero.core.schema.values import Disposition, JobState, Outcome, Run, Status, TaskSpec
 from zhero.core.schema.workflows import StepInput
 
 ELEMENT_COUNT = 40
@@ -142,3 +143,16 @@ def test_import_compares_the_latest_calls_of_replaced_jobs(latest: str) -> None:
     peers["local"].ask_and_wait(PauseJobs("sync", is_lifted=True))
     cluster.run(1_000)
     assert [item.run.params for item in cluster.started_runs] == [note(latest)]
+
+
+def test_held_job_does_not_block_the_call_that_replaces_it() -> None:
+    specs = (TaskSpec("sync", unique=UniqueRule(("user",), "again")),)
+    source, cluster = earlier_cluster("x", specs=specs).peers["x"], form_cluster("a", specs=specs)
+    (held,) = source.put("sync", params=note("old"))
+    contents, peer = export(source), cluster.peers["a"]
+    record = contents.jobs[held].record
+    record.state, record.target = JobState.DOUBTFUL, NO_PRIMARY
+    assert load(peer, contents).added.held == 1
+    peer.ask_and_wait(Enqueue("sync", [(JobId(7), note("new"))]))
+    assert peer.outcomes([held, JobId(7)]) == {"succeeded": 2}
+    assert [item.run.params for item in cluster.started_runs] == [note("new")]

@@ -69,8 +69,11 @@ class UniqueUpkeep:
             self._follow_policies(shard)
             while index.unchecked:  # A job that gets another key leaves the jobs on standby unchecked.
                 self._check_keys(log, now_ms)
-        for job in [job for job in index.superseded if shard.jobs.state(job) in _WAITING]:
-            _merge_into_successor(log, shard.jobs.record_of(job), now_ms)
+        for record in [shard.jobs.record_of(job) for job in index.superseded]:
+            # A held job would block its successor, although an operator can no longer run it. An at-most-once job
+            # stays held, because the operator must check whether it has run.
+            if record.state in _WAITING or (record.state is JobState.DOUBTFUL and not record.header.once):
+                _merge_into_successor(log, record, now_ms)
         index.is_dirty = bool(index.superseded)
 
     def _follow_policies(self, shard: Shard) -> None:
