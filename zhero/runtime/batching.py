@@ -45,6 +45,7 @@ UNBATCHABLE_FIELDS = (
     "is_in_doubt",
     "overdue_ms",
     "called_at_ms",
+    "is_replaced",
     "typed",
     "replaces",
     "follows",

@@ -344,19 +344,23 @@ class QueueMachine(RuleBasedStateMachine):
         self.model.restart()
         now_ns = (START_MS + self.model.now) * 1_000_000
         for index, call in enumerate(inbox_calls):
-            self.write_to_inbox(*call, now_ns + index)
+            is_last = all(later[:2] != call[:2] for later in inbox_calls[index + 1 :])
+            self.write_to_inbox(*call, now_ns + index, is_last)
         clock = SimpleNamespace(time_ns=lambda: now_ns + len(inbox_calls), monotonic=time.monotonic)
         with patch.object(reader, "time", clock):
             await self.open_node()
 
-    def write_to_inbox(self, task: str, key: int, delay_ms: int, called_at_ns: int) -> None:
+    def write_to_inbox(self, task: str, key: int, delay_ms: int, called_at_ns: int, is_last: bool) -> None:
         number = next(self.numbers)
         job, job_id = Job(task, key, f"text {number}", f"user {number}"), JobId(1 << 64 | number)
         jobs = [(job_id, encode({"key": key, "text": job.text}, "params"))]
         code = definition_of(self.tasks[task]).code
         call = Enqueue(task, jobs, delay_ms=delay_ms, carried=((USER.name, job.user),))
         Inbox(Path(self.folder.name)).write(replace(call, function=code.function, definition=code.text), called_at_ns)
-        expected = self.model.enqueue(job, delay_ms)
+        rule = self.model.tasks[task].unique
+        # Calls that replace each other are merged, so only the delay of the last one counts.
+        is_replaced = not is_last and rule is not None and rule.by_key and rule.then in ("replace", "again")
+        expected = self.model.enqueue(job, 0 if is_replaced else delay_ms)
         job.is_coordinated = True
         if expected is job:
             job.ids.insert(0, format_job_id(job_id))

@@ -18,6 +18,7 @@ from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
 from zhero.runtime.execution.handlers import Handler
 from zhero.runtime.inbox import reader
+from zhero.runtime.inbox.replacements import held_part
 
 from .reference import Definition, Limit, Unique
 
@@ -210,6 +211,13 @@ REGRESSIONS = {
         WRONG_JOBS,
         (replace(REPLACE, expires_ms=33), PLAIN),
         [OLD, ("finish", 0, "snooze"), NEW, ("advance", 300), ("finish", 0, "bug"), ("advance", 300)],
+    ),
+    "replaced calls from the inbox postpone a retry": Regression(
+        (reader, "held_part", lambda *values: (held := held_part(*values)) and replace(held, is_replaced=False)),
+        f"{WRONG_JOBS}|{WRONG_START}",
+        (REPLACE, PLAIN),
+        [OLD, ("finish", 0, "bug"), ("enqueue_while_stopped", [("a", 1, 0), ("a", 1, 0)]), ("advance", 300)],
+        has_journal=True,
     ),
     "a failure is not handled": Regression(
         (failure_handlers, "_handler_job", lambda *_: None),

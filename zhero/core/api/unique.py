@@ -111,7 +111,8 @@ def deduplicate(
             own_header = header.with_unique(UniqueKey(key, rule.per_ms, rule.then == "again", source, called_at_ms))
             if existing is None or existing in result.puts:
                 result.puts[target] = own_header, params
-            else:
+            # The next call could not shorten this call's delay on a job that has run, because it looks like a backoff.
+            elif not (call.is_replaced and shard.jobs.record_of(existing).attempt):
                 due_at_ms = _due_at_ms(shard, rule, existing, now_ms, call.delay_ms)
                 if own_header.expires_ms:  # The job keeps the time at which it was enqueued.
                     due_after_ms = (due_at_ms or now_ms) - shard.jobs.record_of(existing).enqueued_at_ms

@@ -109,6 +109,7 @@ class Enqueue:
         is_in_doubt: Whether a node that may still be running has received this call and has not answered. The owner
             then refuses an at-most-once job that it does not know, because that node could start the job too.
         called_at_ms: The wall clock time of a call that has waited in an inbox, or 0.
+        is_replaced: Whether a later call from the inbox replaces the jobs. Their delay only keeps them from starting.
     """
 
     task: str
@@ -138,6 +139,7 @@ class Enqueue:
     merged: JobOverrides | None = None
     is_in_doubt: bool = False
     called_at_ms: int = 0
+    is_replaced: bool = False
 
 
 @dataclass(slots=True)

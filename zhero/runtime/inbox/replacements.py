@@ -38,4 +38,4 @@ def _replacing_keys(call: Enqueue, rules: Rules) -> Iterator[tuple[JobId, bytes]
 def held_part(call: Enqueue, replaced: set[JobId]) -> Enqueue | None:
     """Return a delayed call for the replaced jobs of `call`, or None. Submit it first, so that `call` skips them."""
     jobs = [item for item in call.jobs if item[0] in replaced]
-    return replace(call, jobs=jobs, delay_ms=max(call.delay_ms, HOLD_MS)) if jobs else None
+    return replace(call, jobs=jobs, delay_ms=max(call.delay_ms, HOLD_MS), is_replaced=True) if jobs else None
