@@ -543,8 +543,9 @@ class Queue:
         rule = self.tasks[job.task].unique
         if rule is None or rule.then != "again" or self._stands_by(job):
             return self._stands_by(job)
-        others = [other for other in self.duplicates(job, *LIVE) if other is not job and not self._stands_by(other)]
-        return any(other.state == "running" or other.enqueued_at < job.enqueued_at for other in others)
+        # The calls from the inbox have the same enqueue time, so the order of the list decides.
+        line = [other for other in self.duplicates(job, *LIVE) if not self._stands_by(other)]
+        return job in line[1:] or any(other.state == "running" for other in line if other is not job)
 
     def _is_ahead(self, other: Job, job: Job, pool: Pool, *, is_strict: bool) -> bool:
         """Return whether `other` comes before `job` in a FIFO limit."""
