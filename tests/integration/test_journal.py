@@ -323,6 +323,29 @@ def test_one_node_recovers_several_orphaned_journals(
     asyncio.run(scenario())
 
 
+def test_custom_id_and_pause_are_kept_if_the_next_node_gets_another_directory(workspace: Workspace) -> None:
+    async def scenario() -> None:
+        first = workspace.start(0, data="")
+        async with client() as cluster_client:
+            await (await cluster_client.enqueue("note", {"n": 1}, id="once")).result(TIMEOUT_S)
+            await cluster_client.pause("note", {"n": 2})
+        first.terminate()
+        await asyncio.to_thread(first.wait, TIMEOUT_S)
+        slots = workspace.folder / ".zhero" / CLUSTER
+        (slots / "0").rename(slots / "1")  # as after a reload
+
+        workspace.start(1, data="")
+        async with client() as cluster_client:
+            paused = await cluster_client.enqueue("note", {"n": 2})
+            assert (await cluster_client.enqueue("note", {"n": 1}, id="once")).existed
+            await (await cluster_client.enqueue("note", {"n": 3})).result(TIMEOUT_S)
+            assert workspace.counts()[0] == {1: 1, 3: 1}
+            assert await cluster_client.resume("note", {"n": 2})
+            assert await paused.result(TIMEOUT_S) == 2
+
+    asyncio.run(scenario())
+
+
 def test_last_node_reports_unfinished_jobs_as_lost_if_it_stops_without_a_journal(workspace: Workspace) -> None:
     async def scenario() -> None:
         process = workspace.start(0, "--no-data", "--drain-timeout", "0.5", data="")

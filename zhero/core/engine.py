@@ -308,7 +308,7 @@ class Engine:
         self._context.awaited_journals.are_shared = True
 
     def await_local_journals(self) -> None:
-        """Hold back the jobs with `in_order` limits while other journals on this host may have older jobs.
+        """Start no jobs in a new cluster while other journals on this host may have newer state.
 
         Call this before the node joins, and call `handle_local_journals_open` later.
         """
@@ -427,7 +427,7 @@ class Engine:
     @property
     def _runs_schedules(self) -> bool:
         context = self._context
-        is_waiting = self._pending_work.cluster and context.placement.gate.is_closed
+        is_waiting = self._pending_work.cluster and context.is_gated
         return context.members.lifecycle.stage is Stage.RUNNING and context.majority.has_lease and not is_waiting
 
     def deadline_ms(self) -> int | None:
@@ -555,14 +555,15 @@ class Engine:
         context.replicas.process_pending()  # Send pending acks first, because a takeover may drop their replica.
         self._components.recovery.process_pending(now_ms)
         context.placement.process_pending(now_ms)
-        context.awaited_journals.process_pending(now_ms)
+        if context.awaited_journals.process_pending(now_ms):
+            self._components.calls.resume_deferred(now_ms)
         for log, refused in context.dispatcher.take_rejected():
             context.dispositions.handle_returned(log, self.me.incarnation, refused, now_ms)
         context.reports.retry_early_reports(now_ms)
         context.ownership.announce_if_new(now_ms)
         context.scheduler.process_pending(now_ms)
         self._components.calls.routing.process_pending(now_ms)
-        is_incomplete = context.placement.gate.is_closed or context.unique.awaits_inbox
+        is_incomplete = context.is_gated or context.unique.awaits_inbox
         context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or is_incomplete
         pending_work.dispatch = pending_work.assignments = True
 

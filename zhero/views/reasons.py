@@ -29,6 +29,7 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "rate": ("limit", "{limit} is reached: {rate}{keys}"),
     "limit_paused": ("limit", "a job has paused {limit} with TooMany"),
     "in_order": ("earlier_job", "{limit} runs jobs in order, and an earlier job has not finished"),
+    "older_jobs": ("earlier_job", "it runs in order, and a stopped node may have earlier jobs: see `zhero status`"),
     "duplicate": ("earlier_job", "an earlier job with the same unique key has not finished"),
     "superseded": ("earlier_job", "a newer job with the same unique key replaces it"),
     "step": ("step", "it waits for {steps} in its workflow"),

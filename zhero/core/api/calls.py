@@ -154,6 +154,7 @@ class Calls:
         is_not_ready = (
             not self._context.membership.is_member
             or majority.is_awaiting_first_lease
+            or (type(call) is PauseJobs and self._context.awaited_journals.is_incomplete)
             or (self._shards.own.role is not Role.SERVING and not will_refuse and not _is_scheduled_run(call))
         )
         return is_not_ready and not isinstance(call, (*CLUSTER_QUERIES, AskHistory))
@@ -217,6 +218,8 @@ class Calls:
         if to_owner:
             if not self._context.ownership.is_local:
                 return False
+            if self._context.awaited_journals.is_incomplete and self._depends_on_earlier_calls(call):
+                return False
         else:
             job = JobId(getattr(call, "job", 0))
             delayed = self._shards.delayed
@@ -236,6 +239,14 @@ class Calls:
                 return False
         self._local_handlers[type(call)](caller, call, now_ms)
         return True
+
+    def _depends_on_earlier_calls(self, call: Call) -> bool:
+        """Return whether the owner's answer could change if it knew of more jobs and schedules."""
+        if not isinstance(call, Enqueue):
+            return True
+        spec = self._context.members.specs.get(call.task)
+        is_deduplicated = spec is not None and (spec.unique is not None or spec.is_periodic)
+        return is_deduplicated or call.keyed or call.unique is not None or bool(call.merged and any(call.merged.keys))
 
     def _has_job(self, job: JobId) -> bool:
         """Return whether the job or its result is in a local shard, or in one that is moving to or from this node."""

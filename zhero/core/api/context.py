@@ -112,6 +112,11 @@ class Context:
         )
 
     @property
+    def is_gated(self) -> bool:
+        """Whether this node must start no job, because a member or a local journal may have newer state."""
+        return self.placement.gate.is_closed or self.awaited_journals.is_incomplete
+
+    @property
     def may_be_outdated(self) -> bool:
         """Whether this node is waiting to learn whether a member has newer state of its shards."""
         gate = self.placement.gate

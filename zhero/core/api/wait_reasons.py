@@ -14,9 +14,9 @@ from ..replication.log import LocalShards
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import NO_JOB, JobId, step_id
 from ..schema.payloads import NO_PARAMS
-from ..schema.policies import work_of
+from ..schema.policies import limits_of, work_of
 from ..schema.queues import QUEUE_PAUSE_PREFIX
-from ..schema.values import JobState, WorkKey
+from ..schema.values import Header, JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait
 
 _NO_SLOT = Wait("no_slot")
@@ -53,6 +53,7 @@ class WaitExplainer:
             or _earlier_duplicate(shard, job)
             or (None if shard.queue.limiter is None else shard.queue.limiter.wait_of(job))
             or _hold(shard, job)
+            or _older_jobs(shard, found[0])
             or full_hosts
             or _NO_SLOT
         )
@@ -103,6 +104,11 @@ def _awaited_step(shard: Shard, job: JobId) -> JobId:
     step = shard.jobs.record_of(job).header.step
     needs = () if step is None else (step_id(step.flow, number) for number in step.needs[:SCANNED_STEPS_MAX_COUNT])
     return next((other for other in needs if other in shard and other not in shard.steps.completed), NO_JOB)
+
+
+def _older_jobs(shard: Shard, header: Header) -> Wait | None:
+    is_ordered = any(limit.in_order for limit in limits_of(header, shard.queue.policies))
+    return Wait("older_jobs") if is_ordered and shard.queue.expects_older_jobs else None
 
 
 def _earlier_duplicate(shard: Shard, job: JobId) -> Wait | None:

@@ -1,17 +1,20 @@
-"""The hold of jobs with `in_order` limits while the delayed shard is known to lack older jobs that a journal has.
+"""The wait for journals that no member has opened, although they may have newer state than the cluster.
 
-An empty delayed shard could start a new job before the older ones are back. That can happen in two cases:
+The gate can ask only members. A node knows of other state in two cases:
 
-- All workers of a server have stopped, and the first new worker has got another journal than the owner's. It waits
-  until the runtime reports that every journal on this host belongs to a member (see `runtime/adoption.py`).
-- The owner has died, and its shard is only on durable disks of dead nodes (see `loss_detection.py`). The next owner
-  waits until such a node returns, an operator gives the shard up, or the record of the loss expires.
+- All workers of a server have stopped, and the first new worker has got another journal than the owner's. The new
+  cluster lacks the custom ids, unique jobs and pauses. It starts no job until the runtime reports that every journal on
+  this host belongs to a member (see `runtime/adoption.py`), which takes a second or two.
+- The owner has died, and its shard is only on durable disks of dead nodes (see `loss_detection.py`). That can last for
+  hours, so only the jobs with `in_order` limits wait: until such a node returns, an operator gives the shard up, or the
+  record of the loss expires.
 
 When the wait ends, the gate finds the copies that the returned members have.
 """
 
 from __future__ import annotations
 
+from ..membership.lifecycle import Stage
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards
 from ..replication.roles import Role
@@ -19,13 +22,14 @@ from .hold import awaited_nodes, release_answered
 from .loss_detection import LossDetection
 
 WAIT_MAX_MS = 15_000
-"""The longest time for which the founder of a cluster waits. A journal may be impossible to recover."""
+"""How long a new cluster waits for the journals of its host. A journal may be impossible to recover."""
 
 
 class AwaitedJournals:
-    """Decides whether jobs from a journal may still be missing from the delayed shard.
+    """Decides whether the state in a journal may still be missing from the cluster.
 
     Attributes:
+        is_incomplete: Whether no job may start, and no call may be answered from the cluster's memory of other calls.
         is_waiting: Whether the jobs with `in_order` limits must wait.
         are_shared: Whether the nodes of this host recover each other's journals.
     """
@@ -34,11 +38,11 @@ class AwaitedJournals:
         self._members = members
         self._shards = shards
         self._losses = losses
-        self.is_waiting = self.are_shared = self._awaits_local = False
-        self._until_ms: int | None = None  # None until this node has founded a cluster
+        self.is_incomplete = self.is_waiting = self.are_shared = self._awaits_local = False
+        self._until_ms: int | None = None  # None until this node has joined a cluster
 
     def await_local(self) -> None:
-        self.is_waiting = self.are_shared = self._awaits_local = True
+        self.is_incomplete = self.is_waiting = self.are_shared = self._awaits_local = True
 
     def handle_all_open(self, now_ms: int) -> None:
         """Record that every journal on this host has been recovered or belongs to a member."""
@@ -52,16 +56,29 @@ class AwaitedJournals:
                 log.close_gate()
                 release_answered(log, nodes)
 
-    def process_pending(self, now_ms: int) -> None:
-        if self._awaits_local and (join_number := self._members.local.join_number):
+    def process_pending(self, now_ms: int) -> bool:
+        """Update the attributes. Return whether `is_incomplete` has just ended."""
+        if self._awaits_local and self._members.local.join_number:
             if self._until_ms is None:
-                # A cluster that was already running has its delayed shard.
-                self._until_ms = now_ms + WAIT_MAX_MS if join_number == 1 else now_ms
+                self._until_ms = self._founded_at_ms(now_ms) + WAIT_MAX_MS
             self._awaits_local = now_ms < self._until_ms
         was_waiting, self.is_waiting = self.is_waiting, self._awaits_local or self._losses.awaits_delayed_shard(now_ms)
         log = self._shards.delayed
         if was_waiting and not self.is_waiting and log is not None and log.shard.queue.expects_older_jobs:
             log.close_gate()
+        # A node that is stopping recovers no more journals.
+        is_running = self._members.lifecycle.stage is Stage.RUNNING
+        has_ended = self.is_incomplete and not (
+            is_running and (self._awaits_local or (log is not None and log.is_gated))
+        )
+        self.is_incomplete &= not has_ended
+        return has_ended
+
+    def _founded_at_ms(self, now_ms: int) -> int:
+        """Return when the cluster was founded, or 0 if its founder has left."""
+        if self._members.local.join_number == 1:
+            return now_ms
+        return max([min(now_ms, peer.incarnation.boot) for peer in self._members.peers if peer.join_number == 1] or [0])
 
     def deadline_ms(self) -> int | None:
         return self._until_ms if self._awaits_local else None

@@ -1,7 +1,8 @@
-"""The founder of a cluster holds back ordered jobs while other local journals may have older jobs."""
+"""A new cluster starts no job, and deduplicates none, while other local journals may have newer state."""
 
 from tests.support.engine_cluster import Cluster, T
 from zhero.core.failover.awaited_journals import WAIT_MAX_MS
+from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.requests import Leave
 from zhero.core.schema.values import TaskSpec
@@ -18,17 +19,18 @@ def start(cluster, name, *seeds, **options):
     return peer
 
 
-def test_founder_starts_ordered_jobs_only_when_the_local_journals_are_open():
+def test_founder_starts_jobs_only_when_the_local_journals_are_open():
     cluster = Cluster()
     founder = start(cluster, "a", awaits_local_journals=True)
     ordered, others = founder.put("ordered", 3), [*founder.put(T.name), *founder.put("limited")]
     cluster.run(2_000)
-    assert not cluster.runs_of(ordered)
-    assert len(cluster.runs_of(others)) == 2
+    assert not cluster.runs_of([*ordered, *others])
+    assert len(founder.engine.shards.own.shard) + len(founder.engine.shards.delayed.shard) == 5
 
     founder.do(founder.engine.handle_local_journals_open)
     cluster.run(500)
     assert [item.run.job for item in cluster.runs_of(ordered)] == ordered
+    assert len(cluster.runs_of(others)) == 2
 
 
 def test_founder_stops_waiting_for_a_journal_that_is_never_recovered():
@@ -43,8 +45,30 @@ def test_founder_stops_waiting_for_a_journal_that_is_never_recovered():
 def test_node_that_joins_a_running_cluster_does_not_wait_when_it_becomes_the_owner():
     cluster = Cluster()
     founder = start(cluster, "a")
+    cluster.run(WAIT_MAX_MS)
     successor = start(cluster, "b", "a", awaits_local_journals=True)
     founder.ask_and_wait(Leave(1_000))
     jobs = successor.put("ordered")
     cluster.run(2_000)
     assert [item.peer for item in cluster.runs_of(jobs)] == ["b"]
+
+
+def test_node_that_joins_a_new_cluster_waits_too():
+    cluster = Cluster()
+    start(cluster, "a", awaits_local_journals=True)
+    second = start(cluster, "b", "a", awaits_local_journals=True)
+    jobs = second.put(T.name)
+    cluster.run(2_000)
+    assert not cluster.runs_of(jobs)
+
+    second.do(second.engine.handle_local_journals_open)
+    cluster.run(500)
+    assert cluster.runs_of(jobs)
+
+
+def test_founder_that_stops_runs_its_ready_jobs():
+    cluster = Cluster(Limits(journal_wait_ms=1_000))
+    founder = start(cluster, "a", awaits_local_journals=True)
+    jobs = founder.put(T.name)
+    founder.ask_and_wait(Leave(1_000))
+    assert cluster.runs_of(jobs)
