@@ -98,3 +98,16 @@ async def test_node_emits_an_event_for_each_deduplicated_job() -> None:
         jobs = [once.enqueue_soon(1) for _ in range(3)] + await once.enqueue_many([{"value": 2}] * 2)
         assert [await job.result(TIMEOUT_S) for job in jobs] == [1, 1, 1, 2, 2]
     assert [getattr(event, "kind", "") async for event in events].count("merged") == 3
+
+
+@pytest.mark.parametrize("yields", [0, 1, 2])
+async def test_calls_of_one_caller_keep_their_order(hub: Hub, yields: int) -> None:
+    task = echo.on(hub).options(run_in=60, unique=zhero.Unique(then="raise"))
+    for value, send in enumerate([task.enqueue, lambda value: task.enqueue_many([{"value": value}])]):
+        earlier = [echo.on(hub).enqueue_soon(0), task.enqueue_soon(value)]
+        for _ in range(yields):
+            await asyncio.sleep(0)
+        with pytest.raises(zhero.AlreadyQueued):
+            await send(value)
+        for job in earlier:
+            await asyncio.to_thread(job.wait_accepted)

@@ -97,6 +97,8 @@ class Callers:
         """
         if not self._running:
             raise self._not_running_error()
+        if self.mailbox.own:
+            self.mailbox.deliver_own()
         jobs_count = 0
         if type(call) is Enqueue:
             if (self._uncommitted_count or self._has_many_callers) and (key := batch_key(call)) is not None:
@@ -139,8 +141,9 @@ class Callers:
     def ask_nowait(self, call: Call) -> asyncio.Future[Answer]:
         """Submit a call to the engine, and return a future for the answer.
 
-        Enqueue calls that are waiting in a batch are submitted first. Cancelling the future does not cancel the call.
+        Earlier calls from the event loop are submitted first. Cancelling the future does not cancel the call.
         """
+        self.mailbox.deliver_own()
         self._flush_batches()
         future: asyncio.Future[Answer] = self._loop.create_future()
         self._submit_for(call, future)

@@ -475,10 +475,12 @@ class ClientChannel(Channel):
         self._require_connection()
         if running_loop() is not self._loop:
             return await result_of(self.ask_soon(call))
+        if self._mailbox.own:
+            self._mailbox.deliver_own()
         # While one enqueue waits for its reply, consecutive compatible enqueues are merged into one call.
         if self._enqueues_in_flight and type(call) is Enqueue and (key := _batch_key(call)) is not None:
             return await self._ask_batched(key, call)
-        if self._deferred_count and type(call) is not AwaitResult:  # this call must not overtake earlier batches
+        if self._deferred_count and type(call) is not AwaitResult:  # this call must not overtake earlier ones
             self._open_batch = None
             self._deferred_count += 1
             try:
@@ -518,6 +520,13 @@ class ClientChannel(Channel):
         # behind those that the same thread has enqueued since.
         for letter in letters:
             self._ask_alone(letter.call, letter)
+        # These requests start in the next loop iteration. Until then, later calls must line up behind them.
+        self._open_batch = None
+        self._deferred_count += 1
+        self._loop.call_soon(self._end_deferral)
+
+    def _end_deferral(self) -> None:
+        self._deferred_count -= 1
 
     def _start_request(
         self, waiter: Waiter | EnqueueBatch, request: Coroutine[Any, Any, Answer]

@@ -1,12 +1,16 @@
 """Pass calls from other threads to the node's event loop.
 
 Threads append their calls to a deque. The loop is woken once, and then handles all calls that have arrived.
+
+Code on the loop uses the mailbox too, for calls that it does not await. A call that it does await bypasses the mailbox,
+and must first call `Mailbox.deliver_own`, so that the calls of one caller keep their order.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
@@ -23,6 +27,7 @@ class ThreadCall(Future[Answer]):
     """
 
     call: Call
+    is_delivered = False
 
     def set_result(self, result: Answer) -> None:
         try:
@@ -50,6 +55,9 @@ class Mailbox:
     Args:
         handler: Receives the calls on the loop, in order. It must give each one an answer or an exception.
         not_running_error: Creates the error for a call that arrives before `open` or after `close`.
+
+    Attributes:
+        own: The undelivered calls that the loop's own thread has made, in order.
     """
 
     def __init__(
@@ -58,17 +66,21 @@ class Mailbox:
         self._handler = handler
         self._not_running_error = not_running_error
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop_thread = 0
+        self.own: dict[ThreadCall, None] = {}
         self.incoming: deque[ThreadCall] = deque()
         self._collected: deque[list[ThreadCall]] = deque()  # held until the next loop iteration
         self._is_wakeup_pending = False
 
     def open(self) -> None:
         """Start accepting calls on the running loop."""
+        self._loop_thread = threading.get_ident()
         self._loop = asyncio.get_running_loop()
 
     def close(self) -> None:
         """Fail all calls that have not reached the engine. Call this on the event loop, or after it was closed."""
         self._loop = None
+        self.own.clear()
         while self._collected:
             self._refuse(self._collected.popleft())
         self._collect()
@@ -82,6 +94,8 @@ class Mailbox:
             self._refuse([thread_call])
             return thread_call
         self.incoming.append(thread_call)
+        if threading.get_ident() == self._loop_thread:
+            self.own[thread_call] = None
         if not self._is_wakeup_pending:
             try:
                 self._is_wakeup_pending = True
@@ -97,6 +111,10 @@ class Mailbox:
             self._collect()
         return thread_call
 
+    def deliver_own(self) -> None:
+        """Deliver the calls in `own` now. Those of other threads must wait for their turn; see `_collect`."""
+        self._hand_over([*self.own])
+
     def _collect(self, waking_call: ThreadCall | None = None) -> None:
         self._is_wakeup_pending = False
         thread_calls: list[ThreadCall] = []
@@ -108,7 +126,7 @@ class Mailbox:
         if self._loop is None:
             self._refuse(thread_calls)
         elif thread_calls == [waking_call] and not self._collected:
-            self._handler(thread_calls)
+            self._hand_over(thread_calls)
         elif thread_calls:
             self._collected.append(thread_calls)
             # Deliver one iteration later. The wakeup may be older than some of these calls, and whatever their threads
@@ -117,7 +135,14 @@ class Mailbox:
 
     def _deliver(self) -> None:
         if self._collected:  # empty if the mailbox was closed meanwhile
-            self._handler(self._collected.popleft())
+            self._hand_over(self._collected.popleft())
+
+    def _hand_over(self, thread_calls: list[ThreadCall]) -> None:
+        if undelivered := [thread_call for thread_call in thread_calls if not thread_call.is_delivered]:
+            for thread_call in undelivered:
+                thread_call.is_delivered = True
+                self.own.pop(thread_call, None)
+            self._handler(undelivered)
 
     def _refuse(self, thread_calls: list[ThreadCall]) -> None:
         for thread_call in thread_calls:
