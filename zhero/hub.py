@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
@@ -53,6 +54,7 @@ from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
 from .tasks import parsers, schedules
 from .tasks.enqueue import prepare, submit
+from .tasks.filter_values import describe_naive_times, describe_other_types
 from .tasks.job import Job
 from .tasks.job_context import StoredContext, report_missing_context
 from .tasks.job_options import JobKeywords
@@ -430,10 +432,10 @@ class Hub(HubBase):
             Also False for a workflow that has failed only because a step was cancelled, discarded or lost.
 
         Raises:
-            JobNotFound: The job is unknown.
+            JobNotFound: The job is unknown, or has finished and is not a failed job.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        return await jobs.change_job(self._channel, job_id, RetryFailedJob)
+        return await jobs.change_failed_job(self._channel, job_id, RetryFailedJob)
 
     async def discard(self, job_id: str) -> bool:
         """Delete a permanently failed job, or cancel a job whose state is "doubtful".
@@ -445,10 +447,10 @@ class Hub(HubBase):
             True if the job was deleted, or False if it is not a failed job.
 
         Raises:
-            JobNotFound: The job is unknown.
+            JobNotFound: The job is unknown, or has finished and is not a failed job.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
-        return await jobs.change_job(self._channel, job_id, DiscardFailedJob)
+        return await jobs.change_failed_job(self._channel, job_id, DiscardFailedJob)
 
     # --- history ------------------------------------------------------------------------------------------------------
 
@@ -498,15 +500,21 @@ class Hub(HubBase):
         search = parse_search(task, params, status, text, queue, schedule, (since, until), (limit, after), now_s)
         parent = None if parent is None else parse_text("parent", parent)
         converted, problem = dict[str, Any](), ""
-        if name and params and (definition := template_for(name, self).definition) is not None:
+        definition = template_for(name, self).definition if name and params else None
+        if params and definition is not None:
             try:
                 converted = definition.dump_selection(params, "a search")
             except ParamsInvalid as error:
                 problem = str(error)
         search = replace(search, equal_fields=equal_fields(params or {}, converted))
         page = await history_queries.search(self._channel.ask, search, parent)
-        if not page and problem:
-            LOG.warning("! nothing matches `params`: %s", problem)
+        if not page and params:
+            if name and definition is None and after is None:
+                last = replace(search, fields=[], equal_fields=[], limit=1)
+                for job in await history_queries.search(self._channel.ask, last, parent):
+                    problem = describe_other_types(params, job.params) or ""
+            if problem := problem or describe_naive_times(params) or "":
+                LOG.warning("! nothing matches `params`: %s", problem)
         if not page and queue:
             await filters.warn_if_unknown_queue(self._channel, queue)
         is_task_schedule = schedule and not schedule.startswith(SCHEDULE_PREFIX)
@@ -873,13 +881,17 @@ async def set_pause(
         call = PauseJobs(template.task, encode({**values}, "params"), for_ms, is_resume, texts or None)
         return await filters.change_task(channel_of(hub), call)
 
-    if (definition := template.definition) is None:
-        return await send(where)
-    if not is_resume:
-        return await send(definition.dump_selection(where, "a pause"))
-    # A node without the task, or with zhero 0.3.0, stores a pause with its values as they were given.
-    as_given = await send(definition.dump(where, is_partial=True))
-    return as_given if as_given.done else await send(definition.dump_selection(where))
+    definition, values = template.definition, where
+    if definition is not None:
+        # A node without the task, or with zhero 0.3.0, stores a pause with its values as they were given.
+        with suppress(ParamsInvalid):
+            if is_resume and (as_given := await send(definition.dump(where, is_partial=True))).done:
+                return as_given
+        values = definition.dump_selection(where, "" if is_resume else "a pause")
+    result = await send(values)
+    if not is_resume and (problem := describe_naive_times(values)):
+        LOG.warning("! pause may match nothing task=%s: %s", template.task, problem)
+    return result
 
 
 def _name_of(task: str | Task | None) -> str | None:

@@ -2,7 +2,9 @@
 
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from enum import Enum
 from functools import partial
+from typing import Literal
 from uuid import UUID
 
 import pytest
@@ -22,9 +24,24 @@ async def send(customer: int = 0, order: UUID | None = None, code: str = "", not
         raise OSError(code)
 
 
+class Color(Enum):
+    R = "red"
+
+
+@zhero.task
+async def paint(
+    ids: set[int] | None = None,
+    sizes: list[int] | None = None,
+    side: Literal["a", "b"] = "a",
+    wait: timedelta | None = None,
+    at: datetime | None = None,
+    color: Color = Color.R,
+) -> None: ...
+
+
 @pytest.fixture
 async def node():
-    async with zhero.Node([send], durability="memory", workers=1, drain_timeout=0) as node:
+    async with zhero.Node([send, paint], durability="memory", workers=1, drain_timeout=0) as node:
         yield node
 
 
@@ -49,6 +66,43 @@ async def test_value_of_another_type_matches(name, value, given, node):
     assert [job.id for job in await node.history(params={name: given})] == [paused.id]
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "given"),
+    [
+        *[("ids", {1, 9, 17}, [17, 9, 1]), ("ids", [17, 9, 1], [17, 9, 1]), ("sizes", [1, 2], ["1", "2"])],
+        *[("wait", timedelta(minutes=1), 60), ("wait", 60, 60), ("color", Color.R, "R"), ("side", "b", "b")],
+    ],
+)
+async def test_value_is_converted_by_the_annotation(name, value, given, node):
+    await node.pause("paint", {name: given})
+    paused = await paint.enqueue(**{name: value})
+    await (await paint.enqueue()).result(PATIENCE_S)
+    assert list(await node.all_jobs()) == [paused.id]
+    assert await node.resume("paint", {name: given})
+    await paused.result(PATIENCE_S)
+    assert [job.id for job in await node.history("paint", params={name: given})] == [paused.id]
+
+
+async def test_time_without_a_zone_draws_a_warning(node, caplog):
+    async with zhero.Client() as client:
+        for hub in (node, client):
+            for select in (partial(hub.pause, "paint"), lambda where, hub=hub: hub.history("paint", params=where)):
+                for text, is_naive in (("2030-01-01T12:00", True), ("2030-01-01T12:00Z", False)):
+                    caplog.clear()
+                    await select({"at": text})
+                    assert ("no time zone" in caplog.text) == is_naive
+
+
+async def test_caller_without_the_task_is_warned_about_a_type(node, caplog):
+    await (await paint.enqueue({1, 9}, [1], wait=timedelta(minutes=1))).result(PATIENCE_S)
+    async with zhero.Client() as client:
+        assert not await client.history("paint", params={"sizes": [2]})
+        assert "nothing matches" not in caplog.text
+        for name, value in {"ids": [9, 1], "sizes": 1, "wait": 60}.items():
+            assert not await client.history("paint", params={name: value})
+            assert f"argument {name!r} has the type" in caplog.text
+
+
 async def test_strings_match_only_as_written(node):
     await node.pause("send", {"code": "07"})
     await (await send.enqueue(code="7")).result(PATIENCE_S)
@@ -56,13 +110,22 @@ async def test_strings_match_only_as_written(node):
 
 
 @pytest.mark.parametrize(
-    ("where", "message"),
-    [({"customer": "ann"}, "parsed as int"), ({"costumer": 7}, "'customer'"), ({"customer": [7, 8]}, "single value")],
+    ("task", "where", "message"),
+    [
+        ("send", {"customer": "ann"}, "parsed as int"),
+        ("send", {"costumer": 7}, "'customer'"),
+        ("send", {"customer": [7, 8]}, "single value"),
+        ("send", {"order": 7}, "type UUID"),
+        ("paint", {"sizes": 1}, "type list"),
+        ("paint", {"sizes": ["big"]}, "type int"),
+        ("paint", {"side": "A"}, "one of 'a', 'b'"),
+        ("paint", {"wait": "long"}, "type timedelta"),
+    ],
 )
-async def test_argument_that_cannot_match_is_reported(where, message, node, caplog):
+async def test_argument_that_cannot_match_is_reported(task, where, message, node, caplog):
     with pytest.raises(zhero.ParamsInvalid, match=message):
-        await node.pause("send", where)
-    assert not await node.history("send", params=where)
+        await node.pause(task, where)
+    assert not await node.history(task, params=where)
     assert message in caplog.text
 
 

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import Context, ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -87,3 +88,23 @@ def test_snooze_does_not_use_up_an_attempt() -> None:
 
     asyncio.run(main())
     assert seen == [False, False]
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("executor", ["async", "thread"])
+async def test_job_inherits_only_variables_that_are_not_carried(executor: Any) -> None:
+    variables = [ContextVar[str](name) for name in ("of_node", "of_task", "other")]
+    for variable in variables:
+        variable.set("starter")
+
+    def read() -> list[str | None]:
+        return [variable.get(None) for variable in variables]
+
+    async def read_on_loop() -> list[str | None]:
+        return read()
+
+    decorate = zhero.task(name="read", executor=executor, middleware=[zhero.Carry(variables[1])])
+    task = decorate(read if executor == "thread" else read_on_loop)
+    async with zhero.Node([task], durability="memory", middleware=[zhero.Carry(variables[0])]):
+        assert await Context().run(task.enqueue_soon).result(TIMEOUT_S) == [None, None, "starter"]
+        assert await (await task.enqueue()).result(TIMEOUT_S) == ["starter"] * 3

@@ -178,6 +178,22 @@ def alternatives_of(hint: Any, scope: AnnotationScope) -> list[type[Any] | None]
     return [origin] if isinstance(origin, type) and origin not in (Any, object, Parameter.empty) else [None]
 
 
+def expand_union(hint: Any, scope: AnnotationScope) -> list[tuple[Any, tuple[Any, ...]]]:
+    """Return the origin and the arguments of each alternative of an annotation, with aliases resolved."""
+    try:
+        hint = scope.evaluate(hint)
+    except _RESOLUTION_ERRORS:
+        return [(Any, ())]
+    origin, parts = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if origin in WRAPPERS:
+        return expand_union(parts[0], scope)
+    if origin is typing.Union or origin is types.UnionType:
+        return [item for part in parts for item in expand_union(part, scope)]
+    if (aliased := aliased_type(origin)) is not None:
+        return expand_union(aliased, scope)
+    return [(origin, parts)]
+
+
 def _adapter_for_class(origin: Any, parts: tuple[Any, ...], scope: AnnotationScope) -> Adapter | None:
     if origin in scope.adapters:
         return scope.adapters[origin]

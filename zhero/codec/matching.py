@@ -5,13 +5,13 @@ The engine needs this to match jobs against pause rules, to apply per-argument l
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from datetime import date, time
+from collections.abc import Iterable, Iterator
+from datetime import date, time, timedelta
 from decimal import Decimal
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain, combinations, islice
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 from ..core.schema.constraints import UniqueRule
@@ -30,10 +30,11 @@ _CANONICAL_TYPES = frozenset((int, str, bytes, bool, type(None)))
 def matches(params: bytes, where: bytes) -> bool:
     """Return whether the encoded dict `params` has every item of `where`, or False if either cannot be decoded."""
     wanted, values = _decode_dict(where), decode_dict(params) or {}
-    return bool(wanted) and all(item in values and _is_same(values[item], wanted[item]) for item in wanted)
+    return bool(wanted) and all(item in values and is_same(values[item], wanted[item]) for item in wanted)
 
 
-def _is_same(value: object, wanted: object) -> bool:
+def is_same(value: object, wanted: object) -> bool:
+    """Return whether a job's argument has the value that a filter asks for."""
     if value == wanted:
         return True
     if type(value) is type(wanted) and type(value) in _CANONICAL_TYPES:
@@ -42,6 +43,12 @@ def _is_same(value: object, wanted: object) -> bool:
     if type(value) is str or type(wanted) is str:
         text, other = (value, wanted) if type(value) is str else (wanted, value)
         return isinstance(other, _WRITTEN_AS_TEXT) and canonical_text(other) in canonical_texts(text)
+    # A filter is converted to the annotated type, but the arguments of a job are stored as they were given.
+    items: Any = value
+    if type(wanted) in (set, frozenset) and type(value) in (list, tuple):
+        return {*map(canonical_text, items)} == {*map(canonical_text, cast("Iterable[object]", wanted))}
+    if isinstance(wanted, timedelta) and value == wanted.total_seconds():
+        return True
     return canonical_text(value) == canonical_text(wanted)
 
 

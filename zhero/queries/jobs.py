@@ -174,6 +174,18 @@ async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Ca
     return await with_job_id(channel, job_id, apply)
 
 
+async def change_failed_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> bool:
+    """Retry or discard a job like `change_job`. If the job has finished, the error says how."""
+    try:
+        return await change_job(channel, job_id, change)
+    except JobNotFound as error:
+        try:
+            view = await with_job_id(channel, job_id, lambda job: view_of(channel, job, JobView(job_id, "")))
+        except (JobNotFound, NotReached):
+            raise error from None
+    raise JobNotFound(f"job {job_id} is not among the failed jobs: its status is {view.status or view.state}")
+
+
 async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP_WAIT_S) -> JobId | None:
     """Return the internal id of the job whose application-chosen id is `key`, or None if no job has that id."""
     jobs = await find(channel, FindJob(NO_JOB, key), wait_s)

@@ -208,6 +208,7 @@ class Driver:
         """Replace the node's tasks. Running jobs keep their old code."""
         self.update_listening()
         self._executor.restart_children()
+        self._executor.runner.unset_carried_variables()
         self._history.sample()
         self._stepper.feed(self._engine.set_tasks, specs)
 

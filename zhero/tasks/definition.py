@@ -19,7 +19,7 @@ from ..views.redaction import HIDDEN
 from .failures import retries_timeouts, with_retry_policy
 from .function_names import function_name, identify_code
 from .functions import is_coroutine_function, is_generator_function, summary_of, wraps_coroutine_function
-from .middleware import MiddlewareLike, with_middleware
+from .middleware import MiddlewareLike, carried_variables, with_middleware
 from .options import Executor, ParsedOptions
 from .param_limits import with_param_limits
 from .signature import Signature
@@ -109,7 +109,7 @@ class TaskDefinition:
         """Convert the argument values of a filter to their annotated types, and return them in serializable form.
 
         Args:
-            shown: The name of the operation, if it must refuse sensitive arguments and lists of alternatives.
+            shown: The name of the operation, if it must refuse sensitive arguments and values that cannot match.
             texts: The unparsed form of the values that came from the command line.
 
         Raises:
@@ -119,8 +119,8 @@ class TaskDefinition:
             raise ParamsInvalid(f"task {self.name}: {unknown}")
         if shown:
             self.refuse_sensitive(where, shown)
-            self.signature.refuse_collections(self.name, where)
-        return self.dump(self.signature.read_typed(self.name, where, texts or {}), is_partial=True)
+        values = self.signature.read_filter(self.name, where, texts or {}, must_match=bool(shown))
+        return self.dump(values, is_partial=True)
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
         """Raise `ParamsInvalid` if `params` has a sensitive argument. `shown` names where operators would see it."""
@@ -189,6 +189,7 @@ class TaskDefinition:
             retries_timeouts=retries_timeouts(options),
             is_exclusive=bool(spec.limits or spec.unique),
             child=options.child,
+            carried_variables=carried_variables((*middleware, *options.middleware)),
         )
 
     def _source(self, task: object) -> TaskSource:

@@ -14,7 +14,7 @@ from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..runtime.execution.children.carried import CarriedContext, locate_variable
 from ..runtime.execution.context import RUNNING
-from .middleware import Carry, EnqueueContext, Middleware, MiddlewareLike, enqueue_middleware
+from .middleware import Carry, EnqueueContext, Middleware, MiddlewareLike, carried_variables, enqueue_middleware
 
 
 class StoredContext(Middleware):
@@ -68,9 +68,7 @@ def report_missing_context(job_id: str, middleware: Sequence[Middleware]) -> Non
 def context_for_children(middleware: Iterable[MiddlewareLike]) -> CarriedContext:
     """Describe the part of a node's middleware that its child processes reproduce."""
     hooks = enqueue_middleware([*middleware])
-    carries = [item for item in hooks if isinstance(item, Carry)]
-    variables = [variable for carry in carries for variable in carry._variables.values()]  # pyright: ignore[reportPrivateUsage]
-    return CarriedContext([*map(locate_variable, variables)], any(map(_is_custom, hooks)))
+    return CarriedContext([*map(locate_variable, carried_variables(hooks))], any(map(_is_custom, hooks)))
 
 
 def missing_in_child(of_node: Iterable[MiddlewareLike], of_task: Iterable[MiddlewareLike]) -> list[str]:

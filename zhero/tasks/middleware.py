@@ -139,6 +139,12 @@ class Carry(Middleware):
         yield
 
 
+def carried_variables(middleware: Iterable[object]) -> tuple[ContextVar[Any], ...]:
+    """Return the variables of all `Carry` objects in a list of middleware."""
+    carries = [item for item in middleware if isinstance(item, Carry)]
+    return tuple([variable for carry in carries for variable in carry._variables.values()])  # pyright: ignore[reportPrivateUsage]
+
+
 MiddlewareLike = Callable[[], AbstractContextManager[Any]] | Middleware
 """The type of an element of `middleware=[...]`: a `Middleware`, or a function that returns a context manager.
 

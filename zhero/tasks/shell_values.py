@@ -22,7 +22,7 @@ from uuid import UUID
 from ..codec.annotations import AnnotationScope, alternatives_of, classes_of
 
 _BOOLEANS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
-_PARSERS: dict[type, Callable[[str], Any]] = {
+PARSERS: dict[type, Callable[[str], Any]] = {
     NoneType: lambda text: {"null": None, "none": None}[text.lower()],
     bool: lambda text: _BOOLEANS[text.lower()],
     int: int,
@@ -69,7 +69,7 @@ def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
                     return member.value
         elif issubclass(kind, PurePath):
             return text
-    parsers = [parser for kind, parser in _PARSERS.items() if kind in kinds]
+    parsers = [parser for kind, parser in PARSERS.items() if kind in kinds]
     if not kinds or len(parsers) < len(kinds):  # models, enums and lists are built from plain data later
         return text if str in kinds else guess_value(text)
     for parser in parsers:
@@ -83,15 +83,10 @@ def parse_as(hint: Any, scope: AnnotationScope, text: str) -> Any:
     raise ValueError(f"{text!r} cannot be parsed as {names}")
 
 
-def is_scalar(hint: Any, scope: AnnotationScope) -> bool:
-    """Return whether the annotation `hint` allows only single values, such as numbers and strings."""
-    return all(kind in _PARSERS for kind in alternatives_of(hint, scope))
-
-
 def refuses_strings(hint: Any, scope: AnnotationScope) -> bool:
     """Return whether the annotation `hint` excludes `str` and allows only types that `parse_as` can parse from text."""
     return all(
-        kind is not None and kind is not str and (kind in _PARSERS or issubclass(kind, Enum))
+        kind is not None and kind is not str and (kind in PARSERS or issubclass(kind, Enum))
         for kind in alternatives_of(hint, scope)
     )
 

@@ -30,8 +30,9 @@ from ..core.schema.definitions import Definition
 from ..diagnostics.spelling import closest_match
 from ..errors import ParamsInvalid
 from ..runtime.execution.context import RUNNING
+from .filter_values import convert, describe_mismatch
 from .functions import POSITIONAL, VARIADIC, parameters_of
-from .shell_values import guess_value, is_scalar, parse_as, refuses_strings
+from .shell_values import guess_value, parse_as, refuses_strings
 
 
 class Signature:
@@ -193,15 +194,17 @@ class Signature:
                 ) from None
         return params
 
-    def refuse_collections(self, task: str, where: Mapping[str, Any]) -> None:
-        """Raise `ParamsInvalid` if a filter has a collection for a parameter that takes a single value."""
+    def read_filter(
+        self, task: str, where: Mapping[str, Any], texts: Mapping[str, str], *, must_match: bool
+    ) -> dict[str, Any]:
+        """Convert the values of a filter like `read_typed`. With `must_match`, refuse one that no job can have."""
+        values = self.read_typed(task, where, texts)
         for name, hint in self.adapter.hints().items():
-            is_collection = isinstance(where.get(name), list | tuple | set | frozenset | dict)
-            if is_collection and name != self._var_positional and is_scalar(*hint):
-                raise ParamsInvalid(
-                    f"task {task}: argument {name!r} takes a single value, so a {type(where[name]).__name__} cannot "
-                    "match: make one call for each value"
-                )
+            if name in values and name != self._var_positional:
+                values[name] = convert(*hint, values[name])
+                if must_match and (reason := describe_mismatch(*hint, values[name])):
+                    raise ParamsInvalid(f"task {task}: argument {name!r} {reason}")
+        return values
 
     def _as_dict(self, task: str, kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the job's arguments for a task whose function takes one `params` dict, given the enqueue keywords.

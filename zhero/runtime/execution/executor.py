@@ -49,7 +49,8 @@ RUN_IS_STALE = "this run is stale (no longer valid), because the job has finishe
 class Executor:
     """The component that runs task code. Call its methods on the event loop, unless their docstrings say otherwise.
 
-    Create the executor on the event loop too. Jobs inherit the context variables of the code that creates it.
+    Create the executor on the event loop too. Jobs inherit the context variables of the code that creates it,
+    except those of `Carry` middleware.
 
     Args:
         pools: The maximum number of jobs that run at once in each slot pool, by the name that `Run.pool` has.

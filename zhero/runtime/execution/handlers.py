@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import field, replace
 from typing import Any, Literal
 
@@ -68,6 +69,7 @@ class Handler:
         retries_timeouts: Whether a run that has timed out may be retried.
         is_exclusive: Whether the task has limits or a deduplication rule, so that a running job can block other jobs.
         child: The options that apply in "process" mode.
+        carried_variables: The variables of the `Carry` middleware of the node and of the task.
     """
 
     name: str
@@ -83,6 +85,7 @@ class Handler:
     retries_timeouts: bool = True
     is_exclusive: bool = False
     child: ChildOptions = field(default_factory=ChildOptions)
+    carried_variables: tuple[ContextVar[Any], ...] = ()
 
     def sensitive_in(self, run: Run) -> tuple[str, ...]:
         """Return the names of the parameters that are sensitive now, or were when the job was enqueued."""

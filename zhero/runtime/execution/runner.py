@@ -14,7 +14,7 @@ import threading
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Mapping
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -73,7 +73,9 @@ class Runner:
         result_max_bytes: int,
     ) -> None:
         loop = asyncio.get_running_loop()
-        self.context = copy_context()
+        self.context = Context()
+        # Only the token of its first `set` can unset a variable again, so `copy_context` alone would not do.
+        self._tokens = {variable: self.context.run(variable.set, value) for variable, value in copy_context().items()}
         self.coroutines = CoroutineRunner(self.context, result_max_bytes)
         self.threads: JobThreadPool | CallerThread = JobThreadPool(loop)
         self.processes = ProcessPool(loop, handlers, node, self.context, result_max_bytes)
@@ -88,6 +90,13 @@ class Runner:
         self._rng = rng
         self._log = logger
         self._result_max_bytes = result_max_bytes
+
+    def unset_carried_variables(self) -> None:
+        """Remove the variables of all `Carry` middleware from `context`, because a job gets them from its headers."""
+        for handler in [*self._handlers.values()]:
+            for variable in handler.carried_variables:
+                if (token := self._tokens.pop(variable, None)) is not None:
+                    self.context.run(variable.reset, token)
 
     # --- 1. begin -----------------------------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ class Worker:
         self._inline_step = inline_step
         self._has_started = False
         # Avoid `create_task`: an eager task factory would run the worker inside the code that freed the slot.
-        self.task = WorkerTask(self._work(), loop=slots.loop, name="zhero-worker", context=runner.context)
+        self.task = WorkerTask(self._work(), loop=slots.loop, name="zhero-worker", context=runner.context.copy())
         self.task.add_done_callback(self._on_done)
 
     async def _work(self) -> None:
