@@ -69,6 +69,7 @@ def end(key: str = "", action: str = ""):
         "retry late": zhero.Retry("down", run_in=650),
         "discard": zhero.Discard("down"),
         "skip": zhero.Skip("unsubscribed"),
+        "skip as expired": zhero.Skip("too late", expired=True),
     }
     if action in errors:
         raise errors[action]

@@ -23,6 +23,7 @@ class Ending(NamedTuple):
 ENDINGS = {
     "succeed": Ending("succeeded", None, fails_workflow=False),
     "skip": Ending("skipped", zhero.JobFailed, fails_workflow=False),
+    "skip as expired": Ending("expired", zhero.JobExpired, fails_workflow=False),
     "cancel": Ending("cancelled", zhero.JobCancelled),
     "expire": Ending("expired", zhero.JobExpired),
     "fail": Ending("failed", zhero.JobFailed, is_failure=True),
@@ -54,7 +55,10 @@ async def check(node, job_id, flow, ending):
     assert await error_of(node.result(job_id, PATIENCE_S)) is ending.error, ending
     if flow is not None:
         assert await error_of(flow.result(PATIENCE_S)) is (zhero.JobFailed if ending.fails_workflow else None), ending
-    is_kept = ending.is_failure or (flow is not None and ending.status == "expired")
+        (step,) = (await node.workflow(flow.id)).steps
+        assert step.is_expired == (ending.status == "expired"), ending
+        assert (step.state in ("failed", "cancelled")) == ending.fails_workflow, ending
+    is_kept = ending.is_failure or (flow is not None and ending.status == "expired" and ending.fails_workflow)
     assert (job_id in await node.failed_jobs()) == is_kept, ending
     assert len(await node.all_jobs(report, text=job_id)) == ending.is_failure, ending
     assert [job.status for job in await node.history() if job.id == job_id] == [ending.status]
@@ -80,6 +84,8 @@ async def test_every_ending_has_its_effects(executor):
                     await node.resume(task)
                     assert await node.retry(flow.id)
                     assert await flow.result(PATIENCE_S) == "key"
+                    with pytest.raises(zhero.JobNotFound, match="its status is succeeded"):
+                        await node.retry(flow.id)
 
 
 @pytest.mark.parametrize("executor", EXECUTORS)
@@ -93,6 +99,7 @@ async def test_lost_job_is_a_failed_job_that_is_retried_only_on_request(executor
                 await until(file.exists)
             file.unlink()
             await check(node, job_id, flow, LOST)
+            assert (await node.failed_jobs(text="JobLost"))[job_id].error.startswith("JobLost: ")
         assert await node.retry_failed() == 0
         assert await node.retry_failed(error="lost") == 2
 

@@ -72,4 +72,5 @@ def _row(label: str, step: WorkflowStep, needs: Sequence[int]) -> Sequence[objec
         None if step.reason is None or step.reason.kind == "step" else format_reason(step.reason),
     ]
     duration = None if step.duration_ms is None else format_duration(step.duration_ms)
-    return Untruncated(label), step.state, duration, step.id, Untruncated("; ".join(filter(None, details)))
+    state = "expired" if step.is_expired else step.state
+    return Untruncated(label), state, duration, step.id, Untruncated("; ".join(filter(None, details)))

@@ -17,7 +17,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import JobId, format_job_id, keyed_id, parse_job_id
 from ..core.schema.requests import JobList, ListJobs
 from ..core.schema.search import stage_of
-from ..core.schema.values import JobInfo, JobState
+from ..core.schema.values import JOB_EXPIRED, JobInfo, JobState, Status
 from ..core.schema.workflows import WORKFLOW_TASK, StepSpec
 from ..errors import JobNotFound
 from ..views.models import JobView, StepView, to_job_view, to_json_value
@@ -29,6 +29,8 @@ SHOWN_ELEMENTS_COUNT = 10
 JOBS_PER_ITERATION = 250
 """The number of jobs that are read or converted before other coroutines run."""
 _CLOCK_TOLERANCE = timedelta(seconds=5)
+_NOT_STARTED = (f"{JOB_EXPIRED}: the job did not start in time", f"{JOB_EXPIRED}: the retry did not start in time")
+"""How the error of an expired job begins, unless its task has raised `Skip(expired=True)`."""
 
 StepState = Literal["failed", "running", "retrying", "waiting", "scheduled", "cancelled", "skipped", "succeeded"]
 _BY_INTEREST: tuple[StepState, ...] = get_args(StepState)
@@ -54,6 +56,8 @@ class WorkflowStep:
         is_cleanup: Whether the step also runs after other steps have failed.
         counts: For a mapped step, the number of its jobs in each state.
         elements: Up to ten jobs of a mapped step: failed and running ones first, then the slowest.
+        is_expired: Whether the step has expired. Its `state` is "failed" if it did not start in time, because that
+            fails the workflow, and "skipped" if it raised `Skip(expired=True)`.
     """
 
     number: int
@@ -69,6 +73,7 @@ class WorkflowStep:
     is_cleanup: bool = False
     counts: Mapping[str, int] = field(default_factory=dict[str, int])
     elements: tuple[WorkflowStep, ...] = ()
+    is_expired: bool = False
 
     def to_dict(self) -> dict[str, Any]:
         """Return the step as a JSON-compatible dict."""
@@ -185,12 +190,15 @@ async def _finished_jobs(root: JobView, flow: JobId, history: ReadHistory) -> tu
 
 
 def _final_state(job: JobView) -> StepState:
+    if job.status == "expired" and job.step is not None and not (job.error or "").startswith(_NOT_STARTED):
+        return "skipped"
     return cast("StepState", job.status) if job.status in ("succeeded", "cancelled", "skipped") else "failed"
 
 
 def _stored_step(info: JobInfo, spec: StepSpec, finished: _Job | None) -> WorkflowStep:
     stage = cast("StepState | None", stage_of(info.state, info.attempt))
-    state = stage or ("succeeded" if info.state is JobState.COMPLETED else "failed")
+    is_skipped = info.outcome is not None and info.outcome.status is Status.SKIPPED
+    state = stage or ("failed" if info.state is not JobState.COMPLETED else "skipped" if is_skipped else "succeeded")
     if finished is not None and finished.step.state == state:
         return finished.step
     job = to_job_view(replace(info, step=None))
@@ -214,6 +222,7 @@ def _step_of(job: JobView, spec: StepSpec | StepView, state: StepState) -> Workf
         error=None if state == "succeeded" else job.error,
         reason=job.reason,
         is_cleanup=spec.is_cleanup,
+        is_expired=job.status == "expired" and state not in _ACTIVE,
     )
 
 
@@ -247,6 +256,7 @@ def _with_elements(step: WorkflowStep, elements: list[WorkflowStep]) -> Workflow
         step = replace(step, state=state, reason=example.reason)
     elif step.state == "cancelled" and counts["failed"]:
         step = replace(step, state="failed")
+    failed = [element for element in elements if element.state == "failed"]
     ends = [element.ended_at for element in elements if element.ended_at is not None]
     ended_at = None if step.state in _ACTIVE else max(ends, default=None)
     return replace(
@@ -255,6 +265,7 @@ def _with_elements(step: WorkflowStep, elements: list[WorkflowStep]) -> Workflow
         ended_at=ended_at,
         duration_ms=_duration_ms(step.state, started_at, ended_at),
         error=step.error or elements[0].error,
+        is_expired=step.state == "failed" and bool(failed) and all(element.is_expired for element in failed),
         counts={state: counts[state] for state in _BY_INTEREST if counts[state]},
         elements=tuple(elements[:SHOWN_ELEMENTS_COUNT]),
     )

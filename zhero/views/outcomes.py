@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from ..codec.values import decode
 from ..core.schema.requests import ChildResult
-from ..core.schema.values import Outcome, Status, is_expired_retry
+from ..core.schema.values import JOB_LOST, Outcome, Status, is_expired_retry
 from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobExpired, JobFailed, JobLost, JobTimedOut
 
 R_co = TypeVar("R_co", covariant=True)
@@ -43,7 +43,7 @@ def error_from_outcome(outcome: Outcome, job_id: str, task: str) -> JobFailed:
     has_lost_child = outcome.status is Status.LOST and failure is not None and failure.kind == "JobCrashed"
     status = Status.CRASHED if has_lost_child else outcome.status
     error_class, description = (JobExpired, "expired") if is_expired else _FAILURES[status]
-    if failure is None:
+    if failure is None or (status is Status.LOST and failure == JOB_LOST):
         return error_class(f"{task} {description} (job {job_id})", job_id=job_id, kind=outcome.status.value)
     text = f"{failure.kind}: {failure.message}" if failure.message else failure.kind
     text = failure.message if is_expired else text

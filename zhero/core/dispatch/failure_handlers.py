@@ -18,11 +18,10 @@ from ..schema.entries import Adopted, Done, MarkedFailed, Put
 from ..schema.ids import JobId, display_id, failure_job_id
 from ..schema.payloads import INTERNAL_HEADER_PREFIX
 from ..schema.records import JobRecord
-from ..schema.values import EXPIRED, Failure, Header, JobState, Outcome, Status, expired_retry
+from ..schema.values import EXPIRED, JOB_LOST, Failure, Header, JobState, Outcome, Status, expired_retry
 
 _RUN_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED)
 _MAY_BE_FAILURES = (Status.LOST, Status.SKIPPED)
-_LOST = Failure("JobLost", "the job's node died or stopped, and the job cannot run on another node")
 
 
 def append_final(log: ShardLog, entry: MarkedFailed | Done) -> None:
@@ -48,7 +47,7 @@ def append_final(log: ShardLog, entry: MarkedFailed | Done) -> None:
 
 def failure_of(outcome: Outcome) -> Failure:
     """Return the error of a job that has not succeeded, also if no run has reported one."""
-    return outcome.failure or (_LOST if outcome.status is Status.LOST else Failure(outcome.status.value, ""))
+    return outcome.failure or (JOB_LOST if outcome.status is Status.LOST else Failure(outcome.status.value, ""))
 
 
 def last_failure(record: JobRecord) -> Outcome | None:
@@ -62,7 +61,8 @@ def _as_failure(record: JobRecord | None, outcome: Outcome) -> Outcome | None:
     if record is None or record.state in (JobState.BROADCAST, JobState.COMPLETED):
         return None
     if outcome.status is Status.LOST:  # No other member can run a part of a broadcast.
-        return outcome if record.header.once and record.header.scope == "any" else None
+        is_kept = record.header.once and record.header.scope == "any"
+        return replace(outcome, failure=failure_of(outcome)) if is_kept else None
     if outcome != EXPIRED:
         return None
     if (failed := last_failure(record)) is not None:

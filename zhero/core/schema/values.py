@@ -266,6 +266,7 @@ class Outcome:
 JOB_EXPIRED = "JobExpired"
 """The `Failure.kind` of an expired job. Its status is SKIPPED, because the format has no status for expiry."""
 EXPIRED = Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, "the job did not start in time (expires)"))
+JOB_LOST = Failure("JobLost", "the job's node died or stopped, and the job cannot run on another node")
 _RETRY_EXPIRED = "the retry did not start in time (expires)"
 
 
@@ -376,7 +377,7 @@ def interrupted_report(run: Run, *, has_started: bool) -> RunReport:
     so such a job is reported as lost.
     """
     if has_started and run.header.once:
-        return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.LOST))
+        return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.LOST, failure=JOB_LOST))
     return RunReport(
         run.job, run.attempt, Disposition.SNOOZE, Outcome(Status.CANCELLED if has_started else Status.SKIPPED)
     )

@@ -33,6 +33,7 @@ export const workflows = {
 
 const jobCount = (step) => Object.values(step.counts).reduce((sum, count) => sum + count, 0);
 const describeCounts = (step) => Object.entries(step.counts).map(([state, count]) => `${formatCount(count)} ${state}`).join(", ");
+const shownState = (step) => (step.is_expired ? "expired" : step.state);
 const durationMs = (step, now) => step.duration_ms ?? (step.state === "running" ? elapsedMs(step.started_at, now) : null);
 
 // A map is one box, however many jobs it has. Its bar shows the share of each state.
@@ -41,7 +42,7 @@ function stepBox(step, now) {
   const duration = durationMs(step, now);
   return h("a", { class: `step ${stateStyle(step.state)}`, href: screenUrl("job", { id: step.id }), title: [step.name, describeCounts(step), step.error].filter(Boolean).join("\n") },
     h("b", {}, step.name),
-    h("small", {}, step.state, duration === null ? null : ` · ${formatDuration(duration)}`, step.is_cleanup ? " · cleanup" : null),
+    h("small", {}, shownState(step), duration === null ? null : ` · ${formatDuration(duration)}`, step.is_cleanup ? " · cleanup" : null),
     count ? h("span", { class: "shares" }, Object.entries(step.counts).map(([state, part]) => h("i", { class: stateStyle(state), share: part / count })),
       h("span", {}, pluralize(count, "job"))) : null);
 }
@@ -51,7 +52,7 @@ function stepDetails(step, now) {
   if (!count) return step.reason ? reasonText(step.reason, now) : step.error ? errorText(step.error) : null;
   return h("details", {}, h("summary", {}, describeCounts(step)),
     h("ul", { class: "elements" },
-      step.elements.map((element) => h("li", {}, jobLink(element.id), badge(element.state), formatDuration(durationMs(element, now)),
+      step.elements.map((element) => h("li", {}, jobLink(element.id), badge(shownState(element)), formatDuration(durationMs(element, now)),
         element.error ? errorText(element.error) : null)),
       count > step.elements.length ? h("li", { class: "muted" }, `and ${pluralize(count - step.elements.length, "more job")}`) : null));
 }
@@ -70,7 +71,7 @@ export const workflow = {
       workflow.is_complete ? null : h("p", { class: "note wait" }, "Some steps are missing, because the history does not have them."),
       steps.length ? h("div", { class: "workflow" }, graph(nodes, "Steps of the workflow"), table([
         ["Step", (step) => jobLink(step.id, step.name), "main"],
-        ["State", (step) => badge(step.state)],
+        ["State", (step) => badge(shownState(step))],
         ["Duration", (step) => formatDuration(durationMs(step, now)), "number"],
         ["Details", (step) => stepDetails(step, now), "wide"],
       ], steps, (step) => `step ${step.number}`)) : emptyState("No steps", "The history does not have the steps of this workflow."),
