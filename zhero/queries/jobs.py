@@ -183,7 +183,9 @@ async def change_failed_job(channel: Channel, job_id: str, change: Callable[[Job
             view = await with_job_id(channel, job_id, lambda job: view_of(channel, job, JobView(job_id, "")))
         except (JobNotFound, NotReached):
             raise error from None
-    raise JobNotFound(f"job {job_id} is not among the failed jobs: its status is {view.status or view.state}")
+        if view.status not in ("succeeded", "skipped", "cancelled", "expired"):  # a failed job that was discarded
+            raise
+    raise JobNotFound(f"job {job_id} is not among the failed jobs: its status is {view.status}")
 
 
 async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP_WAIT_S) -> JobId | None:
