@@ -110,8 +110,9 @@ async def test_finished_job_runs_again_as_a_new_job(node: TestNode) -> None:
     await node.advance(1)
     again = (await post(node, "run-again", id=job.id))["done"]
     await node.advance(1)
-    assert again != job.id
-    assert (await get(node, "job", id=again))["job"]["result"] == 42
+    assert again["id"] != job.id
+    assert not again["existed"]
+    assert (await get(node, "job", id=again["id"]))["job"]["result"] == 42
 
 
 async def test_internal_tasks_are_hidden(node: TestNode) -> None:

@@ -70,8 +70,9 @@ async def _apply_to_failed(
     return await by_filter(task, text=text, error=error)
 
 
-async def _run_again(hub: Hub, payload: Payload) -> str:
-    return (await hub.run_again(_string_field(payload, "id"))).id
+async def _run_again(hub: Hub, payload: Payload) -> Payload:
+    job = await hub.run_again(_string_field(payload, "id"))
+    return {"id": job.id, "existed": job.existed}
 
 
 async def _cancel(hub: Hub, payload: Payload) -> int:

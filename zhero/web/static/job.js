@@ -11,7 +11,7 @@ import { cancelHandler } from "./jobs.js";
 
 const NO_STACK = "No response. A job that blocks the event loop keeps its node from responding. The node's log names that job.";
 const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
-const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a newer unique job has replaced it.";
+const NOT_RETRIED = "The job is no longer in the list of failed jobs, or a duplicate takes its place.";
 
 const textBlock = (text, className) => h("pre", { tabindex: "0", class: className }, text);
 
@@ -29,12 +29,12 @@ async function showStack(job) {
 }
 
 function confirmRunAgain(job) {
-  const openNewJob = (id) => {
+  const openJob = ({ id, existed }) => {
     location.hash = screenUrl("job", { id });
-    return "A new job was enqueued.";
+    return existed ? "No new job was enqueued, because this duplicate already exists." : "A new job was enqueued.";
   };
   formDialog(`Run ${job.name} again?`, h("p", {}, "This enqueues a new job with the same arguments."), "Run again", "main",
-    () => runAction("run-again", { id: job.id }, openNewJob));
+    () => runAction("run-again", { id: job.id }, openJob));
 }
 
 function* actionButtons(job) {
