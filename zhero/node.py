@@ -460,7 +460,7 @@ class Node(Hub):
                 driver.ask_soon,
                 lambda: self.state not in ("starting", "running"),
                 driver.lookups.expect_jobs,
-                lambda: {spec.name: spec.unique for spec in self._specs()},
+                lambda: {spec.name: spec for spec in self._specs()},
             )
             stack.push_async_callback(self._inbox.close)
             await self._inbox.start(driver.handle_inbox_read if awaits_inbox else None)

@@ -110,6 +110,8 @@ def _import(args: argparse.Namespace) -> None:
         print(f"skipped {pluralize(known_count, 'job')} that the cluster already has or has finished")
     if summary.merged:
         print(f"merged {pluralize(summary.merged, 'unique job')} into duplicates in the cluster")
+    if summary.replaced:
+        print(f"replaced {pluralize(summary.replaced, 'unique job')} in the cluster with later calls from the export")
     if summary.paused:
         print(f"paused {', '.join(summary.paused)}: start each with `zhero resume NAME`")
     if summary.added.held:

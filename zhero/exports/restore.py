@@ -62,6 +62,7 @@ async def restore(ask: Ask, contents: Contents, progress: Progress, *, paused: b
         raise NotReached(f"{error}. {advice}") from error
     count = 0 if summary.is_repeated else state.merged_count
     added = replace(summary.added, jobs=summary.added.jobs - count)
+    summary = replace(summary, replaced=0 if summary.is_repeated else state.replaced_count)
     return replace(summary, added=added, skipped=summary.skipped + count, merged=summary.merged + count)
 
 
@@ -83,7 +84,8 @@ class _ClusterContents:
             self.schedules.update(schedule.task for schedule in chunk.schedules)
             self.delayed_dead += chunk.dead if page.shard == "delayed" else []
             for record in chunk.records:
-                if (unique := record.header.unique) is not None and not record.cancel_requested:
+                # Only the owner can decide whether a job with a deadline can still run.
+                if (unique := record.header.unique) and not (record.cancel_requested or record.expires_at_ms):
                     self.unique_at_ms[unique.key] = max(_call_time(record), self.unique_at_ms.get(unique.key, 0))
             for log_id, index in chunk.known_logs:
                 self.logs[log_id] = max(index, self.logs.get(log_id, 0))

@@ -38,6 +38,7 @@ class ImportSummary:
         skipped: The number of jobs and failed jobs that the cluster already has, or has finished.
         paused: The names of the tasks that `paused=True` has paused.
         merged: How many of the skipped jobs are unique jobs whose place a duplicate in the cluster takes.
+        replaced: The number of unfinished unique jobs in the cluster whose place an imported job takes.
     """
 
     added: ExportSummary
@@ -45,3 +46,4 @@ class ImportSummary:
     skipped: int = 0
     paused: tuple[str, ...] = ()
     merged: int = 0
+    replaced: int = 0

@@ -7,7 +7,7 @@ import itertools
 import sys
 import tempfile
 import time
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -49,6 +49,9 @@ tasks = st.sampled_from(["a", "b"])
 keys = st.sampled_from([1, 2])
 positions = st.integers(0, 11)
 rarely = st.sampled_from([False, False, False, True])
+inbox_calls = st.tuples(tasks, keys, st.sampled_from([0, 0, 55]), st.sampled_from([0, 0, 33, 603]))
+InboxCall = tuple[str, int, int, int]
+"""The task, the key, the delay, and the option `expires` or 0."""
 LIMIT_VALUES = [{"running": 1}, {"in_order": True}, {"interval_ms": 200}, {"running": 2}, {"interval_ms": 1000}]
 UNIQUE_RULES = [
     Unique(by_key, then, **durations)
@@ -271,9 +274,9 @@ class QueueMachine(RuleBasedStateMachine):
         self.call(self.restart_node())
 
     @precondition(lambda self: self.folder is not None and all(map(self.can_stop, self.model.in_state("running"))))
-    @rule(calls=st.lists(st.tuples(tasks, keys, st.sampled_from([0, 0, 55])), min_size=1, max_size=4))
-    def enqueue_while_stopped(self, calls: list[tuple[str, int, int]]) -> None:
-        self.call(self.restart_node(calls))
+    @rule(calls=st.lists(inbox_calls, min_size=1, max_size=4), stopped_ms=st.sampled_from([0, 40, 200]))
+    def enqueue_while_stopped(self, calls: list[InboxCall], stopped_ms: int = 0) -> None:
+        self.call(self.restart_node(calls, stopped_ms))
 
     def can_stop(self, job: Job) -> bool:
         task = self.model.tasks[job.task]
@@ -287,8 +290,11 @@ class QueueMachine(RuleBasedStateMachine):
 
     def dead_letters(self) -> list[Job]:
         # The manual leaves open whether a failed job from before its task became unique is found as a duplicate.
-        jobs = [job for job in self.model.in_state("dead") if job.is_coordinated or job.successor is None]
+        jobs = [job for job in self.model.in_state("dead") if job.is_coordinated or not self.has_successor(job)]
         return [job for job in jobs if job.flow is None]
+
+    def has_successor(self, job: Job) -> bool:
+        return job.successor is not None or bool(self.model.duplicates(job, *LIVE))
 
     def idle_tasks(self) -> list[str]:
         """Return the tasks without a running job. A running job keeps its old code, and may hold no permit."""
@@ -339,28 +345,38 @@ class QueueMachine(RuleBasedStateMachine):
         await until_stable(is_closed, "the node stops")
         await closing
 
-    async def restart_node(self, inbox_calls=()) -> None:
+    async def restart_node(self, calls: Sequence[InboxCall] = (), stopped_ms: int = 0) -> None:
         await self.close_node()
-        self.model.restart()
-        now_ns = (START_MS + self.model.now) * 1_000_000
-        for index, call in enumerate(inbox_calls):
-            is_last = all(later[:2] != call[:2] for later in inbox_calls[index + 1 :])
-            self.write_to_inbox(*call, now_ns + index, is_last)
-        clock = SimpleNamespace(time_ns=lambda: now_ns + len(inbox_calls), monotonic=time.monotonic)
-        with patch.object(reader, "time", clock):
+        model = self.model
+        model.restart()
+        called_at_ns = (START_MS + model.now) * 1_000_000
+        model.advance_to(model.now + stopped_ms, is_stopped=True)
+        for index, call in enumerate(calls):
+            later = [other for other in calls[index + 1 :] if not self.has_expired(other, stopped_ms)]
+            is_last = self.has_expired(call, stopped_ms) or all(other[:2] != call[:2] for other in later)
+            self.write_to_inbox(call, called_at_ns + index, stopped_ms, is_last)
+        model.advance_to(model.now)
+        now_ns = (START_MS + model.now) * 1_000_000 + len(calls)
+        with patch.object(reader, "time", SimpleNamespace(time_ns=lambda: now_ns, monotonic=time.monotonic)):
             await self.open_node()
 
-    def write_to_inbox(self, task: str, key: int, delay_ms: int, called_at_ns: int, is_last: bool) -> None:
+    def has_expired(self, call: InboxCall, waited_ms: int) -> bool:
+        task, _, delay_ms, expires_ms = call
+        return 0 < (expires_ms or self.model.tasks[task].expires_ms) <= waited_ms - delay_ms
+
+    def write_to_inbox(self, inbox_call: InboxCall, called_at_ns: int, waited_ms: int, is_last: bool) -> None:
+        task, key, delay_ms, expires_ms = inbox_call
         number = next(self.numbers)
         job, job_id = Job(task, key, f"text {number}", f"user {number}"), JobId(1 << 64 | number)
         jobs = [(job_id, encode({"key": key, "text": job.text}, "params"))]
         code = definition_of(self.tasks[task]).code
-        call = Enqueue(task, jobs, delay_ms=delay_ms, carried=((USER.name, job.user),))
+        call = Enqueue(task, jobs, delay_ms=delay_ms, carried=((USER.name, job.user),), expires_ms=expires_ms)
         Inbox(Path(self.folder.name)).write(replace(call, function=code.function, definition=code.text), called_at_ns)
         rule = self.model.tasks[task].unique
-        # Calls that replace each other are merged, so only the delay of the last one counts.
+        # Calls that replace each other are merged, so only the delay and the deadline of the last one count.
         is_replaced = not is_last and rule is not None and rule.by_key and rule.then in ("replace", "again")
-        expected = self.model.enqueue(job, 0 if is_replaced else delay_ms)
+        job.expires_ms = waited_ms + 1 if is_replaced else expires_ms
+        expected = self.model.enqueue(job, 0 if is_replaced else delay_ms, waited_ms)
         job.is_coordinated = True
         if expected is job:
             job.ids.insert(0, format_job_id(job_id))

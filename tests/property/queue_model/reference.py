@@ -81,6 +81,7 @@ class Job(_Brief):
     ids: list[str] = field(default_factory=list)
     state: str = "ready"  # one of LIVE, "blocked" (a workflow step), "dead", or the status of a finished job
     enqueued_at: int = 0
+    called_at: int | None = None  # the time of the latest call, if its rule was "replace" or "again"
     ready_at: int = 0
     line_at: int = 0  # the position in a FIFO limit: the due time of a delayed job, or else the enqueue time
     released_at: int = -1  # when a job that this one had to wait for ended; another job may start in that moment
@@ -88,7 +89,8 @@ class Job(_Brief):
     expires_at: int | None = None
     tries: int = 0
     attempt: int = 0
-    has_failed: bool = False  # whether the last run with the current arguments has failed
+    has_failed: bool = False  # whether the last run that has finished has failed
+    handled_attempt: int = 0  # the last run for whose failure the handler was called
     has_turn: bool = False  # waits for a retry, and blocks the later jobs of its FIFO limits
     was_sensitive: bool = False
     window_rule: Unique | None = None
@@ -114,6 +116,12 @@ class Flow:
     run_on: str
     id: str = ""
     is_cancelled: bool = False
+
+
+def _is_newer(job: Job, other: Job) -> bool:
+    if None not in (job.called_at, other.called_at) and job.called_at != other.called_at:
+        return job.called_at > other.called_at
+    return job.enqueued_at > other.enqueued_at
 
 
 Pool = tuple[str, str, int]
@@ -168,44 +176,74 @@ class Queue:
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
-    def enqueue(self, job: Job, delay_ms: int) -> Job:
-        """Add a job, and return it. If it is a duplicate, return the existing job instead."""
+    def enqueue(self, job: Job, delay_ms: int, waited_ms: int = 0) -> Job:
+        """Add a job, and return it. If it is a duplicate, return the existing job instead.
+
+        `waited_ms` is the time that the call has spent in the inbox.
+        """
         rule = self.tasks[job.task].unique
+        overdue_ms, delay_ms = max(0, waited_ms - delay_ms), max(0, delay_ms - waited_ms)
         if rule is not None and rule.max_wait_ms:
             delay_ms = min(delay_ms, rule.max_wait_ms)
         job.was_sensitive, job.enqueued_at = self.tasks[job.task].is_sensitive, self.now
-        self._set_deadline(job, self.tasks[job.task].expires_ms, self.now + delay_ms)
+        self._set_deadline(job, job.expires_ms or self.tasks[job.task].expires_ms, self.now + delay_ms - overdue_ms)
         job.was_exclusive = bool(rule or self.pools(job))
         job.is_coordinated = bool(delay_ms) or job.was_exclusive
         if rule is not None and rule.then in ("keep", "raise"):
             if kept := self._kept(job):
                 return kept[0]
             job.window_rule = rule
-        if rule is None or rule.then in ("keep", "raise"):
+        elif rule is not None:
+            job.called_at = self.now - waited_ms
+        if rule is None or rule.then in ("keep", "raise") or self._is_void(job):
             self.jobs.append(job)
             self._wait(job, self.now + delay_ms)
             return job
         older = [other for other in self.duplicates(job, *LIVE, "dead") if other.state != "dead" or not other.successor]
-        newest = [other for other in older if other.state != "dead" and other.successor is None][-1:]
+        older = [other for other in older if not self._is_void(other)]
+        newest = self._newest(job)
         older = [other for other in older if not self._stands_by(other)]
         if newest and newest[0].state in WAITING:
-            job = self._replace(newest[0], job, rule, delay_ms)
+            job = self._replace(newest[0], job, rule, delay_ms, overdue_ms)
         else:
             self.jobs.append(job)
             self._wait(job, self.now + delay_ms)
         for other in older:
-            if other is not job and (other.state != "running" or other.successor):
+            if other is not job and (other.state in WAITING or other.successor or not _is_newer(job, other)):
                 other.successor = job
                 if other.state in WAITING:
                     self._merge(other)
         return job
+
+    def _can_run(self, job: Job) -> bool:
+        """Return whether a job may still start or succeed. No other job takes the place of a duplicate."""
+        is_late = job.expires_at is not None and job.expires_at <= max(self.now, job.ready_at)
+        return not (job.is_cancelled or (job.state in WAITING and is_late))
+
+    def _is_void(self, job: Job) -> bool:
+        return job.state in LIVE and not job.tries and not self._can_run(job)
+
+    def _newest(self, job: Job) -> list[Job]:
+        """Return the unfinished job that has the latest arguments for the key of `job`, if there is one."""
+        newest: list[Job] = []
+        for other in self.duplicates(job, *LIVE):
+            if other.successor is None and not self._is_void(other) and not (newest and _is_newer(newest[0], other)):
+                newest = [other]
+        return newest
+
+    def _newer(self, job: Job) -> Job | None:
+        """Return the unfinished job whose arguments take the place of those of `job`."""
+        rule = self.tasks[job.task].unique
+        if rule is None or rule.then in ("keep", "raise"):
+            return None
+        return next((other for other in self._newest(job) if _is_newer(other, job)), None)
 
     def _kept(self, job: Job) -> list[Job]:
         """Return the jobs that make `job` a duplicate under the rules "keep" and "raise"."""
         rule = self.tasks[job.task].unique
         if rule is None or rule.then not in ("keep", "raise"):
             return []
-        return [other for other in self.duplicates(job, *LIVE) if not other.is_cancelled] or [
+        return [other for other in self.duplicates(job, *LIVE) if self._can_run(other)] or [
             other
             for other in self.duplicates(job, "succeeded")
             if other.window_rule is not None
@@ -213,7 +251,7 @@ class Queue:
             and self.now < other.enqueued_at + other.window_rule.per_ms
         ]
 
-    def _replace(self, job: Job, new: Job, rule: Unique, delay_ms: int) -> Job:
+    def _replace(self, job: Job, new: Job, rule: Unique, delay_ms: int, overdue_ms: int) -> Job:
         due_at = self.now + delay_ms
         if rule.max_wait_ms:
             due_at = max(self.now, min(due_at, job.enqueued_at + rule.max_wait_ms))
@@ -221,10 +259,10 @@ class Queue:
             due_at = max(due_at, job.ready_at)
         job.text, job.user, job.chosen_priority = new.text, new.user, new.chosen_priority
         job.tries, job.was_sensitive, job.window_rule = 0, new.was_sensitive, None
-        job.has_failed = False
+        job.called_at = new.called_at
         job.was_replaced = job.was_exclusive = True
         job.chosen_queue = new.chosen_queue
-        self._set_deadline(job, new.expires_ms, due_at)
+        self._set_deadline(job, new.expires_ms, due_at - overdue_ms)
         self._wait(job, due_at)
         return job
 
@@ -270,15 +308,9 @@ class Queue:
             self.cancel(step)
 
     def retry(self, job: Job) -> bool:
-        rule = self.tasks[job.task].unique
-        if job.state != "dead" or job.successor is not None:
+        if job.state != "dead" or job.successor or self._newer(job) or self._kept(job):
             return False
-        newer = [other for other in self.duplicates(job, *LIVE) if other.enqueued_at > job.enqueued_at]
-        if newer and rule.then in ("replace", "again"):
-            return False
-        if self._kept(job):
-            return False
-        job.tries, job.is_cancelled, job.expires_at, job.has_failed = 0, False, None, False
+        job.tries, job.is_cancelled, job.expires_at = 0, False, None
         self._wait(job, self.now)
         return True
 
@@ -305,21 +337,19 @@ class Queue:
 
     def _give_way(self, job: Job) -> None:
         """Keep a job that has run before from running again after a newer one."""
-        rule, newest = self.tasks[job.task].unique, self.duplicates(job, *LIVE)[-1:]
+        newer = self._newer(job)
         if self._stands_by(job):
             self._release_followers(job)
-        elif newest and rule.then in ("replace", "again") and newest[0].enqueued_at > job.enqueued_at:
-            job.successor = job.successor or newest[0]
+        elif newer is not None and newer.state == "running":
+            job.successor = job.successor or newer
         if job.successor is not None and job.state in WAITING:
             self._merge(job)
 
     def _stands_by(self, job: Job) -> bool:
         """Return whether a job keeps its retries, but may not use them, because a newer job has not started yet."""
-        rule = self.tasks[job.task].unique
-        if rule is None or rule.then in ("keep", "raise") or job.state not in WAITING or not job.attempt:
+        if job.state not in WAITING or not job.attempt or job.successor is not None:
             return False
-        newer = [other for other in self.duplicates(job, *LIVE) if other.enqueued_at > job.enqueued_at]
-        return job.successor is None and bool(newer) and newer[-1].state in WAITING
+        return (newer := self._newer(job)) is not None and newer.state in WAITING
 
     def restart(self) -> None:
         """Interrupt the running jobs, which run again without using a retry."""
@@ -328,21 +358,23 @@ class Queue:
             job.skipped_turns = 0
         for job in self.in_state("running"):
             if self.tasks[job.task].at_most_once:
-                job.tries += 1
+                job.tries, job.has_failed = job.tries + 1, False
                 self._end(job, "dead")
             else:
                 job.expires_at = None
                 self._run_again(job, 0)
 
-    def advance_to(self, now: int) -> None:
+    def advance_to(self, now: int, *, is_stopped: bool = False) -> None:
+        """Move the clock. A stopped node ends no expired job until it has read its inbox."""
         self.now = now
+        self.changed_at = now if is_stopped else self.changed_at
         for job in self.in_state("delayed"):
             if job.ready_at <= now:
                 job.state = "ready"
                 if any(until == job.ready_at for _, until in self.limit_pauses):
                     job.released_at = now  # The job becomes due in the moment in which its limit opens for all jobs.
         for job in self.in_state("ready"):
-            if job.expires_at is not None and job.expires_at <= now:
+            if job.expires_at is not None and job.expires_at <= now and not is_stopped:
                 self._end(job, "dead" if job.has_failed else "expired")
 
     def in_state(self, *states: str) -> list[Job]:
@@ -366,7 +398,7 @@ class Queue:
         elif how in ("snooze", "too many"):
             if how == "too many":
                 self.limit_pauses += [(pool, self.now + SNOOZE_MS) for pool in self._pools_to_pause(job)]
-            job.expires_at = None
+            job.expires_at, job.has_failed = None, False
             self._run_again(job, SNOOZE_MS)
         else:
             job.tries, job.has_failed = job.tries + 1, True
@@ -399,9 +431,11 @@ class Queue:
     def _end(self, job: Job, state: str) -> None:
         job.state, job.has_turn = state, False
         self._release_followers(job)
-        if state == "dead" and self.tasks[job.task].has_handler:
+        if state == "dead" and self.tasks[job.task].has_handler and job.handled_attempt < job.attempt:
+            job.handled_attempt = job.attempt
             self.handled.append((job.task, job.text))
         if state == "dead":
+            job.tries = max(job.tries, 1)
             self._give_way(job)
         flow = job.flow
         if flow is None or job is flow.cleanup:
@@ -431,13 +465,12 @@ class Queue:
         standby = [other for other in self.duplicates(job, *WAITING) if self._stands_by(other)]
         job.state, job.attempt, job.has_turn = "running", job.attempt + 1, False
         for other in standby:
-            if other.enqueued_at < job.enqueued_at:
+            if _is_newer(job, other):
                 other.successor = job
                 self._merge(other)
         task = self.tasks[job.task]
-        job.has_failed = False
-        for other in self.duplicates(job, "running"):
-            if task.unique.then in ("replace", "again") and other.enqueued_at < job.enqueued_at:
+        for other in self.duplicates(job, "running", "dead"):
+            if task.unique.then in ("replace", "again") and _is_newer(job, other):
                 other.successor = other.successor or job
         if task.in_thread and task.times_out and not self._blocks_other_runs(job):
             self.finish(job, "timeout")

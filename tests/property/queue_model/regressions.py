@@ -13,6 +13,7 @@ from zhero.core.dispatch.host_limits import HostLimits
 from zhero.core.dispatch.unique import UniqueUpkeep
 from zhero.core.engine import Engine
 from zhero.core.jobs import job_info
+from zhero.core.jobs import unique as unique_index
 from zhero.core.jobs.fifo import FifoOrder
 from zhero.core.jobs.queue import JobQueue
 from zhero.core.jobs.ready import ReadyQueue
@@ -190,14 +191,14 @@ REGRESSIONS = {
         (reader, "_with_remaining_delay", lambda call, entry: replace(call, delay_ms=0)),
         f"{WRONG_JOBS}|{WRONG_START}",
         (REPLACE, PLAIN),
-        [("enqueue_while_stopped", [("a", 1, 0), ("a", 1, 55)])],
+        [("enqueue_while_stopped", [("a", 1, 0, 0), ("a", 1, 55, 0)])],
         has_journal=True,
     ),
     "a job from the journal starts before the inbox is read": Regression(
         (Engine, "await_inbox", lambda *_: None),
         f"{WRONG_JOBS}|{WRONG_START}|wrong arguments|replaced",
         (replace(REPLACE, limits=ONE_AT_A_TIME.limits), PLAIN),
-        [("enqueue", "a", 2, "other"), OLD, ("enqueue_while_stopped", [("a", 1, 0)])],
+        [("enqueue", "a", 2, "other"), OLD, ("enqueue_while_stopped", [("a", 1, 0, 0)])],
         has_journal=True,
     ),
     "a job loses its retries to a waiting job": Regression(
@@ -216,8 +217,35 @@ REGRESSIONS = {
         (reader, "held_part", lambda *values: (held := held_part(*values)) and replace(held, is_replaced=False)),
         f"{WRONG_JOBS}|{WRONG_START}",
         (REPLACE, PLAIN),
-        [OLD, ("finish", 0, "bug"), ("enqueue_while_stopped", [("a", 1, 0), ("a", 1, 0)]), ("advance", 300)],
+        [OLD, ("finish", 0, "bug"), ("enqueue_while_stopped", [("a", 1, 0, 0), ("a", 1, 0, 0)]), ("advance", 300)],
         has_journal=True,
+    ),
+    "an expired job absorbs a call": Regression(
+        (unique_index, "can_run", lambda *_: True),
+        f"{WRONG_JOBS}|{WRONG_START}",
+        (Definition(unique=Unique(True, "keep"), expires_ms=33), PLAIN),
+        [TOGGLE_PAUSE, OLD, ("enqueue_while_stopped", [("a", 1, 0, 0), ("a", 1, 0, 603)], 200)],
+        has_journal=True,
+    ),
+    "an expired call replaces a job": Regression(
+        (unique, "is_void", lambda *_: False),
+        f"{WRONG_JOBS}|{WRONG_START}",
+        (REPLACE, PLAIN),
+        [(*OLD, 405), ("enqueue_while_stopped", [("a", 1, 0, 0), ("a", 1, 0, 33)], 40)],
+        has_journal=True,
+    ),
+    "new arguments hide a failure": Regression(
+        (failure_handlers, "last_failure", lambda record: record.outcome if record.tries else None),
+        f"{WRONG_JOBS}|the calls of the failure handler differ",
+        (replace(REPLACE, expires_ms=153, has_handler=True), PLAIN),
+        [OLD, ("finish", 0, "bug"), TOGGLE_PAUSE, NEW, ("advance", 300)],
+        has_queues=True,
+    ),
+    "a cancelled call ends the retries of a failed job": Regression(
+        (unique, "is_newer", lambda *_: False),
+        "wrong answer to retry",
+        (replace(REPLACE, retries=0), PLAIN),
+        [OLD, ("finish", 0, "bug"), (*NEW, 405), ("retry", 0), ("cancel", 0), ("retry", 0)],
     ),
     "a failure is not handled": Regression(
         (failure_handlers, "_handler_job", lambda *_: None),

@@ -139,10 +139,25 @@ def test_import_compares_the_latest_calls_of_replaced_jobs(latest: str) -> None:
         peers[name].ask_and_wait(Enqueue("sync", [(cluster.new_id(), note(name))]))
         source.run(5_000)
         cluster.run(5_000)
-    assert load(peers["local"], export(peers["exported"])).merged == (latest == "local")
+    summary = load(peers["local"], export(peers["exported"]))
+    assert (summary.merged, summary.replaced) == (latest == "local", latest == "exported")
     peers["local"].ask_and_wait(PauseJobs("sync", is_lifted=True))
     cluster.run(1_000)
     assert [item.run.params for item in cluster.started_runs] == [note(latest)]
+
+
+@pytest.mark.parametrize("then", ["keep", "replace", "again"])
+def test_expired_job_from_an_export_replaces_no_job(then: Any) -> None:
+    specs = (TaskSpec("sync", unique=UniqueRule(("user",), then)),)
+    source, cluster = earlier_cluster("x", specs=specs), form_cluster("a", specs=specs)
+    peer = cluster.peers["a"]
+    peer.put("sync", delay_ms=20_000, params=note("live"))
+    source.run(5_000)
+    source.peers["x"].ask_and_wait(Enqueue("sync", [(JobId(7), note("expired"))], expires_ms=1_000))
+    cluster.run(15_000)
+    assert load(peer, export(source.peers["x"])).replaced == 0
+    cluster.run(10_000)
+    assert [item.run.params for item in cluster.started_runs] == [note("live")]
 
 
 def test_held_job_does_not_block_the_call_that_replaces_it() -> None:

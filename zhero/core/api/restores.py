@@ -57,6 +57,7 @@ class Restores:
         self._task_tables = task_tables
         self._next_at_ms = 0
         self._merged_counts = Counter[JobId]()  # by export
+        self._replaced_counts = Counter[JobId]()
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -79,7 +80,8 @@ class Restores:
             self._replies.send(caller, refused)
             return
         remaining_count = sum(key.export == call.export for key in table.committed_rows().values())
-        state = RestoreState(table.upload_of(call.export), remaining_count, self._merged_counts[call.export])
+        counts = self._merged_counts[call.export], self._replaced_counts[call.export]
+        state = RestoreState(table.upload_of(call.export), remaining_count, *counts)
         self._replies.send_when_replicated(log, caller, state)
 
     def _stage(self, log: ShardLog, call: StageRestore, now_ms: int) -> Refused | None:
@@ -139,22 +141,25 @@ class Restores:
             pauses.merge(part.pauses, now_ms)
             new = [pauses.make_update(task, Pause(task).where, 0, now_ms, lifted=False) for task in part.paused_tasks]
             self._task_tables.set_pauses(new, now_ms)
-        export, counts = log.shard.restores.rows()[row].export, self._merged_counts
+        export = log.shard.restores.rows()[row].export
         for chunk in part.chunks:
-            counts[export] += self._add_chunk(log, chunk.shifted(-pauses.wall_clock_offset_ms), now_ms)
-        if len(counts) > COUNTED_EXPORTS_MAX_COUNT:
-            del counts[next(iter(counts))]
+            self._add_chunk(log, export, chunk.shifted(-pauses.wall_clock_offset_ms), now_ms)
+        for counts in (self._merged_counts, self._replaced_counts):
+            if len(counts) > COUNTED_EXPORTS_MAX_COUNT:
+                del counts[next(iter(counts))]
         # The row goes last. If the next owner has only some of these entries, it applies the row again.
         drop_silently(log, [row])
 
-    def _add_chunk(self, log: ShardLog, chunk: Chunk, now_ms: int) -> int:
-        """Add the new jobs of a chunk. Return how many of them were merged into duplicates instead."""
+    def _add_chunk(self, log: ShardLog, export: JobId, chunk: Chunk, now_ms: int) -> None:
+        """Add the new jobs of a chunk, and count the jobs that give way to a duplicate."""
         ids = [*chunk.jobs, *[record.job for record in chunk.dead]]
         known = {job for local in self._context.shards for job in local.shard.known_jobs(ids)}
         self._context.unique.process_pending(log, now_ms)
         records = [record for record in (*chunk.records, *chunk.dead) if record.job not in known]
         successors = deduplicate_import(log.shard, records, now_ms, self._context.members.pauses.wall_clock_offset_ms)
         merged = [record for record in records if record.job in successors and record.state is not JobState.DEAD]
+        self._merged_counts[export] += len(merged)
+        self._replaced_counts[export] += sum(map(log.shard.jobs.is_live, successors))
         known.update(record.job for record in merged)
         new = chunk.filtered(lambda job: job not in known, ())
         live = new.jobs
@@ -172,7 +177,6 @@ class Restores:
             for record in merged:
                 header = record.header
                 self._context.outbox.emit(JobMerged(successors[record.job], header.task, header.announce, False))
-        return len(merged)
 
 
 def _expired_rows(shard: Shard, now_ms: int) -> list[JobId]:

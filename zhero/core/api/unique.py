@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from ..dispatch.unique import is_replacing, newer_duplicate, rule_hash
 from ..jobs.shard import Shard
+from ..jobs.unique import is_newer, is_void
 from ..limits import DURATION_MAX_MS
 from ..schema.codec import Codec
 from ..schema.constraints import CALLERS_RULE, UniqueKey, UniqueRule
@@ -86,6 +87,8 @@ def deduplicate(
     source = rule_hash(rule) if call.unique is None else CALLERS_RULE
     result = Deduplication([], {}, {}, [])
     by_key: dict[bytes, JobId] = {}  # The job that each key of this call has resulted in.
+    # A call that has expired in an inbox replaces nothing. It gets its own job, so that its expiry is reported.
+    is_expired = is_void(JobRecord(NO_JOB, header, b"", now_ms, JobState.READY), now_ms)
     for job, params in call.jobs:
         if (target := shard.resolve(job)) != job or job not in new:
             result.jobs.append(target)
@@ -99,16 +102,25 @@ def deduplicate(
             result.jobs.append(newer)
             result.successors.append((job, newer))
             continue
-        existing = by_key.get(key) or _find_existing(shard, rule, key, now_ms)
+        existing = by_key.get(key) or _find_existing(shard, rule, key, now_ms, is_expired=is_expired)
         if existing is not None and rule.then == "raise":
             return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
         target = existing or job
         if existing is None or rule.replaces:
             called_at_ms = 0
             if rule.replaces:  # The call is now the latest for its key, even if the clock was set back.
-                latest_ms, _ = _latest_call(shard, key, wall_offset_ms)
-                called_at_ms = max(call.called_at_ms or now_ms + wall_offset_ms, latest_ms)
+                latest_ms, _ = _latest_call(shard, key, now_ms, wall_offset_ms)
+                # A new job must be newer than one from the same millisecond. Calls from an inbox keep their times,
+                # because a raised time would make the next call from that millisecond outdated.
+                is_raised = not call.called_at_ms and (existing is None or existing in result.puts)
+                called_at_ms = max(call.called_at_ms or now_ms + wall_offset_ms, latest_ms + is_raised)
             own_header = header.with_unique(UniqueKey(key, rule.per_ms, rule.then == "again", source, called_at_ms))
+            if rule.replaces and key not in by_key and not is_expired:
+                enqueued_at_ms = now_ms if existing is None else shard.jobs.record_of(existing).enqueued_at_ms
+                successor = JobRecord(target, own_header, params, enqueued_at_ms, JobState.READY)
+                result.successors.extend(
+                    (older.job, target) for older in _superseded_now(shard, key, successor, now_ms)
+                )
             if existing is None or existing in result.puts:
                 result.puts[target] = own_header, params
             # The next call could not shorten this call's delay on a job that has run, because it looks like a backoff.
@@ -120,10 +132,6 @@ def deduplicate(
                         own_header, due_after_ms=due_after_ms - min(max(0, call.overdue_ms), DURATION_MAX_MS)
                     )
                 result.replaced[existing] = Replaced(existing, params, due_at_ms, header=own_header)
-        if rule.replaces and key not in by_key:
-            result.successors.extend(
-                (older, target) for older in _superseded_now(shard, key, now_ms) if older != target
-            )
         if target != job and call.is_id_exposed:
             result.successors.append((job, target))
         by_key[key] = target
@@ -135,7 +143,7 @@ def is_duplicate_retry(shard: Shard, record: JobRecord, now_ms: int) -> bool:
     """Return whether a failed job must not run again now, because another job with its key takes its place."""
     unique = shard.unique.keys.get(record.job)
     if unique is None or is_replacing(shard, record.header.task, unique):
-        return newer_duplicate(shard, record) is not None
+        return newer_duplicate(shard, record, now_ms) is not None
     return _kept_job(shard, unique.key, now_ms) is not None
 
 
@@ -146,7 +154,7 @@ def deduplicate_import(
     successors: dict[JobId, JobId] = {}
     for record in records:
         task, unique = record.header.task, record.header.unique
-        if unique is None or record.superseded_by:
+        if unique is None or record.superseded_by or is_void(record, now_ms):
             continue
         rule, is_failed = shard.unique.rules.get(task), record.state is JobState.DEAD
         if is_failed and not (unique.called_at_ms or is_replacing(shard, task, unique)):
@@ -157,23 +165,24 @@ def deduplicate_import(
             if not is_failed and (kept := _kept_job(shard, unique.key, now_ms)):
                 successors[record.job] = kept
         elif newer := _called_after(shard, unique.key, called_at_ms, now_ms, wall_offset_ms):
-            successors[record.job] = newer
+            live = shard.jobs.record(newer)
+            if not (is_failed and live is not None and is_newer(live, record)):  # The live job may never start.
+                successors[record.job] = newer
         else:
-            for job in _superseded_now(shard, unique.key, record.enqueued_at_ms, includes_started=is_failed):
-                other = shard.dead.get(job) or shard.jobs.record_of(job)
+            for other in _superseded_now(shard, unique.key, record, now_ms):
                 if called_at_ms > (other.called_at_ms or other.enqueued_at_ms + wall_offset_ms):
-                    successors[job] = record.job
+                    successors[other.job] = record.job
     return successors
 
 
 def _kept_job(shard: Shard, key: bytes, now_ms: int) -> JobId | None:
     """Return the job that makes a new job a duplicate under the rules "keep" and "raise", or None."""
-    return shard.unique.first_live(key) or shard.results.find_duplicate(key, now_ms)
+    return shard.unique.first_live(key, now_ms) or shard.results.find_duplicate(key, now_ms)
 
 
-def _latest_call(shard: Shard, key: bytes, wall_offset_ms: int) -> tuple[int, JobId]:
+def _latest_call(shard: Shard, key: bytes, now_ms: int, wall_offset_ms: int) -> tuple[int, JobId]:
     """Return the wall clock time and the job of the latest call for `key` that has run or will run, or zeros."""
-    finished, newest = shard.unique.finished_calls.get(key), shard.unique.newest(key)
+    finished, newest = shard.unique.finished_calls.get(key), shard.unique.newest(key, now_ms)
     latest = (0, NO_JOB) if finished is None else (finished.called_at_ms, shard.resolve(finished.job))
     # A job whose id is remembered may have come from an inbox, and then its enqueue time is not that of its call.
     if newest is None or (not newest.called_at_ms and newest.job in shard.jobs.keyed):
@@ -184,27 +193,27 @@ def _latest_call(shard: Shard, key: bytes, wall_offset_ms: int) -> tuple[int, Jo
 
 def _called_after(shard: Shard, key: bytes, called_at_ms: int, now_ms: int, wall_offset_ms: int) -> JobId | None:
     """Return the job of a call for `key` that is known to be later than the wall clock time `called_at_ms`, or None."""
-    latest_ms, job = _latest_call(shard, key, wall_offset_ms)
+    latest_ms, job = _latest_call(shard, key, now_ms, wall_offset_ms)
     return job if called_at_ms < latest_ms <= now_ms + wall_offset_ms + CLOCK_SKEW_MAX_MS else None
 
 
-def _superseded_now(
-    shard: Shard, key: bytes, enqueued_at_ms: int, *, includes_started: bool = False
-) -> Iterator[JobId]:
-    """Yield the jobs that a new job supersedes, except the started ones that `UniqueUpkeep` can recognize later."""
-    newest = shard.unique.newest(key)
-    retrying = newest if newest is not None and newest.attempt else None
-    for job in shard.unique.jobs_with(key):
-        record = shard.jobs.record(job)
+def _superseded_now(shard: Shard, key: bytes, new: JobRecord, now_ms: int) -> Iterator[JobRecord]:
+    """Yield the jobs that `new` supersedes, except the started ones that `UniqueUpkeep` can recognize later."""
+    index = shard.unique
+    newest = index.newest(key, now_ms)
+    for record in index.records_with(key):
+        if record.job == new.job or is_void(record, now_ms):
+            continue
+        is_retrying = record is newest and record.attempt
+        has_started = record.worker or record.state is JobState.DEAD or is_retrying or record.job in index.standby
         if (
-            record is None
-            or includes_started
-            or (record.worker is None and record is not retrying and job not in shard.unique.standby)
+            new.state is JobState.DEAD
+            or not has_started
             or record.superseded_by
-            or record.enqueued_at_ms >= enqueued_at_ms
-            or not is_replacing(shard, record.header.task, shard.unique.keys[job])
+            or not is_newer(new, record)
+            or not is_replacing(shard, record.header.task, index.keys[record.job])
         ):
-            yield job
+            yield record
 
 
 def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, codec: Codec, now_ms: int) -> bytes:
@@ -223,11 +232,11 @@ def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, co
     return next(filter(is_used, codec.earlier_keys_of(call.task, params, rule)), key)
 
 
-def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int) -> JobId | None:
+def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int, *, is_expired: bool) -> JobId | None:
     """Return the existing job that a new job with this key would duplicate, or None."""
     if not rule.replaces:
         return _kept_job(shard, key, now_ms)
-    newest = shard.unique.newest(key)
+    newest = None if is_expired else shard.unique.newest(key, now_ms)
     return newest.job if newest is not None and newest.state in (JobState.READY, JobState.DELAYED) else None
 
 

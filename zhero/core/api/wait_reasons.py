@@ -116,8 +116,9 @@ def _earlier_duplicate(shard: Shard, job: JobId) -> Wait | None:
     if record is None or not shard.unique.is_blocked(record):
         return None
     if record.superseded_by or job in shard.unique.standby:
-        return Wait("superseded", job=newer_duplicate(shard, record) or NO_JOB)
-    return Wait("duplicate", job=next(shard.unique.jobs_with(shard.unique.keys[job].key), NO_JOB))
+        # The job waits even for an expired job, until the primary has ended that job.
+        return Wait("superseded", job=newer_duplicate(shard, record, now_ms=0) or NO_JOB)
+    return Wait("duplicate", job=shard.unique.records_with(shard.unique.keys[job].key)[0].job)
 
 
 def _hold(shard: Shard, job: JobId) -> Wait | None:

@@ -63,7 +63,6 @@ from .failure_handlers import append_final
 from .host_limits import HostLimits
 from .reruns import Reruns
 from .run_batches import batch_runs, split_into_messages, without_params_above
-from .unique import supersede_running
 from .wait_times import WaitTimes
 
 BATCH_DIVISOR = 32
@@ -483,8 +482,6 @@ class Dispatcher:
 
     def _assign_jobs(self, log: ShardLog, pool: SlotPool, jobs: list[JobId], now_ms: int) -> None:
         shard, key = log.shard, pool.key
-        if shard.unique.keys:
-            supersede_running(log, jobs, now_ms)
         limiter_states = shard.queue.limiter_states_of(jobs)
         log.append(Assigned(jobs, pool.incarnation, limiter_states, now_ms if limiter_states else 0))
         if self._member_list.members[pool.incarnation].has_several_pools:

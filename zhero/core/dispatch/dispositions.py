@@ -30,6 +30,7 @@ from .failure_handlers import append_final
 from .limit_pauses import LimitPauses
 from .occurrences import drop_superseded, is_superseded
 from .step_results import entry_for_success
+from .unique import supersede_older
 from .waiters import Waiters
 
 _CANCELLED = Outcome(Status.CANCELLED)
@@ -55,6 +56,8 @@ class Dispositions:
             if record is not None:
                 started.append(record)
         self._count_started(started)
+        if log.shard.unique.keys:
+            supersede_older(log, started, now_ms)
 
     def _count_started(self, records: list[JobRecord]) -> None:
         for record in records:
@@ -96,7 +99,10 @@ class Dispositions:
                 or job in done
             ):
                 self._outbox.emit(ReportIgnored(job, report.attempt))
-            elif report.disposition is Disposition.DONE and record.header.step is not None:
+                continue
+            if job in shard.unique.keys and _has_run(report):  # A short run is reported without its start.
+                supersede_older(log, [record], now_ms)
+            if report.disposition is Disposition.DONE and record.header.step is not None:
                 if record.state is JobState.ASSIGNED:
                     self._count_started([record])
                 entry = entry_for_success(shard, record, report.outcome, now_ms)
@@ -185,3 +191,9 @@ class Dispositions:
             log.append(entry)
         else:
             append_final(log, MarkedFailed(job, outcome, now_ms))
+
+
+def _has_run(report: RunReport) -> bool:
+    """Return whether the report proves that the job has started."""
+    is_given_up = report.outcome.status is Status.SKIPPED and report.disposition is not Disposition.DONE
+    return not (is_given_up or report.outcome.is_abandoned or report.disposition is Disposition.CANCELLED)

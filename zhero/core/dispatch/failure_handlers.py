@@ -51,9 +51,9 @@ def failure_of(outcome: Outcome) -> Failure:
 
 
 def last_failure(record: JobRecord) -> Outcome | None:
-    """Return the outcome of a job's last run if it has failed, and the job has not got new arguments since."""
+    """Return the outcome of a job's last run if it has failed, even if the job has got new arguments since."""
     outcome = record.outcome
-    return outcome if record.tries and outcome is not None and outcome.status in _RUN_FAILURES else None
+    return outcome if outcome is not None and outcome.status in _RUN_FAILURES else None
 
 
 def _as_failure(record: JobRecord | None, outcome: Outcome) -> Outcome | None:

@@ -47,7 +47,7 @@ def is_failing_for_long(shard: Shard, job: JobId) -> bool:
     if record is None or record.state is not JobState.DELAYED:
         return False
     is_late = record.due_at_ms - record.enqueued_at_ms > RETRY_PRECEDENCE_MS
-    return is_late and last_failure(record) is not None
+    return is_late and record.tries > 0 and last_failure(record) is not None
 
 
 def give_up_retries(log: ShardLog, job: JobId, now_ms: int) -> None:

@@ -4,9 +4,10 @@ With `then="replace"` or `"again"`, an enqueue *supersedes* the older jobs with 
 run that it has started, but it never starts again. When it would have to, it is merged into the newer job: it finishes,
 and its id becomes an alias of the newer job.
 
-That cannot be undone, and the newer job may be cancelled or expire. A job that has started is therefore superseded only
-when the newer job is assigned. If it comes back from its worker before that, it is on *standby*: it keeps its retries,
-but does not start while the newer job exists. Standby is not logged, because every primary can compute it.
+That cannot be undone, and the newer job may be cancelled or expire. A job that has started, or has failed, is
+therefore superseded only when a worker reports a run of the newer job. If it comes back from its worker before that, it
+is on *standby*: it keeps its retries, but does not start while the newer job exists. Standby is not logged, because
+every primary can compute it.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class UniqueUpkeep:
         for record in _with_duplicates(shard, records):
             if record.superseded_by or (record.worker is not None and record.state is not JobState.DEAD):
                 continue
-            newer = newer_duplicate(shard, record)
+            newer = newer_duplicate(shard, record, now_ms)
             live = None if newer is None else shard.jobs.record(newer)
             has_started = record.attempt or record.job in unassigned or record.job in index.standby
             if live is not None and not (has_started or _were_duplicates(record, live)):
@@ -118,10 +119,10 @@ class UniqueUpkeep:
             is_standby = live is not None and _stands_by(record, live)
             if newer is not None and not is_standby:
                 outdated[record.job] = newer
-            elif record.job in index.keys:
+            elif record.job in index.keys and record.state is not JobState.DEAD:
                 shard.queue.set_unique_key(record, index.keys[record.job], is_standby=is_standby)
         append_successors(log, list(outdated.items()), now_ms)
-        supersede_running(log, [record.job for record in records if shard.jobs.is_assigned(record.job)], now_ms)
+        supersede_older(log, [record for record in records if record.state is JobState.RUNNING], now_ms)
 
     def _current_key(self, record: JobRecord, rules: Mapping[str, UniqueRule | None]) -> UniqueKey | None:
         header, stored = record.header, record.header.unique
@@ -156,7 +157,7 @@ def _with_duplicates(shard: Shard, records: list[JobRecord]) -> list[JobRecord]:
 
 def _stands_by(record: JobRecord, newer: JobRecord) -> bool:
     """Return whether a job must be kept, because the newer job may still end without a run."""
-    return record.state in _WAITING and newer.worker is None
+    return record.state in (*_WAITING, JobState.DEAD) and newer.state is not JobState.RUNNING
 
 
 def _were_duplicates(record: JobRecord, other: JobRecord) -> bool:
@@ -173,25 +174,25 @@ def is_replacing(shard: Shard, task: str, unique: UniqueKey) -> bool:
     return unique.is_sequential or (rule is not None and rule.replaces and unique.rule_hash == rule_hash(rule))
 
 
-def supersede_running(log: ShardLog, starting: Sequence[JobId], now_ms: int) -> None:
-    """End the retries of each older duplicate, because the jobs in `starting` are about to run."""
+def supersede_older(log: ShardLog, started: Sequence[JobRecord], now_ms: int) -> None:
+    """End the retries of each older duplicate, because the jobs in `started` have begun to run."""
     shard, keys = log.shard, log.shard.unique.keys
-    for record in [shard.jobs.record_of(job) for job in starting if job in keys]:
-        if is_replacing(shard, record.header.task, keys[record.job]):
+    for record in started:
+        if record.job in keys and is_replacing(shard, record.header.task, keys[record.job]):
             older = shard.unique.started_before(record)
             append_successors(log, [(other.job, record.job) for other in older], now_ms)
-            for other in [other for other in older if other.worker is None]:
+            for other in [other for other in older if other.state in _WAITING]:
                 _merge_into_successor(log, other, now_ms)
 
 
-def newer_duplicate(shard: Shard, record: JobRecord) -> JobId | None:
+def newer_duplicate(shard: Shard, record: JobRecord, now_ms: int) -> JobId | None:
     """Return the job that supersedes a live job or a failed job, or None."""
     if record.superseded_by:
         return record.superseded_by
     unique = shard.unique.keys.get(record.job)
     if unique is None or not is_replacing(shard, record.header.task, unique):
         return None
-    newest = shard.unique.newest(unique.key)
+    newest = shard.unique.newest(unique.key, now_ms)
     if newest is not None and is_newer(newest, record):
         return newest.job
     finished = shard.unique.finished_calls.get(unique.key)
@@ -203,7 +204,7 @@ def newer_duplicate(shard: Shard, record: JobRecord) -> JobId | None:
 def _merge_into_successor(log: ShardLog, record: JobRecord, now_ms: int) -> None:
     successor = log.shard.resolve(record.superseded_by)
     ending = None if successor in log.shard else log.shard.results.outcome(successor)
-    # If the successor was cancelled after its assignment, neither job has done the work.
+    # If the successor was cancelled during its run, neither job has done the work.
     if ending is not None and ending.is_abandoned and (failed := last_failure(record)) is not None:
         append_final(log, MarkedFailed(record.job, failed, now_ms))
         return

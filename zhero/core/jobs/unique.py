@@ -11,7 +11,7 @@ the jobs were enqueued before the task became unique, or if both sides of a netw
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import reduce
 
 from ..schema.constraints import UniqueKey, UniqueRule
@@ -42,7 +42,7 @@ class UniqueJobs:
     def __init__(self, records: Mapping[JobId, JobRecord]) -> None:
         self._records = records
         self._live: dict[bytes, list[JobRecord]] = {}  # in the order in which sequential jobs run
-        self._dead: dict[bytes, dict[JobId, None]] = {}  # only the failed jobs that are not superseded yet
+        self._dead: dict[bytes, dict[JobId, JobRecord]] = {}  # only the failed jobs that are not superseded yet
         self.aliases = AliasIndex()
         self.policies: object = None
         self.rules: Mapping[str, UniqueRule | None] = {}
@@ -60,7 +60,7 @@ class UniqueJobs:
         if call.called_at_ms >= calls.get(call.key, call).called_at_ms:
             calls[call.key] = call
             calls.move_to_end(call.key)
-            for record in self.live_with(call.key):  # The call may have run under another owner.
+            for record in self.records_with(call.key):  # The call may have run under another owner.
                 if 0 < record.called_at_ms < call.called_at_ms:
                     self.check_later(record)
         if len(calls) > CALLS_MAX_COUNT:
@@ -131,7 +131,7 @@ class UniqueJobs:
         elif record.superseded_by:
             return
         else:
-            self._dead.setdefault(unique.key, {})[record.job] = None
+            self._dead.setdefault(unique.key, {})[record.job] = record
         self.keys[record.job] = unique
 
     def _unfile(self, record: JobRecord) -> JobId | None:
@@ -173,27 +173,27 @@ class UniqueJobs:
         """Return whether a live job, or a failed job that is not superseded, has `key`."""
         return key in self._live or key in self._dead
 
-    def jobs_with(self, key: bytes) -> Iterator[JobId]:
-        """Yield the live jobs with `key`, and its failed jobs that are not superseded yet."""
-        yield from [record.job for record in self._live.get(key, ())]
-        yield from self._dead.get(key, ())
+    def records_with(self, key: bytes) -> list[JobRecord]:
+        """Return the live jobs with `key`, and its failed jobs that are not superseded yet."""
+        return [*self._live.get(key, ()), *self._dead.get(key, {}).values()]
 
     def live_with(self, key: bytes) -> list[JobRecord]:
         """Return the live jobs with `key` that are not superseded."""
         return [record for record in self._live.get(key, ()) if not record.superseded_by]
 
     def started_before(self, record: JobRecord) -> list[JobRecord]:
-        """Return the older jobs with the key of `record` that are assigned or on standby, and not superseded."""
-        others = self.live_with(self.keys[record.job].key)
-        return [other for other in others if (other.worker or other.job in self.standby) and is_newer(record, other)]
+        """Return the older jobs with the key of `record` that have been assigned, and are not superseded."""
+        key = self.keys[record.job].key
+        others = [it for it in self.live_with(key) if it.worker or it.job in self.standby or it.job in self.unassigned]
+        return [other for other in (*others, *self._dead.get(key, {}).values()) if is_newer(record, other)]
 
-    def first_live(self, key: bytes) -> JobId | None:
-        """Return the oldest live job with `key` that is not being cancelled, or None."""
-        return next((record.job for record in self._live.get(key, ()) if not record.cancel_requested), None)
+    def first_live(self, key: bytes, now_ms: int) -> JobId | None:
+        """Return the oldest live job with `key` that can still run, or None."""
+        return next((record.job for record in self._live.get(key, ()) if can_run(record, now_ms)), None)
 
-    def newest(self, key: bytes) -> JobRecord | None:
-        """Return the newest live job with `key` that is not superseded, or None."""
-        records = self.live_with(key)
+    def newest(self, key: bytes, now_ms: int) -> JobRecord | None:
+        """Return the newest live job with `key` that is neither superseded nor void, or None."""
+        records = [record for record in self.live_with(key) if not is_void(record, now_ms)]
         return reduce(lambda last, record: last if is_newer(last, record) else record, records) if records else None
 
     def is_blocked(self, record: JobRecord) -> bool:
@@ -202,6 +202,20 @@ class UniqueJobs:
             return True
         unique = self.keys.get(record.job)
         return unique is not None and unique.is_sequential and self._live[unique.key][0] is not record
+
+
+def can_run(record: JobRecord, now_ms: int) -> bool:
+    """Return whether a live job can still do the work of a duplicate. If not, it must not take that duplicate's place.
+
+    An expired job stays live while its primary assigns no jobs, and a retry stays live until it is due.
+    """
+    is_waiting = record.state in (JobState.READY, JobState.DELAYED)
+    return not (record.cancel_requested or (is_waiting and 0 < record.expires_at_ms <= max(now_ms, record.due_at_ms)))
+
+
+def is_void(record: JobRecord, now_ms: int) -> bool:
+    """Return whether a job will end without a finished run of its arguments, which therefore replace no older ones."""
+    return record.state is not JobState.DEAD and not record.tries and not can_run(record, now_ms)
 
 
 def is_newer(record: JobRecord, other: JobRecord) -> bool:

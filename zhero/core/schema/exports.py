@@ -153,8 +153,10 @@ class RestoreState:
         upload: The upload of the export that was committed, or `NO_JOB` if there is none.
         remaining_count: The number of committed parts that the owner has not added to the shard yet.
         merged_count: The number of jobs that this owner has merged into duplicates instead of adding them.
+        replaced_count: The number of unfinished jobs that this owner has merged into imported jobs.
     """
 
     upload: JobId
     remaining_count: int = 0
     merged_count: int = 0
+    replaced_count: int = 0

@@ -26,7 +26,7 @@ from ...diagnostics.logger import LOG
 from ...errors import NotRunning
 from ...views.refusals import error_from_refusal
 from .files import Inbox, InboxEntry
-from .replacements import Rules, find_replaced, held_part
+from .replacements import Specs, find_replaced, held_part
 
 BATCH_COUNT = 100
 BATCH_BYTES = 4 * 1024 * 1024
@@ -55,7 +55,7 @@ class InboxReader:
         submit: Passes a call to this process's node.
         is_stopping: Returns whether the node has begun to shut down.
         expect_jobs: Receives True when the inbox has jobs that the cluster is about to accept, and later False.
-        unique_rules: Returns the deduplication rule of each task.
+        specs: Returns the options of each task.
     """
 
     def __init__(
@@ -64,14 +64,14 @@ class InboxReader:
         submit: Callable[[Enqueue], concurrent.futures.Future[Answer]],
         is_stopping: Callable[[], bool],
         expect_jobs: Callable[[bool], None],
-        unique_rules: Callable[[], Rules] = dict,
+        specs: Callable[[], Specs] = dict,
     ) -> None:
         self._inbox = inbox
         self._submit = submit
         self._is_stopping = is_stopping
         self._lock: int | None = None
         self._expect_jobs = expect_jobs
-        self._unique_rules = unique_rules
+        self._specs = specs
         self._retry_at: dict[InboxEntry, float] = {}
         self._in_doubt: set[InboxEntry] = set()  # at-most-once jobs that an unreachable owner may have started
         self._last_problems: set[str] = set()
@@ -154,7 +154,8 @@ class InboxReader:
         self._retry_at = {entry: self._retry_at[entry] for entry in self._retry_at.keys() & entries}
         self._in_doubt.intersection_update(entries)
         waiting = deque(entry for entry in entries if self._retry_at.get(entry, now) <= now)
-        replaced = await in_thread("zhero-inbox", partial(find_replaced, self._inbox, waiting, self._unique_rules()))
+        find = partial(find_replaced, self._inbox, waiting, self._specs(), time.time_ns())
+        replaced = await in_thread("zhero-inbox", find)
         accepted_count, merged = 0, Counter[str]()
         while waiting and not self._is_stopping():
             batch = await in_thread("zhero-inbox", partial(self._read_batch, waiting, problems))

@@ -14,8 +14,18 @@ from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.events import JobMerged
 from zhero.core.schema.ids import JobId, format_job_id
 from zhero.core.schema.messages import AppendEntries
-from zhero.core.schema.requests import Accepted, CancelJob, Enqueue, Leave, LeaveResult, PauseJobs, Refusal, Refused
-from zhero.core.schema.values import Disposition, TaskSpec
+from zhero.core.schema.requests import (
+    Accepted,
+    CancelJob,
+    Enqueue,
+    Leave,
+    LeaveResult,
+    PauseJobs,
+    Refusal,
+    Refused,
+    RetryFailedJob,
+)
+from zhero.core.schema.values import EXPIRED, SUCCEEDED, Disposition, TaskSpec
 
 KEEP = TaskSpec("keep", result_ttl_ms=3_600_000, unique=UniqueRule(("customer",)))
 RAISE = TaskSpec("raise", unique=UniqueRule(("customer",), "raise"))
@@ -530,6 +540,8 @@ def test_failed_job_gives_up_its_retries_only_when_its_successor_starts(
     node.tick(350)
     node.tick(100)
     node.capacity(1)
+    if ending == "started":
+        node.started(second)
     assert node.runs[first].attempt == (1 if ending == "started" else 2)
     assert [info.job for info in node.jobs()] == [second if ending == "started" else first]
 
@@ -555,12 +567,46 @@ def test_job_keeps_its_retries_behind_a_waiting_successor_after_a_restart(is_can
     assert [item.run.job for item in cluster.started_runs] == [first, first if is_cancelled else second]
 
 
+@pytest.mark.parametrize("gap_ms", [0, 10])
+@pytest.mark.parametrize("older", [Disposition.RETRY, Disposition.DEAD])
+@pytest.mark.parametrize("ending", ["cancelled", "expired", "started", "finished"])
+def test_assignment_of_the_newer_job_does_not_end_the_older_one(gap_ms: int, older: Disposition, ending: str) -> None:
+    node = Node(REPLACE, capacity=10)
+    node.tick(10)
+    first, _ = enqueue_one(node, "replace", customer=7)
+    node.tick(gap_ms)
+    second, _ = enqueue_one(node, "replace", customer=7)
+    node.finished(first, older, FAILURE, delay_ms=100)
+    if ending == "started":
+        node.started(second)
+    if ending in ("started", "cancelled"):
+        node.ask(CancelJob(second))
+        node.finished(second, Disposition.CANCELLED)
+    else:
+        node.finished(second, Disposition.DONE, EXPIRED if ending == "expired" else SUCCEEDED)
+    node.ask(RetryFailedJob(first))
+    node.tick(200)
+    assert node.runs[first].attempt == (2 if ending in ("cancelled", "expired") else 1)
+
+
+@pytest.mark.parametrize("task", ["keep", "raise"])
+def test_retry_that_will_expire_absorbs_no_call(task: str) -> None:
+    node = Node(KEEP, RAISE, capacity=10)
+    first = node.new_id()
+    node.ask(Enqueue(task, [(first, params(customer=7))], expires_ms=100))
+    node.finished(first, Disposition.RETRY, FAILURE, delay_ms=500)
+    assert enqueue_one(node, task, customer=7)[0] in node.runs.keys() - {first}
+
+
 def test_superseded_job_fails_visibly_if_its_successor_is_cancelled() -> None:
     node, rule = Node(TaskSpec("sync"), capacity=1), UniqueRule(then="replace")
     first, second = node.new_id(), node.new_id()
     for job in (first, second):
         node.ask(Enqueue("sync", [(job, params())], unique=rule))
+    node.capacity(2)
+    node.started(second)
     node.ask(CancelJob(second))
+    node.finished(second, Disposition.CANCELLED)
     node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
     assert [info.job for info in node.jobs(dead=True)] == [first]
 
