@@ -230,7 +230,8 @@ async def test_job_without_context_does_not_get_that_of_the_operator():
             requests = {"run-plan": {"name": "later"}, "run-again": {"id": job.id}, "enqueue": {"task": task.name}}
             for action, request in requests.items():
                 reply = await run_action(node, action, json.dumps(request).encode(), "ann")
-                assert await node.result(reply["done"], PATIENCE_S) == ["public", None], action
+                job_id = reply["done"]["id"] if action == "run-again" else reply["done"]
+                assert await node.result(job_id, PATIENCE_S) == ["public", None], action
 
 
 async def test_schedule_keeps_the_headers_of_a_custom_hook():

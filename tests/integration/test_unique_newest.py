@@ -58,7 +58,8 @@ async def test_superseded_failed_job_cannot_be_retried_even_after_a_restart(then
     async with zhero.Node([index.task], data_dir=tmp_path) as node, asyncio.timeout(TIMEOUT_S):
         old, other = [await index.task.enqueue(page, "old") for page in ("home", "about")]
         await asyncio.gather(old.result(), other.result(), return_exceptions=True)
-        await (await index.task.options(run_in=3600).enqueue("home", "new")).cancel()
+        await (await index.task.enqueue("home", "new")).result()
+        await (await index.task.options(run_in=3600).enqueue("about", "new")).cancel()
     async with zhero.Node([index.task], data_dir=tmp_path) as node:
         assert not await node.retry(old.id)
         assert await node.retry(other.id)
