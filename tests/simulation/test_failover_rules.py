@@ -10,7 +10,7 @@ import pytest
 from tests.support.scripts import FailsOnce, Script
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
-from zhero.core.schema.constraints import LimitSpec
+from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, Enqueue, Leave, RetryFailedJob
@@ -488,6 +488,24 @@ def test_at_most_once_job_runs_when_a_late_peer_turns_out_not_to_have_continued(
         script.start(name)
         script.wait(seconds=12)
     script.expect(len(script.runs_of(job)) == 1, "P6: a held job did not run once", job)
+
+
+def test_restarted_owner_merges_no_call_into_a_job_that_a_member_has_finished() -> None:
+    rebuild = SimTask(TaskSpec("rebuild", unique=UniqueRule(by=(), then="replace")), run_ms=(10, 10))
+    script = Script("a", "b", tasks=[rebuild])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", rebuild, delay_s=3)
+    script.kill("a")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.kill("b")
+
+    script.set_workers("a", 0)
+    script.form_cluster("a")
+    script.start("b")
+    script.wait_until(lambda: script.delayed_queue("a").is_gated)
+    script.call("a", Enqueue("rebuild", [(script.new_job("a"), NO_PARAMS)]))
+    script.wait(seconds=10)
+    script.expect(len(script.runs) == 2, "P1: an accepted call never ran")
 
 
 def test_newly_founded_delayed_queue_does_not_postpone_a_periodic_task() -> None:

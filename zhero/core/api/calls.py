@@ -216,9 +216,7 @@ class Calls:
             to_owner: Whether the call is meant for the owner, and not for the primary of the job that it names.
         """
         if to_owner:
-            if not self._context.ownership.is_local:
-                return False
-            if self._context.awaited_journals.is_incomplete and self._depends_on_earlier_calls(call):
+            if not self._context.ownership.is_local or self._needs_newer_state(call):
                 return False
         else:
             job = JobId(getattr(call, "job", 0))
@@ -240,13 +238,20 @@ class Calls:
         self._local_handlers[type(call)](caller, call, now_ms)
         return True
 
-    def _depends_on_earlier_calls(self, call: Call) -> bool:
-        """Return whether the owner's answer could change if it knew of more jobs and schedules."""
+    def _needs_newer_state(self, call: Call) -> bool:
+        """Return whether the owner must not answer yet, because the answer depends on state that it may lack."""
+        context, log = self._context, self._shards.delayed
+        is_incomplete = context.awaited_journals.is_incomplete
+        if not (is_incomplete or (log is not None and log.is_gated)):
+            return False
         if not isinstance(call, Enqueue):
+            return is_incomplete
+        spec = context.members.specs.get(call.task)
+        # A call that is merged into a job would be lost if a member shows that the job has already finished.
+        if call.unique is not None or (spec is not None and spec.unique is not None):
             return True
-        spec = self._context.members.specs.get(call.task)
-        is_deduplicated = spec is not None and (spec.unique is not None or spec.is_periodic)
-        return is_deduplicated or call.keyed or call.unique is not None or bool(call.merged and any(call.merged.keys))
+        has_id = call.keyed or bool(call.merged and any(call.merged.keys))
+        return is_incomplete and (has_id or (spec is not None and spec.is_periodic))
 
     def _has_job(self, job: JobId) -> bool:
         """Return whether the job or its result is in a local shard, or in one that is moving to or from this node."""

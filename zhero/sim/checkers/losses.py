@@ -186,6 +186,9 @@ class LossChecker:
             return not children or any(self._can_progress(live_nodes, primary, child) for child in children)
         if info.state is JobState.DOUBTFUL:
             return info.node is not None and any(self._has_state_of(node, info.node) for node in live_nodes)
+        wait = None if log.shard.queue.limiter is None else log.shard.queue.limiter.wait_of(job)
+        if wait is not None and wait.cause == "in_order" and log.shard.jobs.state(wait.job) is JobState.DOUBTFUL:
+            return self._can_progress(live_nodes, primary, wait.job)  # A held job keeps its turn.
         able_nodes = [node for node in live_nodes if info.task in node.observed.specs and node.observed.capacity]
         if info.node is None:
             is_routed = info.scope != "all" and info.task not in (WORKFLOW_TASK, SCHEDULE_TASK)
