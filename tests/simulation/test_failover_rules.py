@@ -8,6 +8,7 @@ from itertools import permutations
 import pytest
 
 from tests.support.scripts import FailsOnce, Script
+from zhero.codec.values import encode
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
@@ -506,6 +507,28 @@ def test_restarted_owner_merges_no_call_into_a_job_that_a_member_has_finished() 
     script.call("a", Enqueue("rebuild", [(script.new_job("a"), NO_PARAMS)]))
     script.wait(seconds=10)
     script.expect(len(script.runs) == 2, "P1: an accepted call never ran")
+
+
+@pytest.mark.parametrize("replaced_on", ["a", "b"])
+@pytest.mark.parametrize("has_run", [False, True])
+def test_replacement_runs_once_if_its_job_has_finished_beyond_a_partition(replaced_on: str, has_run: bool) -> None:
+    rebuild = SimTask(TaskSpec("rebuild", unique=UniqueRule(by=("key",), then="replace")), run_ms=(10, 10))
+    old, new = (encode({"key": 1, "text": text}, "params") for text in ("old", "new"))
+    script = Script("a", "b", tasks=[rebuild], workers=0)
+    script.form_cluster("a", "b")
+    script.call("a", Enqueue("rebuild", [(script.new_job("a"), old)]))
+    script.cut("a", "b")
+    script.wait_until(lambda: script.owners() == ["a", "b"])
+    script.set_workers(*set("ab") - {replaced_on}, 1)
+    script.call(replaced_on, Enqueue("rebuild", [(script.new_job(replaced_on), new)]))
+    script.wait(seconds=5)
+    script.set_workers(replaced_on, int(has_run))
+    script.wait(seconds=5)
+
+    script.heal_network()
+    script.wait_until_healthy()
+    script.finish()
+    script.expect([item.run.params for item in script.runs] == [old, new], "P1: an accepted call did not run once")
 
 
 def test_newly_founded_delayed_queue_does_not_postpone_a_periodic_task() -> None:

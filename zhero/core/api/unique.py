@@ -112,7 +112,9 @@ def deduplicate(
                 latest_ms, _ = _latest_call(shard, key, now_ms, wall_offset_ms)
                 # A new job must be newer than one from the same millisecond. Calls from an inbox keep their times,
                 # because a raised time would make the next call from that millisecond outdated.
-                is_raised = not call.called_at_ms and (existing is None or existing in result.puts)
+                # So must the first replacement by this owner, whose clock may be behind that of the previous one.
+                stored = None if existing is None else shard.jobs.record(existing)
+                is_raised = not call.called_at_ms and (stored is None or stored.params_version.epoch != shard.epoch)
                 called_at_ms = max(call.called_at_ms or now_ms + wall_offset_ms, latest_ms + is_raised)
             own_header = header.with_unique(UniqueKey(key, rule.per_ms, rule.then == "again", source, called_at_ms))
             if rule.replaces and key not in by_key and not is_expired:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from ..dispatch.occurrences import drop_silently
+from ..dispatch.replaced_calls import ReplacedCalls
 from ..jobs.lineage import MARKS_MAX_COUNT, has_had, job_mark, log_id_of
 from ..replication.log import ShardLog
 from ..schema.entries import Imported
@@ -40,7 +41,11 @@ class ShardMerge:
         self._missing: dict[JobId, int] = {}
         lineage = target.shard.lineage
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
+        self._replaced = ReplacedCalls()
         if self.overlaps:
+            self._replaced.collect(
+                target.shard.jobs.stored_records.values(), target.shard.unique.finished_calls.values()
+            )
             self._missing = {
                 job: origin for job, origin in lineage.origins.items() if has_had(self._known, job, origin)
             }
@@ -54,6 +59,8 @@ class ShardMerge:
 
     def add(self, chunk: Chunk, now_ms: int) -> int:
         """Merge one chunk into the target shard, and return the number of unfinished jobs that were added."""
+        if self.overlaps:
+            self._replaced.collect(chunk.records, chunk.finished_calls)
         try:
             return merge(self.target, chunk, self._source, now_ms, had=self._missing, source_logs=self._known)
         finally:
@@ -96,6 +103,7 @@ class ShardMerge:
         children = [child for job in finished if job in shard.broadcasts for child in shard.broadcasts[job].pending]
         # An assigned job goes too, or it would run again if its worker no longer has it. A run in progress continues.
         drop_silently(self.target, [*children, *finished])
+        self._replaced.reissue(self.target)
         if known:
             self.target.append(Imported(self._source, Chunk(known_logs=list(known.items()))))
             self.target.arriving = {key: index for key, index in self.target.arriving.items() if key not in known}

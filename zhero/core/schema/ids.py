@@ -88,6 +88,11 @@ def failure_job_id(failed: JobId, attempt: int) -> JobId:
     return _digest(b"failure", failed.to_bytes(16), attempt.to_bytes(8))
 
 
+def reissued_id(job: JobId, called_at_ms: int) -> JobId:
+    """Return the id of the job for a call that was merged into `job` after `job` had finished elsewhere."""
+    return _digest(b"reissued", job.to_bytes(16), str(called_at_ms).encode())
+
+
 def step_id(flow: JobId, number: int, element: int = -1) -> JobId:
     """Return the job id of step `number` in the workflow `flow`.
 

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from ...codec.matching import unique_key
-from ...core.schema.constraints import UniqueRule
+from ...core.schema.constraints import UniqueKey, UniqueRule
 from ...core.schema.effects import Caller, Emit, Persist
-from ...core.schema.entries import Assigned, Done, Imported, Revived, ScheduleAdvanced
+from ...core.schema.entries import Assigned, Done, Imported, Put, Revived, ScheduleAdvanced
 from ...core.schema.events import JobFinished
-from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, step_id
+from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, reissued_id, step_id
 from ...core.schema.journal import AppendToSegment
 from ...core.schema.members import Incarnation
 from ...core.schema.requests import (
@@ -267,6 +267,8 @@ class JobHistories:
             for record in entry.chunk.records if isinstance(entry, Imported) else ():
                 if record.state is JobState.DOUBTFUL and record.job in self.jobs:
                     self.jobs[record.job].was_in_doubt = True
+            if isinstance(entry, Put) and entry.header.unique is not None:
+                self._record_reissue(entry, entry.header.unique)
             if isinstance(entry, ScheduleAdvanced):
                 self._occurrences.setdefault(entry.header.task, {})[entry.job] = entry.number
             elif isinstance(entry, Assigned):
@@ -305,6 +307,15 @@ class JobHistories:
                 # Only local calls are removed: a client may resend a request and get another reply.
                 del self.pending_calls[node, caller]
         return answered
+
+    def _record_reissue(self, entry: Put, unique: UniqueKey) -> None:
+        """Create the history of a job that a merge has enqueued for a call whose own job had finished."""
+        (job, params), group = entry.jobs[0], self.unique_groups.get(unique.key)
+        if group is None or job in self.jobs or all(reissued_id(old, unique.called_at_ms) != job for old in group.jobs):
+            return
+        enqueues = [enqueue for enqueue in group.enqueues if enqueue.params == params][-1:]
+        history = JobHistory(job, entry.header.task, "any", enqueues=enqueues, pending_count=1, group=group)
+        self.jobs[job] = group.jobs[job] = history
 
     def _request_cancel_of_successors(self, job: JobId, at_us: int) -> None:
         """Record that a cancel call also applies to the newer unique jobs that have taken the place of `job`."""
