@@ -346,6 +346,32 @@ def test_custom_id_and_pause_are_kept_if_the_next_node_gets_another_directory(wo
     asyncio.run(scenario())
 
 
+SHORT_PROGRAM = """
+import sys, zhero
+from journal_tasks import note
+
+node = zhero.Node([note], cluster=sys.argv[1])
+node.start()
+note.options(id="once").enqueue_soon(1)
+note.enqueue_soon(int(sys.argv[2]))
+node.stop()
+"""
+
+
+def test_short_program_recovers_the_other_journals_before_it_runs_its_jobs(workspace: Workspace) -> None:
+    def run_program(number: int) -> None:
+        (workspace.folder / "program.py").write_text(SHORT_PROGRAM)
+        command, env = [sys.executable, "program.py", CLUSTER, str(number)], {**os.environ, "RAN": str(workspace.ran)}
+        env.pop("PYTEST_VERSION", None)  # A node in a test has no journal by default.
+        subprocess.run(command, cwd=workspace.folder, env=env, check=True, timeout=TIMEOUT_S)
+
+    run_program(2)
+    slots = workspace.folder / ".zhero" / CLUSTER
+    (slots / "0").rename(slots / "1")
+    run_program(3)
+    assert workspace.counts()[1] == {1: 1, 2: 1, 3: 1}
+
+
 def test_last_node_reports_unfinished_jobs_as_lost_if_it_stops_without_a_journal(workspace: Workspace) -> None:
     async def scenario() -> None:
         process = workspace.start(0, "--no-data", "--drain-timeout", "0.5", data="")

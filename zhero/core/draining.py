@@ -400,6 +400,8 @@ class Draining:
     def _has_work(self) -> bool:
         """Return whether this node can start a ready job before the deadline. Jobs that are due later do not count."""
         local = self._member_list.local
+        if self._context.awaited_journals.is_incomplete:
+            return False  # The next node finds the jobs in the journal.
         return local.has_workers and any(
             work[0] in local.specs and local.serves(work[2]) and not self._member_list.pauses.is_paused(work)
             for log in self._shards

@@ -314,6 +314,12 @@ class Engine:
         """
         self._context.awaited_journals.await_local()
 
+    @property
+    def needs_local_journals(self) -> bool:
+        """Whether jobs or calls wait for the other journals on this host."""
+        has_work = self._context.shards.jobs_count > 0 or self._components.calls.owes_answers
+        return has_work and self._context.awaited_journals.is_incomplete
+
     def handle_local_journals_open(self, now_ms: int) -> list[Effect]:
         """Record that every journal on this host has been recovered or belongs to a member."""
         return self._cluster_input(now_ms, lambda: self._context.awaited_journals.handle_all_open(now_ms))

@@ -267,6 +267,11 @@ class Driver:
         return self._engine.me.endpoint
 
     @property
+    def needs_local_journals(self) -> bool:
+        """Whether jobs or calls wait for the other journals on this host. Read it only on the node's event loop."""
+        return self._engine.needs_local_journals
+
+    @property
     def is_settled(self) -> bool:
         """Whether the node has joined the cluster and finished recovering the shards in its journal.
 

@@ -44,6 +44,7 @@ from ..concurrency.blocking import in_thread
 from ..core.schema.requests import LeaveResult
 from ..diagnostics.logger import LOG
 from ..errors import Bug, NotRunning
+from .adoption import RECOVERY_POLL_S
 from .driver import Driver
 
 T = TypeVar("T")
@@ -266,6 +267,7 @@ class Lifecycle:
         opened.set_result(None)
         try:
             await self._stop_requested.wait()
+            await self._await_local_journals(driver)
         except asyncio.CancelledError:  # the loop is shutting down and cancels all of its tasks
             self._drain_deadline = 0.0
         lost_count, failure = 0, None
@@ -276,6 +278,12 @@ class Lifecycle:
         with self._lock:
             self._transition(NodeState.CLOSING)
         self._finish(lost_count, await self._close() or failure)
+
+    async def _await_local_journals(self, driver: Driver) -> None:
+        """Postpone the drain, by at most half of its time, because a node that is leaving recovers no journals."""
+        reserved_s = self._remaining_drain_s() / 2
+        while driver.needs_local_journals and self._remaining_drain_s() > reserved_s:
+            await asyncio.sleep(RECOVERY_POLL_S)
 
     async def _drain(self, driver: Driver) -> int:
         with self._lock:

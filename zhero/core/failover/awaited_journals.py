@@ -14,7 +14,6 @@ When the wait ends, the gate finds the copies that the returned members have.
 
 from __future__ import annotations
 
-from ..membership.lifecycle import Stage
 from ..membership.member_list import MemberList
 from ..replication.log import LocalShards
 from ..replication.roles import Role
@@ -66,11 +65,7 @@ class AwaitedJournals:
         log = self._shards.delayed
         if was_waiting and not self.is_waiting and log is not None and log.shard.queue.expects_older_jobs:
             log.close_gate()
-        # A node that is stopping recovers no more journals.
-        is_running = self._members.lifecycle.stage is Stage.RUNNING
-        has_ended = self.is_incomplete and not (
-            is_running and (self._awaits_local or (log is not None and log.is_gated))
-        )
+        has_ended = self.is_incomplete and not (self._awaits_local or (log is not None and log.is_gated))
         self.is_incomplete &= not has_ended
         return has_ended
 

@@ -4,7 +4,7 @@ from tests.support.engine_cluster import Cluster, T
 from zhero.core.failover.awaited_journals import WAIT_MAX_MS
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.requests import Leave
+from zhero.core.schema.requests import Leave, LeaveResult
 from zhero.core.schema.values import TaskSpec
 
 ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered", running=1, in_order=True),))
@@ -66,9 +66,9 @@ def test_node_that_joins_a_new_cluster_waits_too():
     assert cluster.runs_of(jobs)
 
 
-def test_founder_that_stops_runs_its_ready_jobs():
+def test_founder_that_stops_leaves_its_ready_jobs_in_its_journal():
     cluster = Cluster(Limits(journal_wait_ms=1_000))
     founder = start(cluster, "a", awaits_local_journals=True)
     jobs = founder.put(T.name)
-    founder.ask_and_wait(Leave(1_000))
-    assert cluster.runs_of(jobs)
+    assert founder.ask_and_wait(Leave(60_000)) == LeaveResult(0)
+    assert not cluster.runs_of(jobs)
