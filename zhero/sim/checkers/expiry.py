@@ -74,7 +74,9 @@ class ExpiryChecker:
         if not span_us or history.scope == "all":
             return
         waited_us = at_us - self._submitted_us[run.job, node]
-        late_us = history.assigned_us + waited_us - history.accepted_us - span_us
+        # A stalled worker can start its attempt after the job has been assigned again.
+        assigned_us = history.assigned_to_us.get(node.incarnation.node, history.assigned_us)
+        late_us = assigned_us + waited_us - history.accepted_us - span_us
         self._coverage["job started by its deadline"] += late_us <= 0
         if late_us <= self._drift_us(history, at_us) + history.moved_count * _MOVE_US:
             return

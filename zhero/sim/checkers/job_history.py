@@ -130,6 +130,7 @@ class JobHistory:
         steps: The steps of this job, if it is a workflow.
         group: The jobs with the same deduplication key, if the job is unique.
         assigned_us: The last time that a primary assigned the job to a worker.
+        assigned_to_us: For each node, the last time that a primary assigned the job to it.
         workers: The workers to which a primary has assigned the job since the checkers first saw it.
     """
 
@@ -162,6 +163,7 @@ class JobHistory:
     steps: tuple[JobId, ...] = ()
     group: UniqueGroup | None = None
     assigned_us: int = 0
+    assigned_to_us: dict[NodeId, int] = field(default_factory=dict[NodeId, int])
     workers: set[Incarnation] = field(default_factory=set[Incarnation])
 
     @property
@@ -274,7 +276,7 @@ class JobHistories:
             elif isinstance(entry, Assigned):
                 for job in entry.jobs:
                     if job in self.jobs:
-                        self.jobs[job].assigned_us = step.at_us
+                        self.jobs[job].assigned_us = self.jobs[job].assigned_to_us[entry.worker.node] = step.at_us
                         self.jobs[job].workers.add(entry.worker)
                     else:
                         self._assigned_us[job] = step.at_us
