@@ -44,13 +44,14 @@ from ..concurrency.blocking import in_thread
 from ..core.schema.requests import LeaveResult
 from ..diagnostics.logger import LOG
 from ..errors import Bug, NotRunning
-from .adoption import RECOVERY_POLL_S
 from .driver import Driver
 
 T = TypeVar("T")
 
 LOOP_CHECK_INTERVAL_S = 1.0
 """Interval at which a thread that waits for the node to start or stop checks whether the event loop was closed."""
+JOURNALS_POLL_S = 0.02
+"""Interval at which a node that is about to stop checks whether the journals of its host have been recovered."""
 JOIN_MAX_S = 5.0
 """How long `stop` waits for the node's thread to exit. The exit can be slow if jobs have left threads running."""
 EXIT_NOTICE_AFTER_S = 2.0
@@ -283,7 +284,7 @@ class Lifecycle:
         """Postpone the drain, by at most half of its time, because a node that is leaving recovers no journals."""
         reserved_s = self._remaining_drain_s() / 2
         while driver.needs_local_journals and self._remaining_drain_s() > reserved_s:
-            await asyncio.sleep(RECOVERY_POLL_S)
+            await asyncio.sleep(JOURNALS_POLL_S)
 
     async def _drain(self, driver: Driver) -> int:
         with self._lock:
