@@ -155,7 +155,7 @@ bench: $(INSTALLED)
 docs: $(INSTALLED)
 	@$(BIN)/python $(PIP_INSTALL) --group docs
 	$(BIN)/zensical build --strict
-	cp docs/*.md build/site/
+	cp -R docs/. build/site/
 
 clean:
 	rm -rf .venv .venv-* build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -104,7 +104,7 @@ def test_llms_txt_matches_the_manual_index() -> None:
 
 
 def test_reference_lists_every_public_name() -> None:
-    text = (DOCS / "reference.md").read_text(encoding="utf-8")
+    text = (DOCS / "reference/api.md").read_text(encoding="utf-8")
     shown = {*re.findall(r"^::: zhero\.(\w+)$", text, re.MULTILINE), *vars(zhero.errors)}
     assert sorted(name for name in zhero.__all__ if name not in shown and name not in ("Event", "__version__")) == []
 
@@ -114,7 +114,7 @@ def test_reference_lists_the_names_of_each_integration(module: str) -> None:
     path = DOCS.parent / "zhero" / module
     source = (path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text(encoding="utf-8")
     (names,) = re.findall(r"^__all__ = (\[.*?\])", source, re.MULTILINE | re.DOTALL)
-    listed = re.findall(rf"^::: zhero\.{module}\.(\w+)$", (DOCS / "reference.md").read_text("utf-8"), re.MULTILINE)
+    listed = re.findall(rf"^::: zhero\.{module}\.(\w+)$", (DOCS / "reference/api.md").read_text("utf-8"), re.MULTILINE)
     assert sorted(listed) == sorted(ast.literal_eval(names))
 
 
@@ -148,7 +148,7 @@ def table_of(page: str, heading: str) -> dict[str, str]:
 
 
 def test_tasks_page_lists_every_option_with_its_default() -> None:
-    documented = table_of("tasks.md", "option")
+    documented = table_of("guides/tasks.md", "option")
     assert sorted(name for name in options.NAMES if name not in documented) == []
     for name, default in vars(Task).items():
         if name in options.NAMES and default not in (None, ()):
@@ -156,7 +156,7 @@ def test_tasks_page_lists_every_option_with_its_default() -> None:
 
 
 def test_settings_page_lists_every_setting_with_its_default() -> None:
-    documented = table_of("settings.md", "setting")
+    documented = table_of("reference/settings.md", "setting")
     assert sorted(documented) == sorted(SETTINGS)
     settings = resolve()
     for name in SETTINGS:
@@ -202,7 +202,7 @@ def test_requirements_page_names_every_test_in_the_semantics_test_file() -> None
 
 
 def test_manual_shows_the_correct_heartbeat_timings_for_each_network_profile() -> None:
-    text = (DOCS / "hosts.md").read_text(encoding="utf-8")
+    text = (DOCS / "production/hosts.md").read_text(encoding="utf-8")
     for name, profile in PROFILES.items():
         suspect_ms = profile.silence_ms + profile.ping_ms
         times_ms = (profile.heartbeat_ms, profile.silence_ms, suspect_ms, suspect_ms + profile.suspicion_ms)

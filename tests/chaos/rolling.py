@@ -1,4 +1,4 @@
-"""Rotate the secret of a cluster under load, with three rolling restarts, as docs/security.md describes.
+"""Rotate the secret of a cluster under load, with three rolling restarts, as docs/production/security.md describes.
 
     python -m tests.chaos.rolling [--rounds n] [--nodes n] [--profile name]
 

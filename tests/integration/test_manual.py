@@ -31,7 +31,7 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
+PAGES = [ROOT / "README.md", *sorted(page for page in ROOT.glob("docs/*/*.md") if page.parent.name != "internals")]
 TIMEOUT_S = 60.0
 SERVER = re.compile(
     r"(?:\w+=\S+ )*(?:(uvicorn|gunicorn|hypercorn|granian|flask run|python manage.py runserver)|zhero run)\b"

@@ -1,7 +1,7 @@
 """The export file: JSON Lines, with a header, one line for each item, and a last line that counts the lines.
 
-`docs/backup.md` documents the format. The field names of the classes below, and of the classes that they contain, are
-part of it. `tests/unit/exports/version_1.jsonl` guards them.
+`docs/production/backup.md` documents the format. The field names of the classes below, and of the classes that they
+contain, are part of it. `tests/unit/exports/version_1.jsonl` guards them.
 """
 
 from __future__ import annotations
