@@ -195,5 +195,7 @@ class Dispositions:
 
 def _has_run(report: RunReport) -> bool:
     """Return whether the report proves that the job has started."""
-    is_given_up = report.outcome.status is Status.SKIPPED and report.disposition is not Disposition.DONE
-    return not (is_given_up or report.outcome.is_abandoned or report.disposition is Disposition.CANCELLED)
+    if report.disposition is Disposition.DONE:  # This includes a run that has raised `Skip(expired=True)`.
+        return report.outcome != EXPIRED
+    is_given_up = report.outcome.status in (Status.SKIPPED, Status.CANCELLED)
+    return not (is_given_up or report.disposition is Disposition.CANCELLED)

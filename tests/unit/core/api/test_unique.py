@@ -25,7 +25,7 @@ from zhero.core.schema.requests import (
     Refused,
     RetryFailedJob,
 )
-from zhero.core.schema.values import EXPIRED, SUCCEEDED, Disposition, TaskSpec
+from zhero.core.schema.values import EXPIRED, JOB_EXPIRED, SUCCEEDED, Disposition, Failure, TaskSpec
 
 KEEP = TaskSpec("keep", result_ttl_ms=3_600_000, unique=UniqueRule(("customer",)))
 RAISE = TaskSpec("raise", unique=UniqueRule(("customer",), "raise"))
@@ -569,7 +569,7 @@ def test_job_keeps_its_retries_behind_a_waiting_successor_after_a_restart(is_can
 
 @pytest.mark.parametrize("gap_ms", [0, 10])
 @pytest.mark.parametrize("older", [Disposition.RETRY, Disposition.DEAD])
-@pytest.mark.parametrize("ending", ["cancelled", "expired", "started", "finished"])
+@pytest.mark.parametrize("ending", ["cancelled", "expired", "started", "finished", "skipped as expired"])
 def test_assignment_of_the_newer_job_does_not_end_the_older_one(gap_ms: int, older: Disposition, ending: str) -> None:
     node = Node(REPLACE, capacity=10)
     node.tick(10)
@@ -583,7 +583,8 @@ def test_assignment_of_the_newer_job_does_not_end_the_older_one(gap_ms: int, old
         node.ask(CancelJob(second))
         node.finished(second, Disposition.CANCELLED)
     else:
-        node.finished(second, Disposition.DONE, EXPIRED if ending == "expired" else SUCCEEDED)
+        skipped = replace(EXPIRED, failure=Failure(JOB_EXPIRED, "too late"))
+        node.finished(second, Disposition.DONE, {"expired": EXPIRED, "finished": SUCCEEDED}.get(ending, skipped))
     node.ask(RetryFailedJob(first))
     node.tick(200)
     assert node.runs[first].attempt == (2 if ending in ("cancelled", "expired") else 1)
