@@ -23,6 +23,11 @@ HANDLER = "handler"
 START_MS = 1_800_000_000_000
 USER: contextvars.ContextVar[str] = contextvars.ContextVar("user", default="")
 
+
+class Later(zhero.Snooze):
+    pass
+
+
 ENDINGS = {
     "return": lambda text: f"result of {text}",
     "return unsendable": lambda text: object(),
@@ -30,7 +35,7 @@ ENDINGS = {
     "connection error in a group": lambda text: ExceptionGroup("tasks", [ValueError(), ConnectionError()]),
     "bug": lambda text: ValueError(),
     "discard": lambda text: ExceptionGroup("tasks", [zhero.Discard()]),
-    "snooze": lambda text: zhero.Snooze(run_in=SNOOZE_MS / 1000),
+    "snooze": lambda text: Later(run_in=SNOOZE_MS / 1000),
     "too many": lambda text: zhero.TooMany(run_in=SNOOZE_MS / 1000),
 }
 

@@ -247,6 +247,12 @@ REGRESSIONS = {
         (replace(REPLACE, retries=0), PLAIN),
         [OLD, ("finish", 0, "bug"), (*NEW, 405), ("retry", 0), ("cancel", 0), ("retry", 0)],
     ),
+    "a snooze counts as a failure": Regression(
+        (failure_handlers, "SNOOZE_KINDS", ()),
+        f"{WRONG_JOBS}|the calls of the failure handler differ",
+        (replace(REPLACE, retries=0, at_most_once=True, expires_ms=33), PLAIN),
+        [OLD, ("finish", 0, "snooze"), NEW, TOGGLE_PAUSE, ("advance", 1100)],
+    ),
     "a failure is not handled": Regression(
         (failure_handlers, "_handler_job", lambda *_: None),
         "the calls of the failure handler differ",

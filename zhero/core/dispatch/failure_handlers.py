@@ -18,7 +18,7 @@ from ..schema.entries import Adopted, Done, MarkedFailed, Put
 from ..schema.ids import JobId, display_id, failure_job_id
 from ..schema.payloads import INTERNAL_HEADER_PREFIX
 from ..schema.records import JobRecord
-from ..schema.values import EXPIRED, JOB_LOST, Failure, Header, JobState, Outcome, Status, expired_retry
+from ..schema.values import EXPIRED, JOB_LOST, SNOOZE_KINDS, Failure, Header, JobState, Outcome, Status, expired_retry
 
 _RUN_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED)
 _MAY_BE_FAILURES = (Status.LOST, Status.SKIPPED)
@@ -53,7 +53,9 @@ def failure_of(outcome: Outcome) -> Failure:
 def last_failure(record: JobRecord) -> Outcome | None:
     """Return the outcome of a job's last run if it has failed, even if the job has got new arguments since."""
     outcome = record.outcome
-    return outcome if outcome is not None and outcome.status in _RUN_FAILURES else None
+    if outcome is None or outcome.status not in _RUN_FAILURES:
+        return None
+    return None if failure_of(outcome).kind in SNOOZE_KINDS else outcome
 
 
 def _as_failure(record: JobRecord | None, outcome: Outcome) -> Outcome | None:

@@ -267,6 +267,8 @@ JOB_EXPIRED = "JobExpired"
 """The `Failure.kind` of an expired job. Its status is SKIPPED, because the format has no status for expiry."""
 EXPIRED = Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, "the job did not start in time (expires)"))
 JOB_LOST = Failure("JobLost", "the job's node died or stopped, and the job cannot run on another node")
+SNOOZE_KINDS = ("Snooze", "TooMany")
+"""The `Failure.kind` of a run that has postponed its job. Its status is FAILED, although it is no failure."""
 _RETRY_EXPIRED = "the retry did not start in time (expires)"
 
 

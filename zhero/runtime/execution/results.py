@@ -17,7 +17,7 @@ from ...codec.adapter import ParamsUnfit
 from ...codec.values import decode, encode
 from ...core.lazy_dataclass import dataclass
 from ...core.limits import DURATION_MAX_MS, PROGRESS_TEXT_MAX_LENGTH
-from ...core.schema.values import JOB_EXPIRED, SUCCEEDED, Failure, Outcome, Progress, Status
+from ...core.schema.values import JOB_EXPIRED, SNOOZE_KINDS, SUCCEEDED, Failure, Outcome, Progress, Status
 from ...errors import Discard, ParamsInvalid, Retry, Skip, Snooze, TooMany
 from ...views.redaction import Redactor
 from .backoff import to_ms
@@ -134,7 +134,10 @@ def result_from_exception(error: BaseException) -> Raised:
             )
         if isinstance(error, Snooze):
             action: Literal["snooze", "rest"] = "rest" if isinstance(error, TooMany) else "snooze"
-            return Raised(failure_from_exception(error), action, delay_ms=delay_to_ms(error.run_in))
+            failure = failure_from_exception(error)
+            if failure.kind not in SNOOZE_KINDS:  # The primary does not know the application's subclasses.
+                failure = replace(failure, kind=Snooze.__name__, message=f"{failure.kind}: {failure.message}")
+            return Raised(failure, action, delay_ms=delay_to_ms(error.run_in))
     except ValueError as invalid_delay:
         return Raised(
             Failure(type(error).__name__, str(invalid_delay), failure_from_exception(error).traceback), "dead"
