@@ -292,6 +292,24 @@ def test_held_jobs_of_a_forgotten_journal_are_retried_or_discarded(
             assert zhero.read("stats")["tasks"]["add"]["succeeded"] == succeeded
 
 
+def test_job_is_not_cancelled_while_a_stopped_node_has_its_newest_state(project: Path, zhero: Shell) -> None:
+    def states() -> list[str]:
+        return [job["state"] for job in zhero.read("jobs") if job["name"] == "add"]
+
+    with running(project, "--data-dir", "primary") as primary:
+        with running(project, "--data-dir", "backup") as backup:
+            job = zhero("enqueue", "add", "-p", "a=1", "--in", "3600").strip()
+            assert backup.stop() == 0
+        assert primary.stop() == 0
+    with running(project, "--data-dir", "backup"):
+        until_sync(lambda: states() == ["doubtful"], "the job was not held")
+        assert "an absent node has its newest state" in zhero("cancel", job, code=3)
+        with running(project, "--data-dir", "primary"):
+            until_sync(lambda: states() == ["delayed"], "the job is still held")
+            zhero("cancel", job)
+            assert not states()
+
+
 def test_job_command_shows_scheduled_cancelled_and_failed_jobs(project: Path, zhero: Shell) -> None:
     with running(project, "--name", "one") as node:
         later = zhero("enqueue", "add", "-p", "a=1", "--in", "3600").strip()

@@ -14,7 +14,15 @@ from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, Enqueue, Leave, RetryFailedJob
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    CancelJob,
+    DiscardFailedJob,
+    Enqueue,
+    Leave,
+    RetryFailedJob,
+)
 from zhero.core.schema.values import JobState, Status, TaskSpec
 from zhero.sim.runner import run_seed
 from zhero.sim.tasks import SimTask
@@ -72,6 +80,45 @@ def test_gracefully_stopped_backup_does_not_run_a_cancelled_job() -> None:
     script.start("b")
     script.wait(seconds=20)
     script.expect(not script.runs_of(job), "P7: a job started after its cancellation was confirmed", job)
+
+
+def test_outdated_node_confirms_a_cancellation_only_after_the_primary_has_returned() -> None:
+    script, job = stop_backup_before_its_primary()
+    script.stop("a")
+    script.set_workers("a", 0)
+    script.set_workers("b", 0)
+
+    script.form_cluster("b")
+    assert script.call("b", CancelJob(job)) == ActionResult(False, is_held=True)
+    script.form_cluster("a")
+    script.cancel("b", job)
+
+
+def test_job_that_an_operator_has_discarded_does_not_run_when_the_primary_returns() -> None:
+    script, job = stop_backup_before_its_primary()
+    script.stop("a")
+
+    script.form_cluster("b")
+    assert script.call("b", DiscardFailedJob(job)) == ActionResult(True)
+    script.form_cluster("a")
+    assert not script.runs_of(job)
+
+
+def test_snapshot_that_arrives_after_its_backup_has_left_is_outdated() -> None:
+    script = Script("a", "b", "c", tasks=[QUICK])
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("a", QUICK, delay_s=5)
+    backup = script.node("b")
+    script.require(script.node("a").engine.backups_of("delayed") == [backup.incarnation], "b is the backup")
+    script.send("b", Leave(10_000))
+    script.wait(seconds=0.005)  # a now sends a snapshot to c.
+    script.send("c", Leave(0))
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.stop("a")
+
+    script.start("c")
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
 @pytest.mark.parametrize("earlier_delay_s", [0, 0.1])

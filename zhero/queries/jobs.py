@@ -127,7 +127,16 @@ async def _member_names(channel: Channel) -> dict[Incarnation, str]:
 
 async def request_action(channel: Channel, call: Call) -> bool:
     """Send a call that changes something, and return whether it had an effect."""
-    return (await channel.request(call, ActionResult)).done
+    return _had_effect(await channel.request(call, ActionResult))
+
+
+def _had_effect(result: ActionResult) -> bool:
+    if result.is_held:
+        raise NotReached(
+            "the job was not cancelled: it is held, because an absent node has its newest state and could still run "
+            "it. Start that node and try again. If the node is gone for good, use `discard` instead"
+        )
+    return result.done
 
 
 async def with_job_id(
@@ -160,7 +169,7 @@ async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Ca
 
     async def apply(job: JobId) -> bool:
         result = await channel.request(change(job), ActionResult)
-        if result.done or job != parse_job_id(job_id):
+        if _had_effect(result) or job != parse_job_id(job_id):
             return result.done
         # The call had no effect, but another job can have the same digits as its custom id.
         try:

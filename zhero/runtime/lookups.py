@@ -132,6 +132,6 @@ def _found_nothing(answer: Answer) -> bool:
         case JobList():
             return not answer.jobs
         case ActionResult():
-            return answer.is_unknown_job
+            return answer.is_unknown_job or answer.is_held
         case _:
             return False

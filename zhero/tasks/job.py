@@ -14,11 +14,11 @@ from ..channel import Channel, blocking, error_for, require_no_event_loop
 from ..codec.values import decode
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.members import Incarnation
-from ..core.schema.requests import Accepted, ActionResult, Answer, AwaitResult, CancelJob, JobResult, Refused
+from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refused
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotAccepted, NotReached, TaskInvalid
-from ..queries.jobs import queued_view, view_of
+from ..queries.jobs import queued_view, request_action, view_of
 from ..runtime.execution.context import RUNNING
 from ..views.models import JobView, as_finished
 from ..views.outcomes import Outcomes, error_from_outcome, to_outcomes
@@ -139,9 +139,10 @@ class Job(Generic[R_co]):
 
         Raises:
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
+            NotReached: The node that has the job's newest state is absent, or did not reply.
         """
         await self._wait_submitted()
-        return (await self._channel.request(CancelJob(self._id), ActionResult)).done
+        return await request_action(self._channel, CancelJob(self._id))
 
     async def view(self) -> JobView:
         """Return a snapshot of the job's current state, with its attempts. A finished job comes from the history.

@@ -6,6 +6,7 @@ from functools import partial
 
 from ..dispatch.failure_handlers import append_final
 from ..dispatch.flows import has_nothing_to_retry, remove_failed_job, revive_flow
+from ..failover.hold import is_decided_elsewhere
 from ..limits import CHECKPOINT_MAX_BYTES
 from ..replication.log import ShardLog
 from ..schema.effects import Caller
@@ -64,7 +65,13 @@ class JobCalls:
                 self._replies.send_when_replicated(holder, caller, ActionResult(True))
             else:
                 self._replies.send(caller, ActionResult(False))
-        elif self._context.scheduler.dynamic.remove_by_row(log, job, now_ms):
+        elif is_decided_elsewhere(log.shard, job):
+            self._replies.send(caller, ActionResult(False, is_held=True))
+        else:
+            self._cancel_stored(caller, log, job, now_ms)
+
+    def _cancel_stored(self, caller: Caller, log: ShardLog, job: JobId, now_ms: int) -> None:
+        if self._context.scheduler.dynamic.remove_by_row(log, job, now_ms):
             self._replies.send_when_replicated(log, caller, ActionResult(True))
         elif not log.shard.allows(job, Done) or job in log.shard.steps.completed:
             self._replies.send(caller, ActionResult(False))
@@ -144,9 +151,8 @@ class JobCalls:
             self._replies.send_when_replicated(log, caller, ActionResult(True))
 
     def retry(self, caller: Caller, call: RetryFailedJob, now_ms: int) -> None:
-        """Retry a failed job at a user's request, or allow a blocked at-most-once job to run."""
+        """Retry a failed job at a user's request, or allow a held job to run."""
         log = self._shards.find_job(call.job)
-        # An at-most-once job is blocked if its former primary is unreachable and might already have started the job.
         if log is not None and log.shard.allows(call.job, DoubtCleared):
             log.append(DoubtCleared([call.job]))
             self._replies.send_when_replicated(log, caller, ActionResult(True))
@@ -166,7 +172,7 @@ class JobCalls:
         """Delete a failed job, or cancel a job that waits for an operator's decision."""
         log = self._shards.find_job(call.job)
         if log is not None and log.shard.jobs.state(call.job) is JobState.DOUBTFUL:
-            self.cancel(caller, CancelJob(call.job), now_ms)
+            self._cancel_stored(caller, log, call.job, now_ms)
         else:
             self._change_failed_job(caller, call.job, FailedJobRemoved, now_ms)
 

@@ -59,13 +59,14 @@ class Hold:
 
     def apply(self, chunk: Chunk, source: Shard, now_ms: int) -> Chunk:
         """Return a chunk of the shard `source` in which the doubtful jobs are held."""
+        is_outdated = self.doubt is Doubt.OUTDATED
+        return self._with_held_jobs(_without_past_runs(chunk, source, now_ms) if is_outdated else chunk, source)
 
+    def _with_held_jobs(self, chunk: Chunk, source: Shard) -> Chunk:
         def concerns(job: JobId, header: Header) -> bool:
             # A held run would block its schedule. The numbers of the runs show a merge which of them are outdated.
             return job not in source.occurrences and self._concerns(header)
 
-        if self.doubt is Doubt.OUTDATED:
-            chunk = _without_past_runs(chunk, source, now_ms)
         if any(map(self._concerns, chunk.headers)):
             chunk = chunk.with_records(concerns)
         return replace(
@@ -82,27 +83,31 @@ class Hold:
         # Another node may have finished the steps for which an at-most-once step waits.
         can_start = record.state in _STARTABLE or (record.state is JobState.WAITING and record.header.once)
         is_tombstone = record.header.task == SCHEDULE_TASK and record.params.startswith(INACTIVE_PREFIX)
+        held = replace(record, state=JobState.DOUBTFUL, worker=None, target=self.awaited)
+        held.awaited_log, held.awaited_nodes = self.awaited_log, self.awaited_nodes
+        held.is_outdated |= self.doubt is Doubt.OUTDATED
         if record.awaited_nodes:  # The answers of those nodes no longer suffice.
             nodes = tuple(dict.fromkeys((*record.awaited_nodes, *self.awaited_nodes))) if self.awaited_nodes else ()
-            return replace(record, target=self.awaited, awaited_log=self.awaited_log, awaited_nodes=nodes)
+            return replace(held, awaited_nodes=nodes)
         # A job for one member is lost with that member, and a cancelled job does not start again.
         if not can_start or is_tombstone or record.target is not None or record.cancel_requested:
             return record
         if record.header.once and record.worker is not None and self.doubt is not Doubt.OUTDATED:
             return replace(record, target=self.awaited)  # It is held only if its worker returns it unstarted.
-        held = replace(record, state=JobState.DOUBTFUL, worker=None, target=self.awaited)
-        held.awaited_log, held.awaited_nodes = self.awaited_log, self.awaited_nodes
         return held
 
-    def apply_in_place(self, log: ShardLog, now_ms: int, jobs: Sequence[JobId] | None = None) -> int:
-        """Hold the doubtful jobs of a local shard, or only those among `jobs`, and return their number."""
+    def apply_to_shard(self, log: ShardLog, now_ms: int) -> int:
+        """Hold the doubtful jobs of a local shard, and return their number."""
+        if self.doubt is Doubt.OUTDATED:
+            _skip_past_runs(log, now_ms)
+        jobs = log.shard.jobs
+        headers = [*jobs.headers.from_number(0), *[job.header for job in jobs.stored_records.values()]]
+        return self.apply_to_jobs(log, list(jobs.live()) if any(map(self._concerns, headers)) else [])
+
+    def apply_to_jobs(self, log: ShardLog, jobs: Sequence[JobId]) -> int:
+        """Hold those of `jobs` that are doubtful, and return their number."""
         shard, count_before = log.shard, log.shard.jobs.count(JobState.DOUBTFUL)
-        if jobs is None:
-            if self.doubt is Doubt.OUTDATED:
-                _skip_past_runs(log, now_ms)
-            headers = [*shard.jobs.headers.from_number(0), *[job.header for job in shard.jobs.stored_records.values()]]
-            jobs = list(shard.jobs.live()) if any(map(self._concerns, headers)) else []
-        _store_held(log, [self.apply(chunk, shard, now_ms) for chunk in export_jobs(shard, jobs)])
+        _store_held(log, [self._with_held_jobs(chunk, shard) for chunk in export_jobs(shard, jobs)])
         return shard.jobs.count(JobState.DOUBTFUL) - count_before
 
     def event(self, name: str, count: int) -> JobsHeld | JobsInDoubt | AtMostOnceJobsHeld:
@@ -131,21 +136,30 @@ def _await_nodes(log: ShardLog, nodes: dict[JobId, tuple[NodeId, ...]]) -> None:
     _store_held(log, chunks)
 
 
-def _awaiting_nodes(shard: Shard) -> list[JobRecord]:
+def _held_records(shard: Shard) -> list[JobRecord]:
     records = shard.jobs.stored_records.values() if shard.jobs.count(JobState.DOUBTFUL) else ()
-    return [record for record in records if record.awaited_nodes]
+    return [record for record in records if record.state is JobState.DOUBTFUL]
+
+
+def is_decided_elsewhere(shard: Shard, job: JobId) -> bool:
+    """Return whether an absent node may run this job, or a step of its workflow, without asking anyone."""
+    record = shard.jobs.peek_record(job)
+    if record is None or record.header.step is None:
+        return record is not None and record.is_outdated
+    flows = {item.header.step.flow for item in _held_records(shard) if item.is_outdated and item.header.step}
+    return record.header.step.flow in flows
 
 
 def awaited_nodes(shard: Shard) -> set[NodeId]:
     """Return the nodes for whose answers some held job waits."""
-    return {node for nodes in {record.awaited_nodes for record in _awaiting_nodes(shard)} for node in nodes}
+    return {node for nodes in {record.awaited_nodes for record in _held_records(shard)} for node in nodes}
 
 
 def release_answered(log: ShardLog, answered: Collection[NodeId]) -> None:
     """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node."""
     remaining = {
         record.job: tuple(node for node in record.awaited_nodes if node not in answered)
-        for record in _awaiting_nodes(log.shard)
+        for record in _held_records(log.shard)
         if any(node in answered for node in record.awaited_nodes)
     }
     _await_nodes(log, {job: nodes for job, nodes in remaining.items() if nodes})
@@ -153,7 +167,7 @@ def release_answered(log: ShardLog, answered: Collection[NodeId]) -> None:
         log.append(DoubtCleared(released))
 
 
-def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int], now_ms: int) -> set[JobId]:
+def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int]) -> set[JobId]:
     """Decide which of the jobs that a local shard and a merged chunk both have are held.
 
     Returns:
@@ -168,7 +182,7 @@ def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int], now_ms
                 outdated.setdefault(record.awaited_log, []).append(record.job)
     for log_id, jobs in outdated.items():
         if log_id != log_id_of(log.id):
-            Hold(Doubt.OUTDATED, awaited_log=log_id).apply_in_place(log, now_ms, jobs)
+            Hold(Doubt.OUTDATED, awaited_log=log_id).apply_to_jobs(log, jobs)
     if not shard.jobs.count(JobState.DOUBTFUL):
         return set()
     held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.DOUBTFUL]

@@ -178,6 +178,9 @@ class Placement:
         self.handoffs.flush()
         for log in self._shards:
             log.is_outdated |= self.would_continue_elsewhere(log)
+        self._mark_outdated_replicas()
+
+    def _mark_outdated_replicas(self) -> None:
         for shard_id, replica in self._context.replicas:
             # The last node that has a shard never marks it, so some journal can always end the hold.
             replica.is_outdated |= (self._moves.successor_of(shard_id) or shard_id).primary in self._members
@@ -241,7 +244,9 @@ class Placement:
 
     def process_pending(self, now_ms: int) -> None:
         """Advance all failover protocols. The caller must then call `Ownership.announce_if_new`."""
-        if self._members.lifecycle.stage is not Stage.LEFT:
+        if self._members.lifecycle.stage is Stage.LEFT:
+            self._mark_outdated_replicas()  # A snapshot that was on its way still reaches the journal.
+        else:
             self.elect_owner(now_ms)
             self.imports.process_pending(now_ms)
             self.handoffs.process_pending(now_ms)

@@ -69,7 +69,7 @@ def merge(
     # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time before
     # the job was revived as a failed job. With equal origins, neither side has revived the job.
     earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, origins[job])}
-    undecided = merge_holds(log, chunk, source_logs, now_ms)
+    undecided = merge_holds(log, chunk, source_logs)
     finished = {item.job: item.outcome for item in chunk.results}
     finished = {
         job: outcome for job, outcome in finished.items() if not _is_possibly_stale_failure(shard, job, outcome)

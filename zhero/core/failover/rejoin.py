@@ -143,7 +143,7 @@ class Rejoin:
             hold = Hold(Doubt.OUTDATED if log.is_outdated else Doubt.MAY_HAVE_STARTED, awaited_nodes=absent)
         else:
             return
-        if count := hold.apply_in_place(log, now_ms, jobs):
+        if count := hold.apply_to_shard(log, now_ms) if jobs is None else hold.apply_to_jobs(log, jobs):
             self._context.outbox.emit(hold.event(self._members.local.info.name, count))
 
     def _old_unconfirmed_jobs(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> list[JobId]:

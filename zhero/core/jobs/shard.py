@@ -369,7 +369,7 @@ class Shard:
         for job in entry.jobs:
             self.jobs.require_transition(job, entry)
             record = self.jobs.records[job]
-            record.target, record.awaited_log, record.awaited_nodes = None, 0, ()
+            record.forget_hold()
             if self.queue.limiter is not None:
                 self.queue.limiter.adopt(job)
             self._queue_by_due_time(record)
@@ -554,7 +554,7 @@ class Shard:
             record.attempt, record.is_transferring = max(record.attempt, attempt), False
             record.tries = min(record.tries, record.attempt - 1)  # an attempt that two workers ran counts once
             if record.state is JobState.DOUBTFUL:  # The worker is known now, so the hold ends.
-                record.target, record.awaited_log, record.awaited_nodes = None, 0, ()
+                record.forget_hold()
             self.jobs.assign_to(record, entry.worker)
             if self.queue.limiter is not None:
                 self.queue.limiter.adopt(job)

@@ -54,6 +54,7 @@ class JobRecord:
             continue, or an operator has retried it.
         awaited_log: For a job that is held because its replica was outdated, the log that has continued. Otherwise 0.
         awaited_nodes: For a job that its restarted primary holds, the former peers that have not answered yet.
+        is_outdated: Whether the job is held because its node stopped gracefully while another node kept the job.
     """
 
     job: JobId
@@ -82,6 +83,11 @@ class JobRecord:
     never_expires: bool = False
     awaited_log: int = 0
     awaited_nodes: tuple[NodeId, ...] = ()
+    is_outdated: bool = False
+
+    def forget_hold(self) -> None:
+        """Clear the fields that describe why the job was held."""
+        self.target, self.awaited_log, self.awaited_nodes, self.is_outdated = None, 0, (), False
 
     @property
     def called_at_ms(self) -> int:

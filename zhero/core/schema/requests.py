@@ -410,11 +410,13 @@ class ActionResult:
         done: The call had its effect.
         unreachable: The members that did not reply, and may not know of the change yet.
         is_unknown_job: No member has the job that `CancelJob` names. zhero 0.3.0 never sets this field.
+        is_held: `CancelJob` had no effect, because only an absent node has the job's newest state.
     """
 
     done: bool
     unreachable: list[str] = field(default_factory=list[str])
     is_unknown_job: bool = False
+    is_held: bool = False
 
 
 @dataclass(slots=True)
