@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from tests.support.examples import search_settings
 from tests.support.shard_logs import DUE_MS, HEADER, new_log
+from zhero.core.failover import shard_merge
 from zhero.core.failover.shard_merge import ShardMerge
 from zhero.core.failover.workers import requeue_jobs_of
 from zhero.core.jobs.snapshot import export_all, export_schedules
@@ -151,3 +152,39 @@ def test_job_from_a_damaged_journal_that_has_finished_does_not_return_with_an_in
     successor.shard.results.expire(10**8)
     for sources in permutations((successor, intact)):
         assert list(merged("all", *sources).shard.jobs.live()) == [lost_in_damage]
+
+
+def test_jobs_that_a_large_damaged_journal_may_have_finished_are_held(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shard_merge, "MARKS_MAX_COUNT", 1)
+    intact, unlisted, waiting = original(), JobId(2), JobId(3)
+    intact.append(e.Put(HEADER, [(unlisted, b"second"), (waiting, b"third")], 1_000, DUE_MS))
+    successor = new_log("successor")
+    merge = ShardMerge(successor, intact.id, ())
+    for chunk in export_all(intact.shard):
+        merge.add(chunk, 1_000)
+    merge.finish()
+    successor.append(e.Done([JOB, unlisted], [SUCCEEDED] * 2, 1_000))
+    successor.shard.results.expire(10**8)
+    for sources in permutations((successor, intact)):
+        jobs = merged("all", *sources).shard.jobs
+        assert {job: jobs.state(job) for job in jobs.live()} == {unlisted: JobState.DOUBTFUL, waiting: JobState.DELAYED}
+
+
+@pytest.mark.parametrize("has_later_job", [False, True])
+def test_job_without_an_origin_is_dropped_only_if_the_target_includes_its_whole_copy(has_later_job: bool) -> None:
+    old, successor = new_log("old"), new_log("successor")
+
+    def merge_old() -> None:
+        merge = ShardMerge(successor, old.id, (), old.last_index)
+        for chunk in export_all(old.shard):
+            merge.add(chunk, 1_000)
+        merge.finish()
+
+    old.shard.apply(e.Put(HEADER, [(JOB, b"first")], 1_000, DUE_MS))  # Without a log id, as 0.2.0 wrote it.
+    merge_old()
+    successor.append(e.Done([JOB], [SUCCEEDED], 1_000))
+    successor.shard.results.expire(10**8)
+    if has_later_job:
+        old.shard.apply(e.Put(HEADER, [(JobId(2), b"second")], 1_000, DUE_MS))
+    merge_old()
+    assert JobId(2) in successor.shard if has_later_job else not len(successor.shard)

@@ -1,8 +1,9 @@
 """The merge of a whole shard (the source) into a local shard (the target), chunk by chunk.
 
-`reconcile.py` merges each chunk. This module adds two steps after the last chunk (see `jobs/lineage.py`):
+`reconcile.py` merges each chunk. This module adds three steps after the last chunk (see `jobs/lineage.py`):
 
 - It removes the target's jobs that the source once had but no longer has, because these jobs have finished.
+- It holds the jobs that only one side has, if the other side cannot show whether it has had them.
 - It records in the target how much of each shard's log the target now includes.
 """
 
@@ -12,13 +13,14 @@ from collections.abc import Iterable
 
 from ..dispatch.occurrences import drop_silently
 from ..dispatch.replaced_calls import ReplacedCalls
-from ..jobs.lineage import MARKS_MAX_COUNT, has_had, job_mark, log_id_of
+from ..jobs.lineage import INDEX_BITS, MARKS_MAX_COUNT, has_had, job_mark, log_id_of, overflow_mark, partly_known_logs
 from ..replication.log import ShardLog
 from ..schema.entries import Imported
 from ..schema.ids import JobId
 from ..schema.members import ShardId
 from ..schema.records import Chunk
-from .reconcile import merge
+from .hold import Doubt, Hold
+from .reconcile import NOT_STARTED, merge
 
 
 class ShardMerge:
@@ -36,10 +38,15 @@ class ShardMerge:
         self._source = source
         self._known, log_id = dict(known), log_id_of(source)
         self._known[log_id] = max(last_index, self._known.pop(log_id, 0))  # The newest log comes last.
-        self._marks: list[int] = []
+        self._marks: dict[int, int] = {}
         # The local jobs that the source has had, and that no chunk has contained so far.
         self._missing: dict[JobId, int] = {}
+        self._undecided: dict[JobId, None] = {}  # The jobs that one side has, and that the other may have finished.
+        self._partly_known: set[int] = set()
         lineage = target.shard.lineage
+        self._is_included = self._known[log_id] > 0 and all(
+            lineage.known.get(key, -1) >= index for key, index in self._known.items()
+        )
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
         self._replaced = ReplacedCalls()
         if self.overlaps:
@@ -49,6 +56,9 @@ class ShardMerge:
             self._missing = {
                 job: origin for job, origin in lineage.origins.items() if has_had(self._known, job, origin)
             }
+            self._partly_known = partly_known_logs(lineage.known)
+            if logs := partly_known_logs(self._known):
+                self._undecided = {job: None for job, origin in lineage.origins.items() if origin >> INDEX_BITS in logs}
 
     def begin_in_parts(self) -> None:
         """Record that the target is served while the chunks arrive."""
@@ -61,6 +71,9 @@ class ShardMerge:
         """Merge one chunk into the target shard, and return the number of unfinished jobs that were added."""
         if self.overlaps:
             self._replaced.collect(chunk.records, chunk.finished_calls)
+            self._track_undecided(chunk)
+        if self._is_included:
+            chunk = self._without_finished(chunk)
         try:
             return merge(self.target, chunk, self._source, now_ms, had=self._missing, source_logs=self._known)
         finally:
@@ -69,11 +82,28 @@ class ShardMerge:
             self._exclude_skipped(chunk)
             self._mark_unclaimed(chunk)
 
+    def _track_undecided(self, chunk: Chunk) -> None:
+        for job, log_id, _ in chunk.origins if self._undecided or self._partly_known else ():
+            if job in self.target.shard:
+                self._undecided.pop(job, None)
+            elif log_id in self._partly_known:
+                self._undecided[job] = None
+
+    def _without_finished(self, chunk: Chunk) -> Chunk:
+        """Remove the jobs without an origin that the target lacks, although it has had every job of the source."""
+        records = (*chunk.records, *chunk.dead)
+        kept = {job for job, _, _ in chunk.origins} | {record.job for record in records if record.parent}
+        jobs = {*chunk.jobs, *[record.job for record in chunk.dead]} - kept
+        if finished := {job for job in jobs if job not in self.target.shard}:
+            return chunk.filtered(lambda job: job not in finished, [schedule.task for schedule in chunk.schedules])
+        return chunk
+
     def _mark_unclaimed(self, chunk: Chunk) -> None:
         """Remember the merged jobs that the source's log indexes do not cover, because its journal was damaged."""
         for job, log_id, _ in chunk.origins if 0 in self._known.values() else ():
-            if self._known.get(log_id) == 0 and job in self.target.shard and len(self._marks) < MARKS_MAX_COUNT:
-                self._marks.append(job_mark(job, log_id))
+            if self._known.get(log_id) == 0 and job in self.target.shard:
+                is_full = len(self._marks) >= MARKS_MAX_COUNT
+                self._marks[overflow_mark(log_id) if is_full else job_mark(job, log_id)] = 0
 
     def _exclude_skipped(self, chunk: Chunk) -> None:
         """Lower the log indexes that this merge will record, so that they exclude the jobs that the merge skipped.
@@ -97,12 +127,15 @@ class ShardMerge:
         """
         shard = self.target.shard
         missing, self._missing = self._missing, {}
-        known, self._known, self._marks = {**dict.fromkeys(self._marks, 0), **self._known}, {}, []
+        known, self._known, self._marks = {**self._marks, **self._known}, {}, {}
         # A different origin means that the id was enqueued again during the merge.
         finished = [job for job, origin in missing.items() if shard.lineage.origins.get(job) == origin]
         children = [child for job in finished if job in shard.broadcasts for child in shard.broadcasts[job].pending]
         # An assigned job goes too, or it would run again if its worker no longer has it. A run in progress continues.
         drop_silently(self.target, [*children, *finished])
+        undecided, self._undecided = [job for job in self._undecided if shard.jobs.state(job) in NOT_STARTED], {}
+        if undecided:
+            Hold(Doubt.DAMAGED).apply_to_jobs(self.target, undecided)
         self._replaced.reissue(self.target)
         if known:
             self.target.append(Imported(self._source, Chunk(known_logs=list(known.items()))))

@@ -11,18 +11,20 @@ If a shard includes a job's origin but does not contain the job, the job has fin
 set with a version vector in place of tombstones.
 
 A shard from a damaged journal may lack any job, so it claims no entry of its logs. A merge lists its jobs one by one.
+If they are too many, it records that the list is incomplete, and a later merge holds the jobs that it cannot judge.
 
 The child jobs of a broadcast have no origin, and move with their parent. Jobs enqueued by zhero 0.2.0 or earlier have
-none either, so only results and tombstones show that such a job has finished.
+none either. Such a job has finished if a shard lacks it although it includes a whole copy that has it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from hashlib import blake2b
 
 from ..schema.entries import Put
-from ..schema.ids import JobId
+from ..schema.ids import NO_JOB, JobId
 from ..schema.members import ShardId
 
 LOGS_MAX_COUNT = 4_096
@@ -33,6 +35,7 @@ INDEX_BITS = 48
 INDEX_MASK = (1 << INDEX_BITS) - 1
 
 
+@lru_cache(maxsize=256)
 def log_id_of(shard_id: ShardId) -> int:
     """Return the id of a shard's log: a positive 63-bit hash of `shard_id`."""
     name, (node, boot, rejoin_count), term = shard_id
@@ -45,6 +48,16 @@ def job_mark(job: JobId, log_id: int) -> int:
     # The index is left out: it is that of a batch's last entry, which a damaged journal can lack.
     digest = blake2b(job.to_bytes(16) + str(log_id).encode(), digest_size=8).digest()
     return int.from_bytes(digest) >> 1 or 1
+
+
+def overflow_mark(log_id: int) -> int:
+    """Return the id under which `Lineage.known` records that it lists only some of the jobs of a log."""
+    return job_mark(NO_JOB, log_id)
+
+
+def partly_known_logs(known: Mapping[int, int]) -> set[int]:
+    """Return the logs of which a shard has had more jobs than `known` shows."""
+    return {log_id for log_id, index in known.items() if not index and overflow_mark(log_id) in known}
 
 
 def origin_mark(job: JobId, origin: int) -> int:
