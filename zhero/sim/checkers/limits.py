@@ -84,7 +84,8 @@ class LimitChecker:
         self._fault_window_us = fault_window_us(scenario)
         self._coverage = coverage
         self._usages: dict[tuple[str, bytes], _LimitUsage] = {}
-        self._given_up: set[JobId] = set()  # the jobs that were missing when an operator asked for a retry
+        self._given_up: set[JobId] = set()  # the jobs that were missing when an operator gave a queue up
+        self._waiting_owners: set[SimNode] = set()  # the owners that wait for the queue of a dead owner
 
     def _get_usages(self, task: str, params: bytes, node: SimNode | None = None) -> list[_LimitUsage]:
         found: list[_LimitUsage] = []
@@ -177,8 +178,7 @@ class LimitChecker:
         for spec in specs:
             for limit in spec.limits:
                 self._limits.setdefault(spec.name, {}).setdefault(limit.name, limit)
-        if any(isinstance(call, RetryFailedJob) for _, call in step.calls):
-            self._record_given_up()
+        self._record_given_up(node, step)
         for name, entry in step.entries:
             if name != "delayed":
                 continue
@@ -187,12 +187,19 @@ class LimitChecker:
             elif isinstance(entry, Assigned):
                 self._on_assigned(entry.jobs, step.at_us)
 
-    def _record_given_up(self) -> None:
-        for node in self._fault_history.processes:
-            log = None if node.has_exited else node.engine.shards.delayed
-            if log is not None:
+    def _record_given_up(self, node: SimNode, step: TraceStep) -> None:
+        """Record the missing jobs if an operator retries a job that waits for the queue of a dead owner."""
+        retried = [call.job for _, call in step.calls if isinstance(call, RetryFailedJob)]
+        for owner in self._waiting_owners if retried else ():
+            log = None if owner.has_exited else owner.engine.shards.delayed
+            if log is not None and any(map(log.shard.jobs.is_live, retried)):
                 jobs = [job for usage in self._usages.values() for job in usage.awaiting_retry]
                 self._given_up.update(job for job in jobs if job not in log.shard)
+        delayed = node.engine.shards.delayed
+        if delayed is not None and delayed.shard.queue.expects_older_jobs:
+            self._waiting_owners.add(node)
+        else:
+            self._waiting_owners.discard(node)
 
     def _forget_assignments(self, jobs: Sequence[JobId]) -> None:
         for usage in self._usages.values():

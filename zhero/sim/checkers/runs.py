@@ -33,6 +33,7 @@ from .job_history import JobHistories, JobHistory, ObservedEnqueue, ObservedRun,
 
 TAKEOVER_MAX_US = 8_000_000
 """The maximum time that a backup takes to take over the shard of a dead primary."""
+_LEFT_ALONE = "the job had finished on a node that then left alone with its journal"
 _MILLION = 1_000_000
 _ROUNDING_US = 2_000
 
@@ -86,14 +87,16 @@ class RunChecker:
         elif reason:
             if reason.startswith("P2") and run.header.once and not self._may_repeat_once(history, [node, *primaries]):
                 raise InvariantViolation(f"{reason} on {node.address}, but the job may run at most once", run.job)
-            exemption = self.find_exemption(history, [node, *primaries]) or self._find_lost_cancellation(history)
+            exemption = self.find_exemption(history, [node, *primaries])
+            if not exemption and "cancellation was confirmed" in reason:
+                exemption = self._find_lost_cancellation(history)
             if not exemption:
                 raise InvariantViolation(f"{reason} on {node.address}, without any fault", run.job)
             if reason.startswith("P2") and self._last_worker_is_healthy(history):
                 raise InvariantViolation(
                     f"{reason} on {node.address}, although the job's previous worker is healthy", run.job
                 )
-            if reason.startswith("P2") and self._is_recorded(history):
+            if reason.startswith("P2") and exemption != _LEFT_ALONE and self._is_recorded(history):
                 raise InvariantViolation(
                     f"{reason} on {node.address}, although a journal had recorded the job's completion", run.job
                 )
@@ -268,7 +271,7 @@ class RunChecker:
         # A backup that has stopped gracefully knows that its replica is outdated. One that was killed does not.
         has_left_alone = any(fault_history.has_left_alone(finish.node) for finish in history.finishes)
         if not exemption and has_left_alone and fault_history.find_any_fault(history.stored_since_us):
-            return "the job had finished on a node that then left alone with its journal"
+            return _LEFT_ALONE
         return exemption
 
     # --- content of a run ---------------------------------------------------------------------------------------------

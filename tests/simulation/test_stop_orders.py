@@ -1,0 +1,101 @@
+"""Random orders of stops and starts of nodes with separate journals, with long gaps in which a node works alone.
+
+Graceful stops are not faults, so these scenarios allow no exemption: each job runs once unless its cancellation was
+confirmed, and no job needs an operator once all nodes are back. With kills a job may run again, but an
+at-most-once job may not.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from tests.support.scripts import FailsOnce, Script
+from zhero.core.schema.requests import ActionResult, CancelJob, Leave
+from zhero.core.schema.values import Disposition, TaskSpec
+from zhero.sim.tasks import SimTask
+
+TASKS = [
+    SimTask(TaskSpec("quick", result_ttl_ms=0), run_ms=(10, 10)),
+    SimTask(TaskSpec("slow"), run_ms=(2_000, 2_000)),
+    SimTask(TaskSpec("once", once=True), run_ms=(500, 500)),
+    FailsOnce(TaskSpec("retried"), run_ms=(100, 100)),
+]
+
+
+class RandomOrder:
+    def __init__(self, seed, kills=0):
+        self.rng = Random(seed)
+        self.names = self.rng.choice(("ab", "abc", "abc", "abcd"))
+        self.script = Script(*self.names, tasks=TASKS, seed=seed)
+        self.kills, self.has_faults = kills, False
+        self.jobs, self.cancellations = {}, []
+
+    @property
+    def running(self):
+        return [node.address for node in self.script.simulation.live_nodes]
+
+    def some(self, names):
+        return self.rng.sample(names, min(len(names), self.rng.choice((1, 1, 2, 4))))
+
+    def start(self):
+        for name in self.some([name for name in self.names if name not in self.running]):
+            self.script.start(name)
+            self.script.wait(seconds=self.rng.choice((0, 0.02, 1)))
+
+    def stop(self):
+        nodes = [self.script.node(name) for name in self.some(self.running)]
+        for node in nodes:
+            if self.kills and self.rng.random() < 0.4:
+                self.kills, self.has_faults = self.kills - 1, True
+                self.script.kill(node.address)
+            else:
+                self.script.send(node.address, Leave(self.rng.choice((10_000, 10_000, 3_000))))
+            self.script.wait(seconds=self.rng.choice((0, 0.005, 0.02, 0.5)))
+        self.script.wait_until(lambda: all(node.has_exited for node in nodes))
+
+    def enqueue(self):
+        name = self.rng.choice(self.running)
+        self.script.wait_until(lambda: self.script.node(name).engine.is_stable)
+        for delay_s in self.rng.choices((0, 0, 3, 10, 30), k=3):
+            task = self.rng.choice(TASKS)
+            self.jobs[self.script.enqueue(name, task, delay_s=delay_s)] = task
+
+    def cancel(self):
+        for job in self.some([job for job in self.jobs if not self.script.runs_of(job)]):
+            self.cancellations.append((job, self.script.send(self.rng.choice(self.running), CancelJob(job))))
+
+    def run(self):
+        script = self.script
+        for name in self.names:
+            script.start(name)
+        self.enqueue()
+        for _ in range(12):
+            steps = (self.start, self.stop, self.stop, self.enqueue, self.cancel) if self.running else (self.start,)
+            self.rng.choice(steps)()
+            script.wait(seconds=self.rng.choice((0, 0.1, 2, 12 if len(self.running) < 3 else 1)))
+        for name in sorted({*self.names} - {*self.running}):
+            script.start(name)
+        script.wait(seconds=1)
+        script.finish()
+        for job, task in self.jobs.items():
+            self.check(job, task)
+
+    def check(self, job, task):
+        script, runs = self.script, self.script.runs_of(job)
+        answers = [answer() for cancelled, answer in self.cancellations if cancelled == job]
+        successes = [run for run in runs if run.report and run.report.disposition is Disposition.DONE]
+        is_cancelled = ActionResult(True) in answers
+        may_be_lost = task.spec.once and (self.has_faults or runs)
+        script.expect(successes or is_cancelled or None in answers or may_be_lost, "P1: an accepted job never ran", job)
+        script.expect(len(runs) <= 1 or not task.spec.once, "P2: an at-most-once job started twice", job)
+        if not self.has_faults:
+            script.expect(len(successes) <= 1, "P2: a job ran twice", job)
+            script.expect(not (is_cancelled and successes), "P3: a cancelled job ran", job)
+
+
+@pytest.mark.parametrize("kills", [0, 2])
+@pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 200)]])
+def test_stops_and_starts_in_any_order_run_each_job(seed, kills):
+    RandomOrder(seed, kills).run()
