@@ -13,7 +13,8 @@ cases:
 A cron task has one occurrence for each time that matches its cron expression, and that time is the sequence number. Its
 occurrences must not start early or overlap. A time that passes while the previous occurrence is running is skipped. If
 several times pass while no node can run the task, the task runs only for the latest time. A healthy cluster skips no
-other times, and after a node's death the cluster may skip times only during failover.
+other times, and a failover may skip times only for a limited period. A failover begins with a node's death, or with the
+return of a journal whose copy of a shard must be merged.
 
 After all faults have ended, every schedule must start an occurrence within one interval plus one run time and a margin.
 """
@@ -26,7 +27,7 @@ from dataclasses import dataclass
 
 from ...core.jobs.shard import Shard
 from ...core.replication.roles import Role
-from ...core.schema.entries import Imported, ScheduleAdvanced, ScheduleSet
+from ...core.schema.entries import Imported, ScheduleSet
 from ...core.schema.ids import NO_JOB
 from ...core.schema.requests import CancelJob, Enqueue, PauseJobs, StartTask, StopTask
 from ...core.schema.values import Run, TaskSpec
@@ -70,8 +71,7 @@ class _OccurrenceSeries:
         started_us: The time at which that job first started.
         last_run_us: The last time that any job of the task started.
         touched_us: The last time that an operator changed the schedule.
-        creator: The address of the process that created the latest job, or "" if that process has since restarted.
-        merged_number: If `creator` merged a second schedule of the task into its own, that schedule's sequence number.
+        merged_number: If an owner has merged a second schedule of the task into its own, the resulting sequence number.
     """
 
     number: int = 0
@@ -79,7 +79,6 @@ class _OccurrenceSeries:
     started_us: int = 0
     last_run_us: int = 0
     touched_us: int = -1
-    creator: str = ""
     merged_number: int = 0
 
 
@@ -99,6 +98,8 @@ class OccurrenceChecker:
         self._backups = backups  # the number of replicas of a schedule
         self._due_times: dict[str, tuple[int, int]] = {}  # task -> occurrence number and due time at the last blackout
         self._blackout_at_us = 0
+        self._last_return_us = -(1 << 60)  # when a node last started with shards in its journal
+        self._merging_until_us: dict[int, int] = {}  # the time of such a return -> when an owner's gate was last closed
         self._outdated_owners: set[SimNode] = set()
         self._defined: dict[str, dict[str, TaskSpec]] = {}  # address -> its task definitions
         self._sim_tasks = {sim_task.spec.name: sim_task for sim_task in sim_tasks if sim_task.spec.is_periodic}
@@ -117,9 +118,10 @@ class OccurrenceChecker:
         Raises:
             InvariantViolation: The sequence number of a schedule with a fixed interval has decreased.
         """
+        self._record_merges(node, step)
         self._check_numbers(node, step)
-        self._record_merges(step)
         self._record_skips(node, step)
+        self._record_return(node, step)
         if step.method == "define":
             self._touch(self._changed_tasks(step), step.at_us)
         for _, call in step.calls:
@@ -137,7 +139,7 @@ class OccurrenceChecker:
     def _check_numbers(self, node: SimNode, step: TraceStep) -> None:
         """Check that no sequence number of the node's schedules has decreased, even after a fault."""
         delayed = node.engine.shards.delayed
-        if delayed is None or not step.entries:
+        if delayed is None or not (step.entries or step.method == "recovered"):
             return
         numbers = {
             (task, schedule.numbering_version): schedule.number
@@ -152,19 +154,27 @@ class OccurrenceChecker:
                     f"P4: the schedule on {node.address} went back from run {previous[key]} to run {number}", key[0]
                 )
 
-    def _record_merges(self, step: TraceStep) -> None:
+    def _record_merges(self, node: SimNode, step: TraceStep) -> None:
         """Record when a node merges a second schedule of a periodic task into the schedule that it already has."""
-        for series in self._series.values() if step.method == "recovered" else ():
-            if series.creator == step.node:
-                series.creator = ""
+        delayed = node.engine.shards.delayed
+        if delayed is None or not step.entries:
+            return
+        shard, numbers = self._numbers.get(step.node, (None, dict[tuple[str, Version], int]()))
+        tasks = {task for task, _ in numbers if shard is delayed.shard}
         for _, entry in step.entries:
-            if isinstance(entry, ScheduleAdvanced) and entry.header.task in self._series:
-                self._series[entry.header.task].creator = step.node
-            # The merged schedule continues from the higher of the two sequence numbers. For example, in seed 91270174 a
-            # second schedule arrived from a replica 15 s after a restart.
+            # The merged schedule continues from the higher of the two sequence numbers.
             for schedule in entry.chunk.schedules if isinstance(entry, Imported) else ():
-                if schedule.task in self._series and self._series[schedule.task].creator == step.node:
+                if schedule.task in self._series and schedule.task in tasks:
                     self._series[schedule.task].merged_number = schedule.number
+                tasks.add(schedule.task)
+
+    def _record_return(self, node: SimNode, step: TraceStep) -> None:
+        """Record for how long the return of a journal closes an owner's gate, up to the limit of a failover."""
+        if step.method == "recovered" and step.argument.segments:
+            self._last_return_us = step.at_us
+        delayed = node.engine.shards.delayed
+        if delayed is not None and delayed.is_gated and step.at_us < self._last_return_us + 1000 * _FAILOVER_MAX_MS:
+            self._merging_until_us[self._last_return_us] = step.at_us
 
     def _record_skips(self, node: SimNode, step: TraceStep) -> None:
         """Record the number from which an outdated owner continues a schedule, to skip those of its successor."""
@@ -334,6 +344,9 @@ class OccurrenceChecker:
         if skipped_ms == cron_time_ms or spec.max_late_ms or not self._cluster_was_available(due_us):
             return ""
         self._coverage["cron time skipped"] += 1
+        if any(from_us <= due_us <= until_us for from_us, until_us in self._merging_until_us.items()):
+            count_exemption(self._coverage, "P4: a cron time was skipped", "a returning journal was being merged")
+            return ""
         # Only the latest missed cron time runs, so a skip is valid if no node could start an occurrence since.
         died_ms = wall_ms - (at_us - self._fault_history.last_death_us()) // 1000
         only_deaths = self._fault_history.only_repaired_deaths(node, series.started_us - _FAULT_WINDOW_US)
