@@ -103,8 +103,14 @@ class Limiter:
         for pool in self._pools.values():
             limit = limits.get(pool.limit.name, pool.limit)
             if limit != pool.limit:
-                pool.set_limit(limit)
+                self._set_limit(pool, limit)
                 self._changed[pool] = None
+
+    def _set_limit(self, pool: PermitPool, limit: LimitSpec) -> None:
+        pool.set_limit(limit)
+        # Fast rate limits are not replicated. After a failover, assume that the old primary had just started a job.
+        if pool.interval_us and not pool.is_slow and self._taken_over_at_ms:
+            pool.block_until(self._taken_over_at_ms + pool.interval_us // 1_000)
 
     def reload_states(self, keys: Iterable[PoolKey]) -> None:
         """Apply the stored states of these pools, after a pause or a merge has changed them."""
@@ -498,10 +504,7 @@ class Limiter:
             earlier = () if key in self._queue.limiter_states.histories else header.limits
             pool = self._pools[key] = PermitPool(key, next((item for item in earlier if item.name == key[0]), limit))
             self._restore(pool)
-            pool.set_limit(limit)
-            # Fast rate limits are not replicated. After a failover, assume that the old primary had just started a job.
-            if pool.interval_us and not pool.is_slow and self._taken_over_at_ms:
-                pool.block_until(self._taken_over_at_ms + pool.interval_us // 1_000)
+            self._set_limit(pool, limit)
         return pool
 
     def _release_lane(self, lane: Lane) -> None:
