@@ -121,8 +121,7 @@ model: EXAMPLES = 2000
 model: SEED = 1
 model: ARGS = -k behaves
 model: $(INSTALLED)
-	MODEL_EXAMPLES=$(EXAMPLES) MODEL_SEED=$(SEED) $(PYTEST) tests/property/queue_model \
-		$(ARGS) --hypothesis-show-statistics
+	MODEL_EXAMPLES=$(EXAMPLES) MODEL_SEED=$(SEED) $(PYTEST) tests/property/queue_model -s $(ARGS)
 
 # A mutation runs only until a simulation detects it. The hardest ones need about 70 seeds.
 mutations: SEEDS = 200

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import sys
+import os
 import tempfile
 import time
 from collections.abc import Coroutine, Sequence
@@ -13,9 +13,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
-
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 import zhero
 from zhero.codec.values import encode
@@ -26,7 +23,6 @@ from zhero.runtime.inbox.files import Inbox
 from zhero.tasks.template import definition_of
 
 from .application import (
-    ENDINGS,
     HANDLER,
     START_MS,
     TIMEOUT_S,
@@ -37,61 +33,17 @@ from .application import (
     build_task,
     until_stable,
 )
-from .reference import LIVE, Definition, Flow, Job, Limit, Queue, Unique
+from .reference import LIVE, Definition, Flow, Job, Queue
 
 STEP_MS = 10
 """The time between two calls. No other duration is a multiple of it, so no call coincides with a due time."""
 DRAIN_CALLS_PER_JOB = 6
 """A job has up to three runs, and waits for a rate limit or a delay before each."""
+MEMORY_DIR = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 ERRORS = {"cancelled": zhero.JobCancelled, "expired": zhero.JobExpired}
 
-tasks = st.sampled_from(["a", "b"])
-keys = st.sampled_from([1, 2])
-positions = st.integers(0, 11)
-rarely = st.sampled_from([False, False, False, True])
-inbox_calls = st.tuples(tasks, keys, st.sampled_from([0, 0, 55]), st.sampled_from([0, 0, 33, 603]))
 InboxCall = tuple[str, int, int, int]
 """The task, the key, the delay, and the option `expires` or 0."""
-LIMIT_VALUES = [{"running": 1}, {"in_order": True}, {"interval_ms": 200}, {"running": 2}, {"interval_ms": 1000}]
-UNIQUE_RULES = [
-    Unique(by_key, then, **durations)
-    for by_key in (True, False)
-    for then, durations in [
-        ("replace", {}),
-        ("again", {}),
-        ("keep", {}),
-        ("replace", {"max_wait_ms": 255}),
-        ("again", {"max_wait_ms": 255}),
-        ("keep", {"per_ms": 2005}),
-        ("raise", {"per_ms": 505}),
-    ]
-]
-
-
-def limits(scope: str, absent_count: int) -> st.SearchStrategy[Limit | None]:
-    per_host = [Limit(scope, running, per="host") for running in (1, 2) if scope == "shared"]
-    return st.sampled_from([None] * absent_count + [Limit(scope, **values) for values in LIMIT_VALUES] + per_host)
-
-
-@st.composite
-def definitions(draw: st.DrawFn, shared: Limit | None, cluster: Limit | None, has_queues: bool) -> Definition:
-    retries, at_most_once = draw(st.sampled_from([(0, False), (1, False), (2, False), (1, False), (0, True)]))
-    own = [draw(limits("key", 12)), draw(limits("task", 8))]
-    return Definition(
-        in_thread=draw(rarely),
-        priority=draw(st.sampled_from([0, 0, 0, 5])),
-        retries=retries,
-        has_retry_on=retries > 0 and draw(rarely),
-        times_out=draw(st.sampled_from([False] * 6 + [True])),
-        at_most_once=at_most_once,
-        is_sensitive=draw(rarely),
-        unique=draw(st.sampled_from([None] * 12 + UNIQUE_RULES[:2] * 2 + UNIQUE_RULES)),
-        limits=tuple(filter(None, [*own, None if shared is None or draw(rarely) else shared, cluster])),
-        queue=draw(st.sampled_from(["default", "default", "video"])),
-        expires_ms=draw(st.sampled_from([0, 0, 0, 33, 153])),
-        # A handler would compete with the jobs of the model for a slot, or for a permit of the whole cluster.
-        has_handler=has_queues and cluster is None and draw(st.booleans()),
-    )
 
 
 def pick(items: list[Any], position: int) -> Any:
@@ -106,11 +58,10 @@ async def raises(kind: type[Exception], call: Coroutine[Any, Any, Any]) -> bool:
     return False
 
 
-class QueueMachine(RuleBasedStateMachine):
+class QueueMachine:
     """Each rule makes one call. Then `STEP_MS` passes, and the node is compared with the model."""
 
     def __init__(self) -> None:
-        super().__init__()
         self.loop = asyncio.new_event_loop()
         self.node: SteppedNode | None = None
         self.folder: tempfile.TemporaryDirectory[str] | None = None
@@ -123,50 +74,26 @@ class QueueMachine(RuleBasedStateMachine):
         self.history: list[str] = []
         self.has_extra = {"a": False, "b": False}
         self.numbers = itertools.count(1)
-        self.is_consistent = False
-
-    @initialize(
-        data=st.data(),
-        workers=st.sampled_from([1, 2, 8]),
-        shared=limits("shared", 4),
-        max_running=st.sampled_from([0, 0, 0, 0, 0, 1, 2]),
-        has_journal=rarely,
-        has_queues=st.booleans(),
-    )
-    def start(
-        self,
-        data: st.DataObject,
-        workers: int,
-        shared: Limit | None,
-        max_running: int,
-        has_journal: bool,
-        has_queues: bool,
-    ):
-        self.definitions = definitions(shared, Limit("cluster", max_running) if max_running else None, has_queues)
-        drawn = {name: data.draw(self.definitions, label=name) for name in "ab"}
-        self.begin(drawn, workers, max_running, has_journal, has_queues)
 
     def begin(
         self, tasks: dict[str, Definition], workers: int, max_running: int = 0, has_journal=False, has_queues=False
     ):
         self.model, self.max_running = Queue(tasks, workers, has_queues), max_running
-        self.folder = tempfile.TemporaryDirectory() if has_journal else None
+        self.folder = tempfile.TemporaryDirectory(dir=MEMORY_DIR) if has_journal else None
         self.tasks = {name: self.build(name) for name in tasks}
         self.call(self.open_node())
 
-    def teardown(self) -> None:
-        try:
-            # Hypothesis does not count an example that it abandons with an exception, for example as too long.
-            if self.is_consistent and sys.exception() is None:
-                self.loop.run_until_complete(self.check_results())
-                self.drain()
-                self.loop.run_until_complete(self.check_results())
-        finally:
-            if self.node is not None:
-                self.loop.run_until_complete(self.close_node())
-            self.loop.close()
-            if self.folder is not None:
-                self.folder.cleanup()
+    def end(self) -> None:
+        self.loop.run_until_complete(self.check_results())
+        self.drain()
+        self.loop.run_until_complete(self.check_results())
+
+    def close(self) -> None:
+        if self.node is not None:
+            self.loop.run_until_complete(self.close_node())
+        self.loop.close()
+        if self.folder is not None:
+            self.folder.cleanup()
 
     def drain(self) -> None:
         """Lift the pauses and let every run return, after which no job may remain."""
@@ -183,15 +110,26 @@ class QueueMachine(RuleBasedStateMachine):
 
     # --- rules --------------------------------------------------------------------------------------------------------
 
-    @rule(
-        task=tasks,
-        key=keys,
-        text=st.sampled_from(["old", "new"]),
-        delay_ms=st.sampled_from([0, 0, 0, 55, 405]),
-        priority=st.sampled_from([None, None, None, 0, 9]),
-        is_soon=st.booleans(),
-        queue=st.sampled_from([None, None, None, "video", "mail"]),
-    )
+    def allows(self, rule: str) -> bool:
+        """Return whether a rule can be called in the current state."""
+        model = self.model
+        match rule:
+            case "enqueue_flow":
+                return len(model.flows) < 2
+            case "finish" | "finish_several":
+                return bool(model.in_state("running"))
+            case "cancel":
+                return bool(self.cancellable())
+            case "retry":
+                return bool(self.dead_letters())
+            case "lift_limit_pauses":
+                return bool(model.limit_pauses and not model.pauses)
+            case "redefine":
+                return bool(self.idle_tasks())
+            case "restart" | "enqueue_while_stopped":
+                return self.folder is not None and all(map(self.can_stop, model.in_state("running")))
+        return True
+
     def enqueue(
         self,
         task: str,
@@ -206,58 +144,42 @@ class QueueMachine(RuleBasedStateMachine):
             self.enqueue_job(Job(task, key, text, chosen_priority=priority, chosen_queue=queue), delay_ms, is_soon)
         )
 
-    @rule(jobs=st.lists(st.tuples(tasks, keys), min_size=2, max_size=6))
     def enqueue_several(self, jobs: list[tuple[str, int]]) -> None:
         for number, (task, key) in enumerate(jobs, 1):
             job = Job(task, key, f"text {next(self.numbers)}")
             self.call(self.enqueue_job(job, 0, is_soon=False), compares_lists=number == len(jobs))
 
-    @precondition(lambda self: len(self.model.flows) < 2)
-    @rule(steps=st.lists(tasks, min_size=3, max_size=3), key=keys, run_on=st.sampled_from(["", "ended", "failed"]))
     def enqueue_flow(self, steps: list[str], key: int, run_on: str) -> None:
         first, second, last = (Job(task, key, f"step {next(self.numbers)}") for task in steps)
         self.call(self.enqueue_steps(Flow([first, second], last if run_on else None, run_on)))
 
-    @precondition(lambda self: self.model.in_state("running"))
-    @rule(position=positions, how=st.sampled_from(list(ENDINGS)))
     def finish(self, position: int, how: str) -> None:
         self.call(self.finish_run(pick(self.model.in_state("running"), position), how))
 
-    @precondition(lambda self: self.model.in_state("running"))
-    @rule(position=positions, hows=st.lists(st.sampled_from(["return", "connection error"]), min_size=1, max_size=5))
     def finish_several(self, position: int, hows: list[str]) -> None:
         for how in hows:
             if self.model.in_state("running"):
                 self.finish(position, how)
 
-    @rule(ms=st.sampled_from([100, 300, 1100]))
     def advance(self, ms: int) -> None:
         self.call(self.pass_time(ms))
 
-    @precondition(lambda self: self.cancellable())
-    @rule(position=positions, which_id=positions)
     def cancel(self, position: int, which_id: int = 0) -> None:
         self.call(self.cancel_job(pick(self.cancellable(), position), which_id))
 
-    @precondition(lambda self: self.dead_letters())
-    @rule(position=positions, which_id=positions)
     def retry(self, position: int, which_id: int = 0) -> None:
         self.call(self.retry_job(pick(self.dead_letters(), position), which_id))
 
-    @rule(task=tasks, key=st.sampled_from([None, None, 1]))
     def pause_or_resume(self, task: str, key: int | None) -> None:
         self.call(self.toggle_pause(task, key))
 
-    @precondition(lambda self: self.model.limit_pauses and not self.model.pauses)
-    @rule(task=tasks)
     def lift_limit_pauses(self, task: str) -> None:
         self.call(self.resume_limits(task))
 
-    @precondition(lambda self: self.idle_tasks())
-    @rule(data=st.data(), position=positions, is_small=st.booleans())
-    def redefine(self, data: st.DataObject, position: int, is_small: bool) -> None:
+    def redefine(self, position: int, definition: Definition | None) -> None:
+        """Deploy new options for a task or, without `definition`, only a new parameter."""
         task = pick(self.idle_tasks(), position)
-        self.deploy(task, self.model.tasks[task] if is_small else data.draw(self.definitions, label=task), is_small)
+        self.deploy(task, definition or self.model.tasks[task], adds_parameter=definition is None)
 
     def deploy(self, task: str, definition: Definition, adds_parameter: bool = False) -> None:
         self.has_extra[task] |= adds_parameter
@@ -268,13 +190,9 @@ class QueueMachine(RuleBasedStateMachine):
         self.tasks[task] = self.build(task)
         self.call(self.set_tasks())
 
-    @precondition(lambda self: self.folder is not None and all(map(self.can_stop, self.model.in_state("running"))))
-    @rule()
     def restart(self) -> None:
         self.call(self.restart_node())
 
-    @precondition(lambda self: self.folder is not None and all(map(self.can_stop, self.model.in_state("running"))))
-    @rule(calls=st.lists(inbox_calls, min_size=1, max_size=4), stopped_ms=st.sampled_from([0, 40, 200]))
     def enqueue_while_stopped(self, calls: list[InboxCall], stopped_ms: int = 0) -> None:
         self.call(self.restart_node(calls, stopped_ms))
 
@@ -312,13 +230,11 @@ class QueueMachine(RuleBasedStateMachine):
                 if compares_lists:
                     await self.compare_jobs()
 
-        self.is_consistent = False
         try:
             self.loop.run_until_complete(call_and_check())
         except AssertionError as error:
             error.add_note(f"at {self.model.now} ms, after these starts: {', '.join(self.history)}")
             raise
-        self.is_consistent = True
 
     def build(self, task: str) -> zhero.Task:
         return build_task(task, self.model.tasks[task], self.runs, self.handler, has_extra=self.has_extra[task])
@@ -352,19 +268,13 @@ class QueueMachine(RuleBasedStateMachine):
         called_at_ns = (START_MS + model.now) * 1_000_000
         model.advance_to(model.now + stopped_ms, is_stopped=True)
         for index, call in enumerate(calls):
-            later = [other for other in calls[index + 1 :] if not self.has_expired(other, stopped_ms)]
-            is_last = self.has_expired(call, stopped_ms) or all(other[:2] != call[:2] for other in later)
-            self.write_to_inbox(call, called_at_ns + index, stopped_ms, is_last)
+            self.write_to_inbox(call, called_at_ns + index, stopped_ms)
         model.advance_to(model.now)
         now_ns = (START_MS + model.now) * 1_000_000 + len(calls)
         with patch.object(reader, "time", SimpleNamespace(time_ns=lambda: now_ns, monotonic=time.monotonic)):
             await self.open_node()
 
-    def has_expired(self, call: InboxCall, waited_ms: int) -> bool:
-        task, _, delay_ms, expires_ms = call
-        return 0 < (expires_ms or self.model.tasks[task].expires_ms) <= waited_ms - delay_ms
-
-    def write_to_inbox(self, inbox_call: InboxCall, called_at_ns: int, waited_ms: int, is_last: bool) -> None:
+    def write_to_inbox(self, inbox_call: InboxCall, called_at_ns: int, waited_ms: int) -> None:
         task, key, delay_ms, expires_ms = inbox_call
         number = next(self.numbers)
         job, job_id = Job(task, key, f"text {number}", f"user {number}"), JobId(1 << 64 | number)
@@ -372,11 +282,8 @@ class QueueMachine(RuleBasedStateMachine):
         code = definition_of(self.tasks[task]).code
         call = Enqueue(task, jobs, delay_ms=delay_ms, carried=((USER.name, job.user),), expires_ms=expires_ms)
         Inbox(Path(self.folder.name)).write(replace(call, function=code.function, definition=code.text), called_at_ns)
-        rule = self.model.tasks[task].unique
-        # Calls that replace each other are merged, so only the delay and the deadline of the last one count.
-        is_replaced = not is_last and rule is not None and rule.by_key and rule.then in ("replace", "again")
-        job.expires_ms = waited_ms + 1 if is_replaced else expires_ms
-        expected = self.model.enqueue(job, 0 if is_replaced else delay_ms, waited_ms)
+        job.expires_ms = expires_ms
+        expected = self.model.enqueue(job, delay_ms, waited_ms)
         job.is_coordinated = True
         if expected is job:
             job.ids.insert(0, format_job_id(job_id))

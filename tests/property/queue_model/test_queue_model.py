@@ -1,31 +1,40 @@
 """A node behaves like the reference model, for any combination of task options and any sequence of calls.
 
-`make model EXAMPLES=20000 SEED=1` runs a longer search. A failing example is printed as a sequence of calls.
+`make model EXAMPLES=20000 SEED=1` runs the seeds from 1 to 20,000, and prints each failing one as a short `Example`.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import random
+import time
+import traceback
 from collections.abc import Iterator
+from functools import cache
 
 import pytest
-from hypothesis import HealthCheck, Phase, seed, settings
-from hypothesis.stateful import run_state_machine_as_test
 
-from tests.support.examples import TIMES, search_settings
+from tests.support.examples import TIMES
 from zhero.core.jobs.reservations import Reservations
 from zhero.core.schema.values import Run
+from zhero.history.service import HistoryService
+from zhero.queries import jobs
 from zhero.runtime.execution import prefetch
 from zhero.runtime.execution.executor import Executor
+from zhero.runtime.journal import reserve
+from zhero.settings import resolve
 
+from .examples import Call, Example, RandomExample
+from .found import FOUND
 from .machine import QueueMachine
 from .reference import Definition
 from .regressions import ONE_AT_A_TIME, REGRESSIONS, Regression
 
 EXAMPLES = int(os.environ.get("MODEL_EXAMPLES", "0"))
 SEED = int(os.environ.get("MODEL_SEED", "0"))
-STEP_COUNT = 20
+PROGRESS_EVERY = 500
+REDUCED_MAX_COUNT = 20
 
 
 @pytest.fixture(autouse=True)
@@ -47,31 +56,49 @@ def deterministic_executor(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-def search(base: settings, number: int | None = None) -> None:
-    machine = QueueMachine if number is None else seed(number)(type("QueueMachine", (QueueMachine,), {}))
-    options = settings(base, report_multiple_bugs=False, suppress_health_check=[HealthCheck.too_slow])
-    run_state_machine_as_test(machine, settings=options)
+@pytest.fixture(autouse=True)
+def cheap_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Skip work whose result the model does not compare, and repeat none whose result cannot change."""
+
+    async def no_names(channel: object) -> dict[object, str]:
+        return {}
+
+    monkeypatch.setattr(jobs, "_member_names", no_names)
+    monkeypatch.setattr(HistoryService, "sample", lambda _: None)  # the counts for the timeline
+    monkeypatch.setattr(reserve, "RESERVE_BYTES", 4096)
+    monkeypatch.setattr(resolve, "_read_project", cache(resolve._read_project))
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(0 if EXAMPLES or TIMES else 120)
 def test_node_behaves_like_the_model() -> None:
-    base = search_settings(80, STEP_COUNT)
-    if EXAMPLES:
-        search(settings(base, max_examples=EXAMPLES), SEED)
-    else:
-        search(base)
+    first = random.randrange(10**9) if TIMES else SEED
+    seeds, failed, started_at = range(first, first + (EXAMPLES or 80 * max(1, TIMES))), [], time.process_time()
+    for count, seed in enumerate(seeds, 1):
+        generated = RandomExample(seed)
+        try:
+            generated.run()
+        except Exception as error:
+            failed.append(seed)
+            example, shown = generated.example, error
+            if EXAMPLES and len(failed) <= REDUCED_MAX_COUNT and "timed out" not in str(error):
+                example, shown = example.reduced(error)
+            print(
+                f"\nseed {seed} failed: {example}\n{''.join(traceback.format_exception(shown, limit=-1, chain=False))}",
+                flush=True,
+            )
+        if count % PROGRESS_EVERY == 0 or count == len(seeds):
+            print(f"{count} examples, {len(failed)} failed, {time.process_time() - started_at:.0f} s CPU", flush=True)
+    assert not failed, f"these seeds failed: {failed}; repeat one with `make model EXAMPLES=1 SEED={failed[0]}`"
 
 
-def run_example(regression: Regression) -> None:
-    machine = QueueMachine()
-    try:
-        tasks = dict(zip("ab", regression.tasks, strict=True))
-        machine.begin(tasks, workers=8, has_journal=regression.has_journal, has_queues=regression.has_queues)
-        for rule, *arguments in regression.calls:
-            getattr(machine, rule)(*arguments)
-    finally:
-        machine.teardown()
+@pytest.mark.parametrize("name", FOUND)
+def test_example_that_once_failed(name: str) -> None:
+    FOUND[name].run()
+
+
+def run_example(case: Regression) -> None:
+    Example(case.tasks, case.calls, has_journal=case.has_journal, has_queues=case.has_queues).run()
 
 
 @pytest.mark.parametrize("name", REGRESSIONS)
@@ -84,22 +111,18 @@ def test_model_rejects_a_known_bug(name: str, monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.slow
 def test_model_rejects_starvation(monkeypatch: pytest.MonkeyPatch) -> None:
-    def keep_limit_and_queue_busy() -> None:
-        machine = QueueMachine()
-        try:
-            machine.begin({"a": ONE_AT_A_TIME, "b": Definition(queue="video")}, workers=8, has_queues=True)
-            machine.enqueue_several([("a", 1), ("b", 1)])
-            machine.enqueue("a", 1, "needs both", queue="video")
-            while machine.model.jobs[2].state == "ready":
-                machine.enqueue(machine.model.in_state("running")[0].task, 1, "next")
-                machine.finish(0, "return")
-        finally:
-            machine.teardown()
+    def keep_limit_and_queue_busy(machine: QueueMachine) -> Iterator[Call]:
+        yield "enqueue_several", [("a", 1), ("b", 1)]
+        yield "enqueue", "a", 1, "needs both", 0, None, False, "video"
+        while machine.model.jobs[2].state == "ready":
+            yield "enqueue", machine.model.in_state("running")[0].task, 1, "next"
+            yield "finish", 0, "return"
 
-    keep_limit_and_queue_busy()
+    example = Example((ONE_AT_A_TIME, Definition(queue="video")), has_queues=True)
+    example.run(keep_limit_and_queue_busy)
     monkeypatch.setattr(Reservations, "pass_over", lambda *_: None)
     with pytest.raises(AssertionError, match="a job starves"):
-        keep_limit_and_queue_busy()
+        example.run(keep_limit_and_queue_busy)
 
 
 @pytest.mark.skipif(not EXAMPLES, reason="takes minutes: run `make model ARGS='-k finds'`")
@@ -108,4 +131,4 @@ def test_model_rejects_starvation(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_random_search_finds_a_known_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*REGRESSIONS[name].patch)
     with pytest.raises(Exception, match=REGRESSIONS[name].symptom):
-        search(settings(max_examples=EXAMPLES, stateful_step_count=STEP_COUNT, phases=[Phase.generate]), SEED)
+        [RandomExample(seed).run() for seed in range(SEED, SEED + EXAMPLES)]

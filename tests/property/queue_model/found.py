@@ -1,0 +1,15 @@
+"""Examples in which a long search has found a difference between the node and the model."""
+
+from __future__ import annotations
+
+from .examples import Example
+from .reference import Definition, Limit
+from .regressions import NEW, OLD, PLAIN, TOGGLE_PAUSE
+
+SLOW, FAST = (Definition(limits=(Limit("task", interval_ms=interval_ms),)) for interval_ms in (1000, 200))
+
+FOUND = {
+    "a rate that a deploy has raised holds after a restart": Example(
+        (SLOW, PLAIN), [TOGGLE_PAUSE, OLD, NEW, ("deploy", "a", FAST), TOGGLE_PAUSE, ("restart",)], has_journal=True
+    ),
+}
