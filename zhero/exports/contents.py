@@ -21,7 +21,8 @@ Progress = Callable[[str, int, int], None]
 """A function that receives the name of the current stage, the amount of work that is done, and the total or 0."""
 Origin = tuple[int, int]
 """The id of a log and the index of an entry in it (see `core/jobs/lineage.py`)."""
-_STARTED = (JobState.ASSIGNED, JobState.RUNNING, JobState.BROADCAST)
+_ON_WORKER = (JobState.ASSIGNED, JobState.RUNNING)
+_STARTED = (*_ON_WORKER, JobState.BROADCAST)
 
 
 def no_progress(stage: str, done: int, total: int) -> None:
@@ -150,4 +151,6 @@ def _portable(record: JobRecord) -> JobRecord:
         checkpoint=record.checkpoint,
         superseded_by=record.superseded_by,
         aliases=record.aliases,
+        # A run that the export cuts off continues like one whose worker has died.
+        never_expires=bool(record.header.expires_ms) and (record.never_expires or record.state in _ON_WORKER),
     )

@@ -29,7 +29,7 @@ from .contents import Contents, ExportedJob, ExportedSchedule, Origin, Progress,
 from .json_values import converter_for
 
 FORMAT, VERSION = "zhero-export", 2
-"""Version 2 adds the field `called_at_ms` to `unique`. A file without that field has version 1, which 0.3.0 reads."""
+"""Version 2 adds `called_at_ms` and `never_expires`. A file without them has version 1, which 0.3.0 reads."""
 BATCH_COUNT = 500
 """The number of lines that are validated together, and between two progress reports."""
 _CHECKSUM_KEY = b',"crc32":'
@@ -65,6 +65,7 @@ class _JobLine:
     superseded_by: JobId = NO_JOB
     aliases: bytes = b""
     origin: Origin | None = None
+    never_expires: bool = False
 
 
 @dataclass(slots=True)
@@ -133,8 +134,8 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
 
 def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
-    has_call_times = any(job.record.called_at_ms for job in contents.jobs.values())
-    header = _HeaderLine(FORMAT, VERSION if has_call_times else 1, contents.id, contents.created_at_ms, contents.epoch)
+    has_new_fields = any(job.record.called_at_ms or job.record.never_expires for job in contents.jobs.values())
+    header = _HeaderLine(FORMAT, VERSION if has_new_fields else 1, contents.id, contents.created_at_ms, contents.epoch)
     yield _encode("header", header)
     for pause in contents.pauses:
         yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms))
@@ -171,6 +172,7 @@ def _job_line(job: ExportedJob) -> _JobLine:
         superseded_by=record.superseded_by,
         aliases=record.aliases,
         origin=job.origin,
+        never_expires=record.never_expires,
     )
 
 
@@ -270,6 +272,7 @@ class _Reader:
             checkpoint=line.checkpoint,
             superseded_by=line.superseded_by,
             aliases=line.aliases,
+            never_expires=line.never_expires,
         )
 
     def validate_jobs(self) -> None:

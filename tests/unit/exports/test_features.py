@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from tests.support.engine_cluster import form_cluster, owner_of
+from tests.support.engine_cluster import Cluster, form_cluster, owner_of
 from tests.support.exports import earlier_cluster, export, load, other_than_owner, stored_count
 from tests.support.flows import FLOW, enqueue_call, result_of, step
 from zhero.codec.values import decode, encode
@@ -15,9 +17,20 @@ from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.exports import CommitRestore
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.members import NO_PRIMARY
-from zhero.core.schema.requests import Accepted, ActionResult, Call, Enqueue, Leave, PauseJobs, RetryFailedJob
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    Call,
+    CancelJob,
+    Enqueue,
+    Leave,
+    PauseJobs,
+    RetryFailedJob,
+)
 from zhero.core.schema.values import Disposition, JobState, Outcome, Run, Status, TaskSpec
 from zhero.core.schema.workflows import StepInput
+from zhero.exports.contents import no_progress
+from zhero.exports.file_format import export_lines, parse_export
 
 ELEMENT_COUNT = 40
 SPECS = (FLOW, TaskSpec("split"), TaskSpec("sum"))
@@ -160,14 +173,53 @@ def test_expired_job_from_an_export_replaces_no_job(then: Any) -> None:
     assert [item.run.params for item in cluster.started_runs] == [note("live")]
 
 
-def test_held_job_does_not_block_the_call_that_replaces_it() -> None:
-    specs = (TaskSpec("sync", unique=UniqueRule(("user",), "again")),)
+def hold_unique_job(then: Any, *, once: bool = False) -> tuple[Cluster, JobId]:
+    specs = (TaskSpec("sync", once=once, unique=UniqueRule(("user",), then)),)
     source, cluster = earlier_cluster("x", specs=specs).peers["x"], form_cluster("a", specs=specs)
     (held,) = source.put("sync", params=note("old"))
-    contents, peer = export(source), cluster.peers["a"]
+    contents = export(source)
     record = contents.jobs[held].record
     record.state, record.target = JobState.DOUBTFUL, NO_PRIMARY
-    assert load(peer, contents).added.held == 1
+    assert load(cluster.peers["a"], contents).added.held == 1
+    return cluster, held
+
+
+def test_held_job_does_not_block_the_call_that_replaces_it() -> None:
+    cluster, held = hold_unique_job("again")
+    peer = cluster.peers["a"]
     peer.ask_and_wait(Enqueue("sync", [(JobId(7), note("new"))]))
     assert peer.outcomes([held, JobId(7)]) == {"succeeded": 2}
     assert [item.run.params for item in cluster.started_runs] == [note("new")]
+
+
+@pytest.mark.parametrize("then", ["replace", "again"])
+@pytest.mark.parametrize("once", [False, True])
+@pytest.mark.parametrize("steps", ["cancel release", "release cancel", "release wait", "wait release"])
+def test_held_job_gives_way_only_to_a_call_that_runs(then: str, once: bool, steps: str) -> None:
+    cluster, held = hold_unique_job(then, once=once)
+    peer = cluster.peers["a"]
+    peer.ask_and_wait(Enqueue("sync", [(JobId(7), note("new"))], delay_ms=500))
+    for name in steps.split():
+        if name != "wait":
+            peer.ask_and_wait(CancelJob(JobId(7)) if name == "cancel" else RetryFailedJob(held))
+        cluster.run(1_000 if name == "wait" else 100)
+    assert [item.run.params for item in cluster.started_runs] == [note("old" if "cancel" in steps else "new")]
+
+
+@pytest.mark.parametrize("is_snoozed", [False, True])
+def test_job_that_started_in_time_does_not_expire_after_an_import(is_snoozed: bool) -> None:
+    specs = (TaskSpec("sync", expires_ms=1_000),)
+    source, cluster = earlier_cluster("x", slots=1, specs=specs), form_cluster("a", specs=specs)
+    peer = source.peers["x"]
+    source.work, peer.run_duration_ms = lambda run: (Disposition.SNOOZE, Outcome(Status.CANCELLED)), 5_000
+    (job,) = peer.put("sync")
+    source.until(lambda: bool(source.started_runs))
+    if is_snoozed:
+        peer.ask_and_wait(PauseJobs("sync"))
+        source.run(6_000)
+    lines = list(export_lines(replace(export(peer), pauses=[]), no_progress))
+    assert json.loads(lines[0])["version"] == 2
+    cluster.run(20_000)
+    load(cluster.peers["a"], parse_export(lines, "jobs.jsonl", no_progress))
+    cluster.run(1_000)
+    assert [item.run.job for item in cluster.started_runs] == [job]
