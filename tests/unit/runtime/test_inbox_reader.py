@@ -3,10 +3,17 @@
 import asyncio
 import concurrent.futures
 import time
+from types import SimpleNamespace
 
+import pytest
+
+from tests.support.conversations import FAILURE, Node
+from tests.support.unique_jobs import enqueue_one, params
+from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import IN_DOUBT, Accepted, Enqueue
+from zhero.core.schema.values import Disposition, TaskSpec
 from zhero.runtime.inbox import reader
 from zhero.runtime.inbox.files import Inbox
 
@@ -38,3 +45,32 @@ def test_job_in_doubt_stays_until_an_owner_has_it_and_does_not_block_later_jobs(
     asyncio.run(read())
     assert submitted == [("charge", False), ("later", False), ("charge", True), ("charge", True)]
     assert "both could start it" in caplog.text
+
+
+@pytest.mark.parametrize("has_retry", [False, True])
+def test_call_runs_if_its_successor_expires_after_the_scan(has_retry, tmp_path, monkeypatch):
+    spec = TaskSpec("sync", unique=UniqueRule(("customer",), "replace"))
+    node, inbox = Node(spec, capacity=10), Inbox(tmp_path)
+    if has_retry:
+        node.finished(enqueue_one(node, "sync", customer=7)[0], Disposition.RETRY, FAILURE, delay_ms=100)
+    now_ns = 4 * 10**18
+    monkeypatch.setattr(reader, "time", SimpleNamespace(time_ns=lambda: now_ns, monotonic=time.monotonic))
+    for text, expires_ms in (("live", None), ("expired", 50)):
+        jobs = [(node.new_id(), params(customer=7, text=text))]
+        inbox.write(Enqueue("sync", jobs, expires_ms=expires_ms, is_id_exposed=True), now_ns)
+
+    def submit_slowly(call):
+        nonlocal now_ns
+        now_ns += 60_000_000
+        future = concurrent.futures.Future()
+        future.set_result(node.ask(call))
+        return future
+
+    async def read():
+        inbox_reader = reader.InboxReader(inbox, submit_slowly, lambda: False, lambda _: None, lambda: {"sync": spec})
+        await inbox_reader.start()
+        await inbox_reader.close()
+
+    asyncio.run(read())
+    node.tick(200)
+    assert [run.params for run in node.runs.values()] == [params(customer=7, text="live")]

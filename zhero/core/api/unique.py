@@ -105,6 +105,10 @@ def deduplicate(
         existing = by_key.get(key) or _find_existing(shard, rule, key, now_ms, is_expired=is_expired)
         if existing is not None and rule.then == "raise":
             return Refused(Refusal.ALREADY_QUEUED, format_job_id(existing))
+        # On a job that has run, the next call would mistake the hold for a backoff. The call follows without the hold.
+        if call.is_replaced and existing and existing not in result.puts and shard.jobs.record_of(existing).attempt:
+            result.jobs.append(job)
+            continue
         target = existing or job
         if existing is None or rule.replaces:
             called_at_ms = 0
@@ -125,8 +129,7 @@ def deduplicate(
                 )
             if existing is None or existing in result.puts:
                 result.puts[target] = own_header, params
-            # The next call could not shorten this call's delay on a job that has run, because it looks like a backoff.
-            elif not (call.is_replaced and shard.jobs.record_of(existing).attempt):
+            else:
                 due_at_ms = _due_at_ms(shard, rule, existing, now_ms, call.delay_ms)
                 if own_header.expires_ms:  # The job keeps the time at which it was enqueued.
                     due_after_ms = (due_at_ms or now_ms) - shard.jobs.record_of(existing).enqueued_at_ms
@@ -200,7 +203,7 @@ def _called_after(shard: Shard, key: bytes, called_at_ms: int, now_ms: int, wall
 
 
 def _superseded_now(shard: Shard, key: bytes, new: JobRecord, now_ms: int) -> Iterator[JobRecord]:
-    """Yield the jobs that `new` supersedes, except the started ones that `UniqueUpkeep` can recognize later."""
+    """Yield the jobs that `new` supersedes, except the started and held ones that `UniqueUpkeep` finds later."""
     index = shard.unique
     newest = index.newest(key, now_ms)
     for record in index.records_with(key):
@@ -210,7 +213,7 @@ def _superseded_now(shard: Shard, key: bytes, new: JobRecord, now_ms: int) -> It
         has_started = record.worker or record.state is JobState.DEAD or is_retrying or record.job in index.standby
         if (
             new.state is JobState.DEAD
-            or not has_started
+            or not (has_started or record.state is JobState.DOUBTFUL)
             or record.superseded_by
             or not is_newer(new, record)
             or not is_replacing(shard, record.header.task, index.keys[record.job])

@@ -4,10 +4,10 @@ With `then="replace"` or `"again"`, an enqueue *supersedes* the older jobs with 
 run that it has started, but it never starts again. When it would have to, it is merged into the newer job: it finishes,
 and its id becomes an alias of the newer job.
 
-That cannot be undone, and the newer job may be cancelled or expire. A job that has started, or has failed, is
-therefore superseded only when a worker reports a run of the newer job. If it comes back from its worker before that, it
-is on *standby*: it keeps its retries, but does not start while the newer job exists. Standby is not logged, because
-every primary can compute it.
+That cannot be undone, and the newer job may be cancelled or expire. A job that has started, has failed or is held is
+therefore superseded only when a worker reports a run of the newer job. While it waits for that, it is on *standby*: it
+keeps its retries, but does not start while the newer job exists. Standby is not logged, because every primary can
+compute it.
 """
 
 from __future__ import annotations
@@ -113,13 +113,15 @@ class UniqueUpkeep:
                 continue
             newer = newer_duplicate(shard, record, now_ms)
             live = None if newer is None else shard.jobs.record(newer)
-            has_started = record.attempt or record.job in unassigned or record.job in index.standby
+            is_held = record.state is JobState.DOUBTFUL
+            has_started = is_held or record.attempt or record.job in unassigned or record.job in index.standby
             if live is not None and not (has_started or _were_duplicates(record, live)):
                 newer = live = None  # Jobs that were waiting before they became duplicates all run.
             is_standby = live is not None and _stands_by(record, live)
             if newer is not None and not is_standby:
                 outdated[record.job] = newer
             elif record.job in index.keys and record.state is not JobState.DEAD:
+                is_standby &= not (is_held and record.header.once)  # It may be running, so it keeps its turn.
                 shard.queue.set_unique_key(record, index.keys[record.job], is_standby=is_standby)
         append_successors(log, list(outdated.items()), now_ms)
         supersede_older(log, [record for record in records if record.state is JobState.RUNNING], now_ms)
@@ -157,7 +159,7 @@ def _with_duplicates(shard: Shard, records: list[JobRecord]) -> list[JobRecord]:
 
 def _stands_by(record: JobRecord, newer: JobRecord) -> bool:
     """Return whether a job must be kept, because the newer job may still end without a run."""
-    return record.state in (*_WAITING, JobState.DEAD) and newer.state is not JobState.RUNNING
+    return record.state in (*_WAITING, JobState.DOUBTFUL, JobState.DEAD) and newer.state is not JobState.RUNNING
 
 
 def _were_duplicates(record: JobRecord, other: JobRecord) -> bool:

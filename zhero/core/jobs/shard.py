@@ -370,6 +370,7 @@ class Shard:
             self.jobs.require_transition(job, entry)
             record = self.jobs.records[job]
             record.forget_hold()
+            self.unique.check_later(record, is_unassigned=True)
             if self.queue.limiter is not None:
                 self.queue.limiter.adopt(job)
             self._queue_by_due_time(record)

@@ -182,9 +182,13 @@ class UniqueJobs:
         return [record for record in self._live.get(key, ()) if not record.superseded_by]
 
     def started_before(self, record: JobRecord) -> list[JobRecord]:
-        """Return the older jobs with the key of `record` that have been assigned, and are not superseded."""
+        """Return the older jobs with the key of `record` that have been assigned or held, and are not superseded."""
         key = self.keys[record.job].key
-        others = [it for it in self.live_with(key) if it.worker or it.job in self.standby or it.job in self.unassigned]
+        others = [
+            it
+            for it in self.live_with(key)
+            if it.worker or it.state is JobState.DOUBTFUL or it.job in self.standby or it.job in self.unassigned
+        ]
         return [other for other in (*others, *self._dead.get(key, {}).values()) if is_newer(record, other)]
 
     def first_live(self, key: bytes, now_ms: int) -> JobId | None:
@@ -221,4 +225,7 @@ def is_void(record: JobRecord, now_ms: int) -> bool:
 def is_newer(record: JobRecord, other: JobRecord) -> bool:
     """Return whether the arguments of `record` are from a later call than those of its duplicate `other`."""
     own, others = record.called_at_ms, other.called_at_ms
-    return own > others if own and others and own != others else record.enqueued_at_ms > other.enqueued_at_ms
+    if not (own and others):
+        return record.enqueued_at_ms > other.enqueued_at_ms
+    # Calls from an inbox can share both times. The ids of one process increase.
+    return (own, record.enqueued_at_ms, record.job) > (others, other.enqueued_at_ms, other.job)

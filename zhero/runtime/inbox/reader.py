@@ -20,13 +20,12 @@ from operator import ne
 from ...cluster.files import try_lock
 from ...codec.encodings import WireError
 from ...concurrency.blocking import in_thread
-from ...core.schema.ids import JobId
 from ...core.schema.requests import IN_DOUBT, Accepted, Answer, Enqueue, NewStep, Refusal, Refused
 from ...diagnostics.logger import LOG
 from ...errors import NotRunning
 from ...views.refusals import error_from_refusal
 from .files import Inbox, InboxEntry
-from .replacements import Specs, find_replaced, held_part
+from .replacements import Holds, Specs, find_replaced, held_parts
 
 BATCH_COUNT = 100
 BATCH_BYTES = 4 * 1024 * 1024
@@ -154,12 +153,11 @@ class InboxReader:
         self._retry_at = {entry: self._retry_at[entry] for entry in self._retry_at.keys() & entries}
         self._in_doubt.intersection_update(entries)
         waiting = deque(entry for entry in entries if self._retry_at.get(entry, now) <= now)
-        find = partial(find_replaced, self._inbox, waiting, self._specs(), time.time_ns())
-        replaced = await in_thread("zhero-inbox", find)
+        holds = await in_thread("zhero-inbox", partial(find_replaced, self._inbox, waiting, self._specs()))
         accepted_count, merged = 0, Counter[str]()
         while waiting and not self._is_stopping():
             batch = await in_thread("zhero-inbox", partial(self._read_batch, waiting, problems))
-            submitted = [(entry, call, self._submit_call(call, entry, replaced)) for entry, call in batch]
+            submitted = [(entry, call, self._submit_call(call, entry, holds)) for entry, call in batch]
             finished, may_continue = await self._wait_for_answers(submitted, problems, merged)
             await in_thread("zhero-inbox", partial(self._inbox.remove, finished))
             accepted_count += len(finished)
@@ -174,9 +172,9 @@ class InboxReader:
             await in_thread("zhero-inbox", self._inbox.remove_incomplete)
             LOG.info("· jobs taken from the inbox path=%s calls=%d", self._inbox.folder, accepted_count)
 
-    def _submit_call(self, call: Enqueue, entry: InboxEntry, replaced: set[JobId]) -> concurrent.futures.Future[Answer]:
+    def _submit_call(self, call: Enqueue, entry: InboxEntry, holds: Holds) -> concurrent.futures.Future[Answer]:
         call = replace(_with_remaining_delay(call, entry), called_at_ms=entry.called_at_ns // 1_000_000)
-        if (held := held_part(call, replaced)) is not None:
+        for held in held_parts(call, holds, time.time_ns() // 1_000_000):
             self._submit(held)  # The answer to the whole call covers these jobs too.
         return self._submit(call)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import math
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -14,30 +16,40 @@ from ...core.schema.values import TaskSpec
 from .files import Inbox, InboxEntry
 
 HOLD_MS = 60_000
-"""The delay of a job that a later call replaces. It runs out only if the cluster refuses that call."""
+"""The longest delay of a job that a later call replaces. It runs out only if the cluster refuses that call."""
 
 Specs = Mapping[str, TaskSpec]
+Holds = Mapping[JobId, float]
+"""For each job that a later call replaces, the wall clock time in ms until which it may wait for that call."""
 
 
-def find_replaced(inbox: Inbox, entries: Iterable[InboxEntry], specs: Specs, now_ns: int) -> set[JobId]:
-    """Read the calls, oldest first, and return the jobs that a later job replaces."""
-    keys: dict[JobId, bytes] = {}
-    for entry in entries:
+def find_replaced(inbox: Inbox, entries: Sequence[InboxEntry], specs: Specs) -> Holds:
+    """Read the calls of `entries`, which are sorted by age, and return the jobs that a later job replaces."""
+    holds: dict[JobId, float] = {}
+    last_deadlines_ms: dict[bytes, float] = {}
+    for entry in reversed(entries):
         with suppress(OSError, WireError):  # The reader reports this when it reaches the file.
-            keys.update(_replacing_keys(inbox.read(entry), specs, (now_ns - entry.called_at_ns) // 1_000_000))
-    newest = {key: job for job, key in keys.items()}
-    return keys.keys() - newest.values()
+            for job, key, deadline_ms in _replacing_jobs(inbox.read(entry), entry, specs):
+                # A call that has expired replaces nothing, so no job waits for it beyond its deadline.
+                if key in last_deadlines_ms:
+                    holds[job] = min(deadline_ms, last_deadlines_ms[key])
+                last_deadlines_ms[key] = max(deadline_ms, last_deadlines_ms.get(key, 0))
+    return holds
 
 
-def _replacing_keys(call: Enqueue, specs: Specs, waited_ms: int) -> Iterator[tuple[JobId, bytes]]:
+def _replacing_jobs(call: Enqueue, entry: InboxEntry, specs: Specs) -> Iterator[tuple[JobId, bytes, float]]:
+    """Yield the id, the key and the deadline of each job that replaces its duplicates, the last one first."""
     spec = specs.get(call.task) or TaskSpec(call.task)
-    rule, expires_ms = call.unique or spec.unique, call.expires_ms or spec.expires_ms
-    is_expired = expires_ms and waited_ms >= call.delay_ms + expires_ms  # The owner lets such a call replace nothing.
-    if rule is not None and rule.replaces and not call.keyed and not is_expired:
-        yield from ((job, unique_key(call.task, params, rule)) for job, params in call.jobs)
+    rule, expires_ms = call.unique or spec.unique, call.expires_ms or spec.expires_ms or math.inf
+    deadline_ms = entry.called_at_ns // 1_000_000 + call.delay_ms + expires_ms
+    if rule is not None and rule.replaces and not call.keyed:
+        yield from ((job, unique_key(call.task, params, rule), deadline_ms) for job, params in reversed(call.jobs))
 
 
-def held_part(call: Enqueue, replaced: set[JobId]) -> Enqueue | None:
-    """Return a delayed call for the replaced jobs of `call`, or None. Submit it first, so that `call` skips them."""
-    jobs = [item for item in call.jobs if item[0] in replaced]
-    return replace(call, jobs=jobs, delay_ms=max(call.delay_ms, HOLD_MS), is_replaced=True) if jobs else None
+def held_parts(call: Enqueue, holds: Holds, now_ms: int) -> list[Enqueue]:
+    """Return delayed calls for the replaced jobs of `call`. Submit them first, so that `call` skips their jobs."""
+    by_delay = defaultdict[int, list[tuple[JobId, bytes]]](list)
+    for job, params in call.jobs:
+        if (delay_ms := int(min(HOLD_MS, holds.get(job, 0) - now_ms))) > call.delay_ms:
+            by_delay[delay_ms].append((job, params))
+    return [replace(call, jobs=jobs, delay_ms=delay_ms, is_replaced=True) for delay_ms, jobs in by_delay.items()]

@@ -656,3 +656,14 @@ def test_max_wait_limits_the_delay_of_the_first_call() -> None:
     job, _ = enqueue_one(node, "sync", 60_000)
     node.tick(110)
     assert job in node.runs
+
+
+def test_inbox_call_outlasts_a_cancelled_successor_from_the_same_millisecond() -> None:
+    node = Node(REPLACE, capacity=10)
+    first, second = node.new_id(), node.new_id()
+    for job, delay_ms in ((first, 0), (second, 500)):
+        node.ask(Enqueue("replace", [(job, params(customer=7))], delay_ms=delay_ms, called_at_ms=1))
+    node.finished(first, Disposition.RETRY, FAILURE, delay_ms=100)
+    node.ask(CancelJob(second))
+    node.tick(200)
+    assert node.runs[first].attempt == 2
