@@ -6,7 +6,7 @@ with `# name.py` is written to that file instead.
 The `sh` blocks of a section are run in order, in a directory that contains the section's files. `zhero run` keeps
 running until the end of the section, and a web server until the next one starts. Every other command must succeed and
 print the text that follows `->` in its comment. In that text, `...` matches anything. In a command, ID is replaced by
-the last job id that was printed.
+the last job id that was printed. A page that contains the comment `ONE_SESSION` counts as a single section.
 
 Blocks with other languages, such as `console` and `py`, are not run.
 """
@@ -41,6 +41,7 @@ DJANGO_FILES = ("shop/wsgi.py", "shop/tasks.py")
 INSTALL_PREFIX = "pip install "
 """Commands with this prefix are skipped, because the test environment already has the packages."""
 DEFAULT_PORT = "8000"
+ONE_SESSION = "<!-- The examples on this page run as one session. -->"
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
 FILE = re.compile(r"# ([\w./]+)\n")
@@ -64,9 +65,11 @@ class Section:
 
 
 def parse_sections(page: Path) -> Iterator[Section]:
-    for part in re.split(r"^## ", page.read_text(encoding="utf-8"), flags=re.MULTILINE):
+    content = page.read_text(encoding="utf-8")
+    prefix = page.stem if page.parent == ROOT else f"{page.parent.name}-{page.stem}"
+    for part in [content] if ONE_SESSION in content else re.split(r"^## ", content, flags=re.MULTILINE):
         heading = part.partition("\n")[0].lower()
-        section = Section(f"{page.stem}-{re.sub(r'[^a-z0-9]+', '_', heading).strip('_')}")
+        section = Section(f"{prefix}-{re.sub(r'[^a-z0-9]+', '_', heading).strip('_')}")
         for language, text in BLOCK.findall(part):
             named = FILE.match(text)
             if language == "sh":
