@@ -8,20 +8,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Collection, Iterable, Mapping
-from contextlib import suppress
-from dataclasses import replace
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Any, Literal, Never, TypeVar, Unpack
 
-from .channel import blocking, channel_of
-from .codec.values import encode
+from .channel import blocking
 from .core.schema.ids import JobId
-from .core.schema.queues import QUEUE_PAUSE_PREFIX
 from .core.schema.requests import (
-    ActionResult,
     CancelJob,
     ClusterStatus,
     CountJobs,
@@ -32,7 +27,6 @@ from .core.schema.requests import (
     JobCounts,
     JobList,
     ListJobs,
-    PauseJobs,
     RetryFailedJob,
     StartTask,
     Stats,
@@ -44,7 +38,7 @@ from .diagnostics.logger import LOG
 from .diagnostics.spelling import did_you_mean
 from .errors import JobNotFound, ParamsInvalid
 from .history import queries as history_queries
-from .history.arguments import equal_fields, parse_search, parse_series, parse_text
+from .history.arguments import parse_search, parse_series, parse_text
 from .history.rows import SCHEDULE_PREFIX
 from .history.views import HistoryPage, LastRuns, Timeline
 from .queries import filters, jobs
@@ -52,13 +46,14 @@ from .queries.failures import FailureGroups, group_failures
 from .queries.jobs import parse_stage
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
-from .tasks import parsers, schedules
+from .tasks import schedules
 from .tasks.enqueue import prepare, submit
-from .tasks.filter_values import describe_naive_times, describe_other_types
 from .tasks.job import Job
 from .tasks.job_context import StoredContext, report_missing_context
 from .tasks.job_options import JobKeywords
 from .tasks.schedules import Plan
+from .tasks.selections import pause_target, search_history
+from .tasks.selections import set_pause as set_pause
 from .tasks.task import Task
 from .tasks.template import HubBase, template_for
 from .tasks.times import time_left_ms, timeout_s
@@ -499,22 +494,7 @@ class Hub(HubBase):
         task, now_s = _name_of(name), self._channel.time_of_day_ms() / 1000
         search = parse_search(task, params, status, text, queue, schedule, (since, until), (limit, after), now_s)
         parent = None if parent is None else parse_text("parent", parent)
-        converted, problem = dict[str, Any](), ""
-        definition = template_for(name, self).definition if name and params else None
-        if params and definition is not None:
-            try:
-                converted = definition.dump_selection(params, "a search")
-            except ParamsInvalid as error:
-                problem = str(error)
-        search = replace(search, equal_fields=equal_fields(params or {}, converted))
-        page = await history_queries.search(self._channel.ask, search, parent)
-        if not page and params:
-            if name and definition is None and after is None:
-                last = replace(search, fields=[], equal_fields=[], limit=1)
-                for job in await history_queries.search(self._channel.ask, last, parent):
-                    problem = describe_other_types(params, job.params) or ""
-            if problem := problem or describe_naive_times(params) or "":
-                LOG.warning("! nothing matches `params`: %s", problem)
+        page = await search_history(self, name, params or {}, search, parent)
         if not page and queue:
             await filters.warn_if_unknown_queue(self._channel, queue)
         is_task_schedule = schedule and not schedule.startswith(SCHEDULE_PREFIX)
@@ -730,13 +710,13 @@ class Hub(HubBase):
 
         Raises:
             TaskNotFound: No node has the task.
-            ParamsInvalid: `until` is invalid, or an argument in `where` is unknown, sensitive or of the wrong type.
+            ParamsInvalid: `until` is invalid, or an argument in `where` is unknown, sensitive or cannot be encoded.
         """
         try:
             for_ms = 0 if until is None else time_left_ms(until, self._channel.wall_ms())
         except ValueError as error:
             raise ParamsInvalid(f"until={until!r}: {error}") from None
-        target = _pause_target(name, where, queue)
+        target = pause_target(name, where, queue)
         if queue is not None:  # before the pause, which makes the queue known
             await filters.warn_if_unknown_queue(self._channel, queue)
         return (await set_pause(self, target, where or {}, for_ms=for_ms)).unreachable
@@ -760,7 +740,7 @@ class Hub(HubBase):
             TaskNotFound: No node has the task.
             ParamsInvalid: An argument in `where` is unknown or cannot be encoded.
         """
-        is_resumed = (await set_pause(self, _pause_target(name, where, queue), where or {}, is_resume=True)).done
+        is_resumed = (await set_pause(self, pause_target(name, where, queue), where or {}, is_resume=True)).done
         if not is_resumed and queue is not None:
             await filters.warn_if_unknown_queue(self._channel, queue)
         return is_resumed
@@ -860,51 +840,5 @@ class Hub(HubBase):
     import_jobs_sync = blocking(import_jobs)
 
 
-async def set_pause(
-    hub: Hub,
-    task: str | Task,
-    where: Mapping[str, Any],
-    texts: dict[str, str] | None = None,
-    *,
-    for_ms: int = 0,
-    is_resume: bool = False,
-) -> ActionResult:
-    """Pause or resume the jobs of a task that have the argument values `where`.
-
-    Args:
-        texts: The unparsed form of the values that came from the command line.
-        for_ms: The length of the pause, or 0 for no end.
-    """
-    template = template_for(task, hub)
-
-    async def send(values: Mapping[str, Any]) -> ActionResult:
-        call = PauseJobs(template.task, encode({**values}, "params"), for_ms, is_resume, texts or None)
-        return await filters.change_task(channel_of(hub), call)
-
-    definition, values = template.definition, where
-    if definition is not None:
-        # A node without the task, or with zhero 0.3.0, stores a pause with its values as they were given.
-        with suppress(ParamsInvalid):
-            if is_resume and (as_given := await send(definition.dump(where, is_partial=True))).done:
-                return as_given
-        values = definition.dump_selection(where, "" if is_resume else "a pause")
-    result = await send(values)
-    if not is_resume and (problem := describe_naive_times(values)):
-        LOG.warning("! pause may match nothing task=%s: %s", template.task, problem)
-    return result
-
-
 def _name_of(task: str | Task | None) -> str | None:
     return task.name if isinstance(task, Task) else task
-
-
-def _pause_target(name: str | Task | None, where: object, queue: str | None) -> str | Task:
-    """Return the task to pause or resume, or the name under which the engine pauses `queue`."""
-    if name is not None and queue is None:
-        return name
-    if name is not None or where or queue is None:
-        raise ParamsInvalid("pass either a task, with or without `where`, or `queue`")
-    try:
-        return QUEUE_PAUSE_PREFIX + parsers.queue(queue)
-    except ValueError as error:
-        raise ParamsInvalid(f"queue={queue!r}: {error}") from None

@@ -67,6 +67,7 @@ from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_midd
 from .tasks.permits import bind_limits, permit_tasks_for
 from .tasks.running_nodes import add_created_node, running_nodes
 from .tasks.schedule_jobs import run_schedule_job
+from .tasks.selections import convert_for_caller
 from .tasks.task import Task
 from .tasks.template import definition_of
 from .views.events import BUFFER_MAX_COUNT, Events, EventStream, to_public_event
@@ -427,7 +428,11 @@ class Node(Hub):
             zone=config.zone or "",
             durable_disk=config.durable_disk,
             clock=self._clock(),
-            open_history=partial(HistoryService, history if config.history else HistoryConfig()),
+            open_history=partial(
+                HistoryService,
+                history if config.history else HistoryConfig(),
+                lambda given: convert_for_caller(given, self._tasks),
+            ),
         )
         driver = Driver(setup, self._handlers, LOG)
         stack.callback(self._unregister)

@@ -26,6 +26,7 @@ async def send(customer: int = 0, order: UUID | None = None, code: str = "", not
 
 class Color(Enum):
     R = "red"
+    G = "green"
 
 
 @zhero.task
@@ -51,7 +52,7 @@ async def node():
         *[("customer", 7, "07"), ("customer", "7", "7"), ("order", ORDER, ORDER.hex), ("code", "7", 7)],
         *[("note", 7, "7"), ("note", 1, 1.0), ("note", 1.0, 1), ("note", (1.0, 2), [1, 2])],
         *[("note", Decimal("1.50"), Decimal("1.5")), ("note", Decimal("0.10"), 0.1), ("note", Decimal(100), "1E+2")],
-        *[("note", ORDER, ORDER.hex.upper()), ("note", NOON, "2030-01-01 12:00Z")],
+        *[("customer", "ann", "ann"), ("note", ORDER, ORDER.hex.upper()), ("note", NOON, "2030-01-01 12:00Z")],
         ("note", NOON.astimezone(timezone(timedelta(hours=2))), NOON),
     ],
 )
@@ -70,7 +71,7 @@ async def test_value_of_another_type_matches(name, value, given, node):
     ("name", "value", "given"),
     [
         *[("ids", {1, 9, 17}, [17, 9, 1]), ("ids", [17, 9, 1], [17, 9, 1]), ("sizes", [1, 2], ["1", "2"])],
-        *[("wait", timedelta(minutes=1), 60), ("wait", 60, 60), ("color", Color.R, "R"), ("side", "b", "b")],
+        *[("wait", timedelta(minutes=1), 60), ("wait", 60, 60), ("color", Color.G, "G"), ("side", "b", "b")],
     ],
 )
 async def test_value_is_converted_by_the_annotation(name, value, given, node):
@@ -93,14 +94,28 @@ async def test_time_without_a_zone_draws_a_warning(node, caplog):
                     assert ("no time zone" in caplog.text) == is_naive
 
 
-async def test_caller_without_the_task_is_warned_about_a_type(node, caplog):
-    await (await paint.enqueue({1, 9}, [1], wait=timedelta(minutes=1))).result(PATIENCE_S)
+async def test_member_converts_the_filter_of_a_caller_without_the_task(node, caplog):
+    await (await paint.enqueue({1, 9}, [1], wait=timedelta(minutes=1), color=Color.R)).result(PATIENCE_S)
     async with zhero.Client() as client:
         assert not await client.history("paint", params={"sizes": [2]})
-        assert "nothing matches" not in caplog.text
-        for name, value in {"ids": [9, 1], "sizes": 1, "wait": 60}.items():
-            assert not await client.history("paint", params={name: value})
-            assert f"argument {name!r} has the type" in caplog.text
+        for name, value in {"ids": [9, 1], "wait": 60, "color": "R"}.items():
+            assert await client.history("paint", params={name: value})
+    assert "nothing matches" not in caplog.text
+
+
+@pytest.mark.parametrize("where", [{"side": "a"}, {"color": "R"}, {"ids": None, "sizes": [1]}])
+async def test_default_value_matches_a_job_that_omits_the_argument(where, node):
+    async with zhero.Client() as client:
+        expected = []
+        for hub in (node, client):
+            await hub.pause("paint", where)
+            paused = await paint.enqueue(sizes=[1])
+            await (await paint.enqueue({1}, [1], "b", color=Color.G)).result(PATIENCE_S)
+            assert "paused" in str((await node.job(paused.id)).reason)
+            assert await hub.resume("paint", where)
+            await paused.result(PATIENCE_S)
+            expected.insert(0, paused.id)
+            assert [job.id for job in await hub.history("paint", params=where)] == expected
 
 
 async def test_strings_match_only_as_written(node):
@@ -123,10 +138,18 @@ async def test_strings_match_only_as_written(node):
     ],
 )
 async def test_argument_that_cannot_match_is_reported(task, where, message, node, caplog):
-    with pytest.raises(zhero.ParamsInvalid, match=message):
-        await node.pause(task, where)
-    assert not await node.history(task, params=where)
-    assert message in caplog.text
+    async with zhero.Client() as client:
+        for hub in (node, client):
+            caplog.clear()
+            assert not await hub.history(task, params=where)
+            assert message in caplog.text
+            caplog.clear()
+            if "costumer" in where or (hub is client and "parsed" in message):
+                with pytest.raises(zhero.ParamsInvalid, match=message):
+                    await hub.pause(task, where)
+            else:  # An enqueue call accepts the value, so a program may have such jobs.
+                await hub.pause(task, where)
+                assert message in caplog.text
 
 
 async def test_unknown_task_gets_a_suggestion(node, caplog):

@@ -14,7 +14,7 @@ from msgpack import Packer
 from ..core.schema.codec import ValueCodec
 from ..errors import ParamsInvalid
 from .search import ParamsSearch
-from .values import decode, encode, encode_all
+from .values import decode, decode_dict, encode, encode_all
 
 
 def _list_of(values: Sequence[bytes]) -> bytes:
@@ -30,7 +30,9 @@ def _header(kind: str, count: int) -> bytes:
 
 def _with_params(params: bytes, replacements: Sequence[tuple[str, bytes]]) -> bytes:
     """Add already encoded values to a job's encoded arguments. A new value replaces an argument with the same name."""
-    existing = cast("dict[str, Any]", decode(params))
+    existing = decode_dict(params)
+    if existing is None:  # The job fails when its worker decodes the arguments.
+        return params
     names = dict(replacements)
     if not names.keys().isdisjoint(existing):
         existing = {name: value for name, value in existing.items() if name not in names}

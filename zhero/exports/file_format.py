@@ -29,7 +29,7 @@ from .contents import Contents, ExportedJob, ExportedSchedule, Origin, Progress,
 from .json_values import converter_for
 
 FORMAT, VERSION = "zhero-export", 2
-"""Version 2 adds `called_at_ms` and `never_expires`. A file without them has version 1, which 0.3.0 reads."""
+"""Version 2 adds `called_at_ms`, `never_expires` and `defaults`. A file without them has version 1, for 0.3.0."""
 BATCH_COUNT = 500
 """The number of lines that are validated together, and between two progress reports."""
 _CHECKSUM_KEY = b',"crc32":'
@@ -89,6 +89,7 @@ class _PauseLine:
     at_ms: int
     where: bytes = NO_PARAMS
     until_ms: int = 0
+    defaults: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -135,10 +136,11 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
 def export_lines(contents: Contents, progress: Progress) -> Iterator[bytes]:
     """Yield the lines of an export file."""
     has_new_fields = any(job.record.called_at_ms or job.record.never_expires for job in contents.jobs.values())
+    has_new_fields |= any(pause.defaults for pause in contents.pauses)
     header = _HeaderLine(FORMAT, VERSION if has_new_fields else 1, contents.id, contents.created_at_ms, contents.epoch)
     yield _encode("header", header)
     for pause in contents.pauses:
-        yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms))
+        yield _encode("pause", _PauseLine(pause.task, pause.at_ms, pause.where, pause.until_ms, pause.defaults))
     for state, runs, log in contents.schedules.values():
         timing = state.task, state.frequency_ms, state.number, state.due_at_ms, state.fixed_rate, state.cron
         yield _encode("schedule", _ScheduleLine(*timing, state.is_new, state.stopped, state.running, runs, log))
@@ -248,7 +250,7 @@ class _Reader:
             _require(is_valid_restore_part(RestorePart([Chunk(schedules=[state], occurrences=occurrences)])))
             contents.schedules[line.task] = ExportedSchedule(state, line.runs, line.log)
         elif isinstance(line, _PauseLine):
-            contents.pauses.append(Pause(line.task, line.where, line.at_ms, line.until_ms))
+            contents.pauses.append(Pause(line.task, line.where, line.at_ms, line.until_ms, defaults=line.defaults))
             _require(is_valid_restore_part(RestorePart([], contents.pauses[-1:])))
         elif isinstance(line, _EndLine):
             _require(line.lines == self._number, f"lines were added or removed: the export had {line.lines}")

@@ -9,7 +9,7 @@ from dataclasses import field
 
 from ..codec.records import packer
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.payloads import CarriedHeaders
+from ..core.schema.payloads import NO_PARAMS, CarriedHeaders
 from ..core.schema.values import Failure, Scope
 from ..core.schema.workflows import StepSpec
 
@@ -133,6 +133,7 @@ class Search:
         parent: The id of the workflow or broadcast. The jobs in `children` match as well.
         typed_text: The search text as it was given.
         equal_fields: For each required argument, the hashes of which a job must have one. It replaces `fields`.
+        optional: The items of `equal_fields` that also match a job without the argument, by its name.
     """
 
     limit: int
@@ -148,6 +149,23 @@ class Search:
     children: list[bytes] = field(default_factory=list[bytes])
     typed_text: str = ""
     equal_fields: list[list[bytes]] = field(default_factory=list[list[bytes]])
+    optional: dict[str, list[bytes]] = field(default_factory=dict[str, list[bytes]])
+
+
+@dataclass(slots=True)
+class Selection:
+    """A filter on the arguments of a task's jobs.
+
+    Attributes:
+        where: The encoded values.
+        defaults: The names in `where` that have their parameter's default value. A job that omits them matches too.
+        problem: Why a job that follows the task's signature cannot match, or an empty string.
+    """
+
+    task: str
+    where: bytes = NO_PARAMS
+    defaults: tuple[str, ...] = ()
+    problem: str = ""
 
 
 @dataclass(slots=True)
@@ -186,6 +204,7 @@ class Request:
         store: The id of the store to use.
         batch: Data that a stopping node hands over.
         counters: The job counters that a stopping node hands over, by task and name.
+        selection: A filter to convert by the signature of its task.
     """
 
     store: str = ""
@@ -195,6 +214,7 @@ class Request:
     series: Series | None = None
     batch: Batch | None = None
     counters: dict[str, dict[str, int]] | None = None
+    selection: Selection | None = None
 
 
 @dataclass(slots=True)
@@ -216,6 +236,7 @@ class Reply:
         enqueued_by: For a `Find`, the id of the job that has enqueued the job.
         is_leaving: Whether the node is stopping, and therefore takes no data from other nodes.
         error: Why the request has failed.
+        selection: The converted filter, if the node has the task.
     """
 
     batch: Batch = field(default_factory=Batch)
@@ -225,6 +246,7 @@ class Reply:
     stores: list[StoreInfo] = field(default_factory=list[StoreInfo])
     is_leaving: bool = False
     error: str = ""
+    selection: Selection | None = None
 
 
 pack_details, unpack_details = packer(Details, "Details")

@@ -31,7 +31,7 @@ from . import counts
 from .archive import Archive, ArchiveUnavailable, MinuteCells
 from .handover import Handover
 from .recorder import Recorder
-from .records import Reply, Request, pack_reply, unpack_request
+from .records import Reply, Request, Selection, pack_reply, unpack_request
 
 T = TypeVar("T")
 
@@ -61,12 +61,14 @@ class HistoryService:
     def __init__(
         self,
         config: HistoryConfig,
+        convert_filter: Callable[[Selection], Selection | None],
         engine: Engine,
         clock: Clock,
         ask: Callable[[Call], Awaitable[Answer]],
         feed: Feed,
         has_journal: bool,
     ) -> None:
+        self._convert_filter = convert_filter
         self._engine = engine
         self._feed = feed
         self._loop = asyncio.get_running_loop()
@@ -206,6 +208,8 @@ class HistoryService:
         if request.counters is not None:
             self._engine.history.counters.add(request.counters)
             return Reply()
+        if request.selection is not None:
+            return Reply(selection=self._convert_filter(request.selection))
         if not request.store:
             return await self._flush()
         archive = next((archive for archive in self._archives if archive.id == request.store), None)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from ..codec.search import ParamsSearch
+from ..codec.values import decode_dict
 from ..core.limits import MIB
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.search import TextSearch
@@ -257,13 +258,14 @@ class Store:
             arguments.extend(values)
 
         for hashes in search.equal_fields or [[field] for field in search.fields]:
-            require(f"({' OR '.join(['instr(fields, ?)'] * len(hashes)) or 0})", *hashes)
-        has_text = None
+            if hashes not in search.optional.values():
+                require(f"({' OR '.join(['instr(fields, ?)'] * len(hashes)) or 0})", *hashes)
+        checks = [partial(_has_or_omits, name, hashes) for name, hashes in search.optional.items()]
         if text := search.typed_text or search.text:
             params = ParamsSearch(text)
             text_search = TextSearch(text, params, includes_names=True)
             require(candidates(text_search, params))
-            has_text = partial(self._has_text, text_search)
+            checks.append(partial(self._has_text, text_search))
         if search.task:
             require("task = ?", search.task)
         if search.queue:
@@ -278,7 +280,8 @@ class Store:
             f"status IN ({','.join('?' * len(search.statuses))})" if search.statuses else "status != ''",
             *search.statuses,
         )
-        reply = self._read(f"{' AND '.join(conditions)} ORDER BY position DESC", arguments, search.limit, has_text)
+        query = f"{' AND '.join(conditions)} ORDER BY position DESC"
+        reply = self._read(query, arguments, search.limit, lambda row: all(check(row) for check in checks))
         first_s, last_s = ((position >> POSITION_SHIFT) // 1_000_000 for position in (search.first, search.before))
         hours = "SELECT cells FROM periods WHERE step_s = ? AND at_s > ? AND at_s <= ? AND task = ''"
         found = self._db.execute(hours, [counts.HOUR_S, first_s - counts.HOUR_S, last_s])
@@ -357,3 +360,12 @@ class Store:
                 size_bytes += row.size
                 reply.batch.rows.append(row)
         return reply
+
+
+def _has_or_omits(name: str, hashes: list[bytes], row: Row) -> bool:
+    """Return whether the argument `name` of a job has one of the hashes, or was omitted."""
+    if any(wanted in row.fields for wanted in hashes):
+        return True
+    details: Details = unpack_details(row.details)
+    params = decode_dict(details.params)
+    return params is not None and name not in params

@@ -8,12 +8,15 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
+from ..codec.matching import is_same
+from ..codec.values import decode_dict, encode
 from ..core.schema.constraints import UniqueRule
 from ..core.schema.definitions import Definition as Code
 from ..core.schema.values import TaskSpec
 from ..cron.expressions import split_zone
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
+from ..history.records import Selection
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..views.redaction import HIDDEN
 from .failures import retries_timeouts, with_retry_policy
@@ -23,7 +26,7 @@ from .middleware import MiddlewareLike, carried_variables, with_middleware
 from .options import Executor, ParsedOptions
 from .param_limits import with_param_limits
 from .signature import Signature
-from .unique import with_defaults
+from .unique import encode_defaults, with_defaults
 
 
 class TaskDefinition:
@@ -103,24 +106,30 @@ class TaskDefinition:
         adapter = self.signature.adapter
         return {**params} if adapter.is_plain else adapter.dump_params(self.name, {**params})
 
-    def dump_selection(
-        self, where: Mapping[str, Any], shown: str = "", texts: Mapping[str, str] | None = None
-    ) -> dict[str, Any]:
-        """Convert the argument values of a filter to their annotated types, and return them in serializable form.
+    def select(self, where: Mapping[str, Any], shown: str = "", texts: Mapping[str, str] | None = None) -> Selection:
+        """Convert the values of a filter to their annotated types. A value that does not fit stays as it was given.
 
         Args:
-            shown: The name of the operation, if it must refuse sensitive arguments and values that cannot match.
+            shown: The name of the operation, if it must refuse sensitive arguments.
             texts: The unparsed form of the values that came from the command line.
 
         Raises:
-            ParamsInvalid: An argument is unknown, is marked as sensitive, or does not match its type annotation.
+            ParamsInvalid: An argument is unknown or is marked as sensitive, or no enqueue call would accept its value.
         """
         if unknown := self.signature.describe_unknown([*where]):
             raise ParamsInvalid(f"task {self.name}: {unknown}")
         if shown:
             self.refuse_sensitive(where, shown)
-        values = self.signature.read_filter(self.name, where, texts or {}, must_match=bool(shown))
-        return self.dump(values, is_partial=True)
+        values, problem = dict(where), ""
+        for name, value in where.items():
+            try:
+                values[name] = self.signature.read_filter(self.name, name, value, (texts or {}).get(name))
+            except ParamsInvalid as error:
+                problem = problem or str(error)
+        encoded = encode(self.dump(values, is_partial=True), "params")
+        wanted, defaults = decode_dict(encoded) or {}, decode_dict(encode_defaults(self.signature, where)) or {}
+        names = [name for name in wanted if name in defaults and is_same(defaults[name], wanted[name])]
+        return Selection(self.name, encoded, tuple(names), problem)
 
     def refuse_sensitive(self, params: Mapping[str, Any], shown: str) -> None:
         """Raise `ParamsInvalid` if `params` has a sensitive argument. `shown` names where operators would see it."""

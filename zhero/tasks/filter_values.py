@@ -76,15 +76,3 @@ def describe_naive_times(where: Mapping[str, Any]) -> str | None:
         if isinstance(time, datetime) and time.utcoffset() is None:
             return f"argument {name!r} has no time zone, so it cannot match a time that has one"
     return None
-
-
-def describe_other_types(where: Mapping[str, Any], example: Mapping[str, Any]) -> str | None:
-    """Return a warning about a value that does not fit the arguments of a job. It is for callers without the task."""
-    scope = AnnotationScope(None)
-    for name, value in where.items():
-        kind: Any = type(cast("object", example.get(name)))
-        is_unfit = describe_mismatch(kind, scope, value) or convert(kind, scope, value) != value
-        is_unfit = is_unfit or (kind is bool and canonical_text(value) not in ("true", "false"))
-        if is_unfit and kind is not type(None):
-            return f"argument {name!r} has the type {kind.__name__} in the task's last job, not {type(value).__name__}"
-    return None

@@ -65,8 +65,12 @@ def _validate_pause(call: PauseJobs, task: Task | None) -> PauseJobs:
     if task is None:
         return call
     # A deploy may have marked an argument as sensitive after the jobs were paused.
-    arguments = definition_of(task).dump_selection(where, "" if call.is_lifted else "a pause", call.typed)
-    return replace(call, where=encode({**arguments}, "params"), typed=None)
+    selection = definition_of(task).select(where, "" if call.is_lifted else "a pause", call.typed)
+    if selection.problem and not call.is_lifted:
+        if call.typed:
+            raise ParamsInvalid(selection.problem)
+        definition_of(task).signature.read_typed(call.task, where, {})  # Every release refuses a client's invalid text.
+    return replace(call, where=selection.where, typed=None, defaults=selection.defaults)
 
 
 def _validate_jobs(call: Enqueue, task: Task | None) -> Enqueue:

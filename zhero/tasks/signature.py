@@ -194,17 +194,14 @@ class Signature:
                 ) from None
         return params
 
-    def read_filter(
-        self, task: str, where: Mapping[str, Any], texts: Mapping[str, str], *, must_match: bool
-    ) -> dict[str, Any]:
-        """Convert the values of a filter like `read_typed`. With `must_match`, refuse one that no job can have."""
-        values = self.read_typed(task, where, texts)
-        for name, hint in self.adapter.hints().items():
-            if name in values and name != self._var_positional:
-                values[name] = convert(*hint, values[name])
-                if must_match and (reason := describe_mismatch(*hint, values[name])):
-                    raise ParamsInvalid(f"task {task}: argument {name!r} {reason}")
-        return values
+    def read_filter(self, task: str, name: str, value: Any, text: str | None) -> Any:
+        """Convert a value of a filter like `read_typed`, or raise `ParamsInvalid` if its annotation excludes it."""
+        value = self.read_typed(task, {name: value}, {} if text is None else {name: text})[name]
+        if name != self._var_positional and (hint := self.adapter.hints().get(name)) is not None:
+            value = convert(*hint, value)
+            if reason := describe_mismatch(*hint, value):
+                raise ParamsInvalid(f"task {task}: argument {name!r} {reason}")
+        return value
 
     def _as_dict(self, task: str, kwargs: dict[str, Any]) -> dict[str, Any]:
         """Return the job's arguments for a task whose function takes one `params` dict, given the enqueue keywords.

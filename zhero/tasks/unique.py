@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Container, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, cast, get_args
@@ -107,11 +107,16 @@ def with_defaults(rule: UniqueRule, signature: Signature) -> UniqueRule:
     The rule uses a default value when a job omits the argument. Such a job is then a duplicate of a job that passes the
     default value explicitly.
     """
+    return replace(rule, defaults=encode_defaults(signature, rule.by or signature.defaults))
+
+
+def encode_defaults(signature: Signature, names: Container[str]) -> bytes:
+    """Return the default values of the parameters in `names`, encoded like the arguments of a job."""
     defaults: dict[str, Any] = {}
     for name, default in signature.defaults.items():
-        if not rule.by or name in rule.by:
+        if name in names:
             defaults.update(_dump_default(name, default, signature))
-    return replace(rule, defaults=encode(defaults, "params"))
+    return encode(defaults, "params")
 
 
 def _dump_default(name: str, default: object, signature: Signature) -> Mapping[str, Any]:

@@ -159,3 +159,10 @@ def test_failed_write_keeps_the_previous_export(tmp_path: Path, monkeypatch: pyt
     with pytest.raises(OSError, match="No space left"):
         write_export(file, CONTENTS, no_progress)
     assert {item: item.read_text() for item in tmp_path.iterdir()} == {file: "previous"}
+
+
+def test_pause_of_a_default_value_needs_version_2() -> None:
+    contents = Contents(AT_MS, pauses=[Pause("sync", b"\x81\xa1n\x07", AT_MS, defaults=("n",))])
+    lines = list(export_lines(contents, no_progress))
+    assert json.loads(lines[0])["version"] == 2
+    assert parse_export(lines, "jobs.jsonl", no_progress) == contents

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -110,6 +111,7 @@ class ClusterCalls:
         pauses = self._member_list.pauses
         is_known = call.task in self._member_list.specs or any(active.task == call.task for active in pauses.active)
         update = pauses.make_update(call.task, call.where, call.for_ms, now_ms, lifted=call.is_lifted)
+        update = replace(update, defaults=call.defaults)
         # Users cannot see the filter of a redacted rule, so resuming the whole task lifts such rules too.
         redacted = [
             pauses.make_update(rule.task, rule.where, 0, now_ms, lifted=True)

@@ -106,7 +106,7 @@ class Inspection:
         return any(shard.results.outcome(shard.resolve(job)) or job in shard.steps.completed for shard in shards)
 
     def _find(self, job: JobId) -> JobInfo | None:
-        explain = WaitExplainer(self._member_list, self._shards).explain
+        explain = WaitExplainer(self._member_list, self._shards, self._context.codec).explain
         for log in self._shards:
             shard, target = log.shard, log.shard.resolve(job)
             if target in shard and job not in shard.steps.completed:
@@ -149,7 +149,7 @@ class Inspection:
             # A delayed shard from before a restart or a failover may have schedules that the owner has since removed.
             current = [log.shard for log in self._shards if log.primary == local]
             shards = [shard for shard in shards if shard.name != "delayed" or shard in current]
-        explain = WaitExplainer(self._member_list, self._shards).explain
+        explain = WaitExplainer(self._member_list, self._shards, self._context.codec).explain
         upcoming, page_bytes = self._context.scheduler.next_occurrences(), self._context.limits.answer_max_bytes
         return list_pages(Selection(call, self._context.codec.values.search), shards, upcoming, page_bytes, explain)
 
@@ -212,7 +212,7 @@ class Inspection:
         return context.membership.statuses(context.ownership.owner, context.replication.degraded_count(), now_ms)
 
     def status(self, call: GetStatus, now_ms: int) -> ClusterStatus:
-        context, waits = self._context, WaitExplainer(self._member_list, self._shards)
+        context, waits = self._context, WaitExplainer(self._member_list, self._shards, self._context.codec)
         return ClusterStatus(
             members=self.members(now_ms),
             queues=self._count_by_queue(),

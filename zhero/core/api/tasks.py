@@ -33,6 +33,7 @@ from ..schema.values import Pause, TaskSpec
 from .admission import Admission
 from .context import Context
 from .inspection import Inspection
+from .pause_defaults import PauseDefaults
 
 REMIND_MS = 3600 * 1000
 """The interval between reminders that a task is still paused, in case an operator forgot to resume the task."""
@@ -102,7 +103,10 @@ class TaskTables:
         pauses.has_changed = False
         member_list.update_tasks_hash()
         member_list.clear_matches()
-        self._context.shards.set_paused(*pauses.partial_pauses)
+        (matches, tasks), defaults = pauses.partial_pauses, PauseDefaults(pauses.active, self._context.codec)
+        self._context.shards.set_paused(
+            None if matches is None else lambda task, params: matches(task, defaults.complete(task, params)), tasks
+        )
         active = {(item.task, item.where): item for item in pauses.active}
         lifted = [key for key in self._paused if key not in active]
         if self._context.ownership.is_local:

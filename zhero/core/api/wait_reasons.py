@@ -11,6 +11,7 @@ from ..jobs.shard import Shard
 from ..jobs.steps import SCANNED_STEPS_MAX_COUNT
 from ..membership.member_list import Member, MemberList
 from ..replication.log import LocalShards
+from ..schema.codec import Codec
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.ids import NO_JOB, JobId, step_id
 from ..schema.payloads import NO_PARAMS
@@ -18,6 +19,7 @@ from ..schema.policies import limits_of, work_of
 from ..schema.queues import QUEUE_PAUSE_PREFIX
 from ..schema.values import Header, JobState, WorkKey
 from ..schema.waits import LimitUsage, Wait
+from .pause_defaults import PauseDefaults
 
 _NO_SLOT = Wait("no_slot")
 
@@ -25,7 +27,8 @@ _NO_SLOT = Wait("no_slot")
 class WaitExplainer:
     """Finds out why jobs are waiting. An instance caches what it learns about workers, so use it for one query."""
 
-    def __init__(self, member_list: MemberList, shards: LocalShards) -> None:
+    def __init__(self, member_list: MemberList, shards: LocalShards, codec: Codec) -> None:
+        self._defaults = PauseDefaults(member_list.pauses.active, codec)
         self._member_list = member_list
         self._host_limits = HostLimits(member_list, shards)
         self._by_work: dict[WorkKey, tuple[Wait | None, Wait | None]] = {}
@@ -70,7 +73,7 @@ class WaitExplainer:
 
     def _pause(self, cause: str, target: str, params: bytes = NO_PARAMS) -> Wait | None:
         pauses = self._member_list.pauses
-        ends_ms = [rule.until_ms for rule in pauses.rules_for(target, params)]
+        ends_ms = [rule.until_ms for rule in pauses.rules_for(target, self._defaults.complete(target, params))]
         if not ends_ms:
             return None
         return Wait(cause, until_ms=max(ends_ms) - pauses.wall_clock_offset_ms if all(ends_ms) else 0)

@@ -43,7 +43,7 @@ def redact_filter(pause: Pause, policies: Policies) -> Pause:
     # The core cannot decode the filter. A value that contains such a name is hidden too, which does no harm.
     sensitive = policies[pause.task].sensitive if pause.task in policies else ()
     name = next((name for name in sensitive if name.encode() in pause.where), None)
-    return pause if name is None else replace(pause, where=_as_filter(name, _HIDDEN))
+    return pause if name is None else replace(pause, where=_as_filter(name, _HIDDEN), defaults=())
 
 
 class LimitPauses:

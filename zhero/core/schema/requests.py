@@ -229,6 +229,7 @@ class PauseJobs:
         for_ms: How long the jobs stay paused; 0 means until they are resumed.
         is_lifted: Whether to resume the jobs instead of pausing them.
         typed: Argument values from a command line, as unparsed text, by parameter name.
+        defaults: See `Pause.defaults`.
     """
 
     task: str
@@ -236,6 +237,7 @@ class PauseJobs:
     for_ms: int = 0
     is_lifted: bool = False
     typed: dict[str, str] | None = None
+    defaults: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)

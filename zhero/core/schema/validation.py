@@ -254,6 +254,7 @@ def is_valid_pause(pause: Pause) -> bool:
     return (
         _is_name(pause.task)
         and are_valid_numbers(pause.at_ms, pause.until_ms)
+        and len(pause.defaults) + sum(map(len, pause.defaults)) <= len(pause.where)
         and len(pause.where) <= PAUSE_PARAMS_MAX_BYTES
     )
 

@@ -296,6 +296,7 @@ class Pause:
         until_ms: When the pause expires, in ms since the epoch; 0 means never.
         is_lifted: The pause was lifted, and the jobs may start again.
         limit: In the cluster's status, the name of a limit that `TooMany` has paused. Empty for a user's rule.
+        defaults: The names in `where` that have their parameter's default value. A job that omits them matches too.
     """
 
     task: str
@@ -304,6 +305,7 @@ class Pause:
     until_ms: int = 0
     is_lifted: bool = False
     limit: str = ""
+    defaults: tuple[str, ...] = ()
 
 
 SUCCEEDED = Outcome(Status.SUCCEEDED, ENCODED_NONE)
