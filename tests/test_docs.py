@@ -1,6 +1,6 @@
 """Check the documentation against the code.
 
-In the manual, the tables of options, settings and profiles must match the code, and every link must resolve. In
+In the manual, the generated tables, routes and profiles must match the code, and every link must resolve. In
 `docs/internals/`, every test that a page names must exist, and `bounds.md` must list every limit with its value.
 """
 
@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 import zhero
+from tests.reference_tables import outdated_pages
 from zhero.core.limits import PROFILES, Limits
-from zhero.settings.resolve import SETTINGS, resolve
-from zhero.tasks import options
-from zhero.tasks.task import Task
+from zhero.web.actions import ACTIONS
+from zhero.web.screens import SCREENS
 
 TESTS = Path(__file__).parent
 DOCS = TESTS.parent / "docs"
@@ -126,7 +126,8 @@ def anchors_of(page: Path) -> set[str]:
 
 def test_every_link_resolves() -> None:
     broken: list[str] = []
-    for page in (*PAGES, *DOCS.parent.glob("*.md"), DOCS.parent / "bench" / "README.md"):
+    readmes = [DOCS.parent / folder / "README.md" for folder in ("bench", "examples")]
+    for page in (*PAGES, *DOCS.parent.glob("*.md"), *readmes):
         for link in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text(encoding="utf-8")):
             file, _, anchor = link.partition("#")
             target = page.parent / file if file else page
@@ -135,34 +136,13 @@ def test_every_link_resolves() -> None:
     assert broken == []
 
 
-def table_of(page: str, heading: str) -> dict[str, str]:
-    """Map the first column to the second, for all tables on a page whose first column has the given heading."""
-    found: dict[str, str] = {}
-    for table in re.findall(
-        rf"^\| {heading} \|.*\n\|[-|]+\n((?:\|.*\n)+)", (DOCS / page).read_text("utf-8"), re.MULTILINE
-    ):
-        for line in table.splitlines():
-            name, value = line.split("|")[1:3]
-            found[name.strip().strip("`")] = value.strip().strip("`").strip('"')
-    return found
+def test_generated_tables_match_the_code() -> None:
+    assert [page.name for page, _ in outdated_pages()] == [], "run `python -m tests.reference_tables`"
 
 
-def test_tasks_page_lists_every_option_with_its_default() -> None:
-    documented = table_of("guides/tasks.md", "option")
-    assert sorted(name for name in options.NAMES if name not in documented) == []
-    for name, default in vars(Task).items():
-        if name in options.NAMES and default not in (None, ()):
-            assert documented[name] == str(default), name
-
-
-def test_settings_page_lists_every_setting_with_its_default() -> None:
-    documented = table_of("reference/settings.md", "setting")
-    assert sorted(documented) == sorted(SETTINGS)
-    settings = resolve()
-    for name in SETTINGS:
-        default = getattr(settings, name)
-        if settings.origins[name] == "default" and default and name not in ("name", "cluster"):
-            assert documented[name] == (f"{default:g}" if isinstance(default, float) else str(default)), name
+def test_reference_lists_every_api_route_of_the_dashboard() -> None:
+    listed = re.findall(r"`(GET|POST) /api/([\w-]+)`", (DOCS / "reference/http.md").read_text(encoding="utf-8"))
+    assert set(listed) == {("GET", name) for name in SCREENS} | {("POST", name) for name in ACTIONS}
 
 
 # --- the pages for contributors -----------------------------------------------------------------------------------
@@ -202,7 +182,7 @@ def test_requirements_page_names_every_test_in_the_semantics_test_file() -> None
 
 
 def test_manual_shows_the_correct_heartbeat_timings_for_each_network_profile() -> None:
-    text = (DOCS / "production/hosts.md").read_text(encoding="utf-8")
+    text = (DOCS / "reference/cluster.md").read_text(encoding="utf-8")
     for name, profile in PROFILES.items():
         suspect_ms = profile.silence_ms + profile.ping_ms
         times_ms = (profile.heartbeat_ms, profile.silence_ms, suspect_ms, suspect_ms + profile.suspicion_ms)

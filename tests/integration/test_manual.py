@@ -8,7 +8,8 @@ running until the end of the section, and a web server until the next one starts
 print the text that follows `->` in its comment. In that text, `...` matches anything. In a command, ID is replaced by
 the last job id that was printed. A page that contains the comment `ONE_SESSION` counts as a single section.
 
-Blocks with other languages, such as `console` and `py`, are not run.
+A `console` block is not run. Use it only for sample output, and for commands that need a checkout, a browser or a
+particular server.
 """
 
 from __future__ import annotations
@@ -123,6 +124,7 @@ def test_shell_commands_work_as_documented(name: str, tmp_path: Path) -> None:
     shell = Shell(tmp_path, port)
     if not section.files.keys().isdisjoint(DJANGO_FILES):
         shell.run("django-admin startproject shop .", "")
+        shell.write("conftest.py", "import django\n\ndjango.setup()\n")  # in place of pytest-django
     for file, text in section.files.items():
         shell.write(file, text)
     with ExitStack() as nodes, ExitStack() as web_server:

@@ -1,0 +1,182 @@
+"""Generate the tables in `docs/reference/` from the declarations in the code: `python -m tests.reference_tables`.
+
+A table stands between the comments `<!-- generated: NAME -->` and `<!-- end -->`. The tables are committed, so that
+they are readable in the repository, and `test_docs.py` fails if one is outdated.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import inspect
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import get_args, get_type_hints
+
+import zhero
+from zhero.cli.parser import build_parser, commands_of
+from zhero.settings.resolve import SETTINGS, Settings
+from zhero.tasks import options
+from zhero.tasks.job_options import JOB_OPTION_NAMES
+from zhero.testing import TestNode
+from zhero.web.metrics import render_metrics
+
+REFERENCE = Path(__file__).parents[1] / "docs" / "reference"
+GENERATED = re.compile(r"(<!-- generated: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
+
+# These defaults are computed when a task or a node is created, so their declarations have only a placeholder.
+COMPUTED_OPTION_DEFAULTS = {
+    "name": "the function's name",
+    "description": "from the docstring",
+    "backoff": f"`{zhero.Backoff().first_ms / 1000:g}`",
+}
+COMPUTED_SETTING_DEFAULTS = {
+    "name": "the host name and process id",
+    "tasks": "none; `tasks` for `zhero run`",
+    "cluster": "[derived from the project](#the-cluster-name)",
+    "data_dir": "a [best-effort journal](journal.md#the-default-journal-is-best-effort); `auto` for `zhero run`",
+    "durable_disk": "[depends on `join`](journal.md#durable-disks)",
+    "runtime_dir": "a private directory",
+    "secret": "generated",
+}
+
+
+def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    header, *body = ("| " + " | ".join(cell.replace("|", r"\|") for cell in row) + " |" for row in (headings, *rows))
+    return "\n".join([header, "|---" * len(headings) + "|", *body])
+
+
+def code(*names: str) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def descriptions_in(documented: object) -> dict[str, str]:
+    """Return the text of each indented `name: text` entry in a docstring."""
+    entries = re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", inspect.getdoc(documented) or "", re.MULTILINE)
+    return {name: " ".join(text.split()) for name, text in entries}
+
+
+def format_default(value: object) -> str:
+    if value in (None, (), {}):
+        return "none"
+    return code(f'"{value}"' if isinstance(value, str) else str(value).removesuffix(".0"))
+
+
+def task_options() -> str:
+    texts = descriptions_in(zhero.Task)
+    rows = [
+        (code(name), COMPUTED_OPTION_DEFAULTS.get(name) or format_default(getattr(zhero.Task, name)), texts[name])
+        for name in sorted(options.NAMES)
+    ]
+    return table(("option", "default", "meaning"), rows)
+
+
+def job_options() -> str:
+    texts = descriptions_in(zhero.Task.options)
+    return table(("option", "meaning"), [(code(name), texts[name]) for name in JOB_OPTION_NAMES])
+
+
+def settings() -> str:
+    texts = descriptions_in(Settings)
+    rows = [
+        (code(name), COMPUTED_SETTING_DEFAULTS.get(name) or format_default(setting.default), texts[name])
+        for name, setting in SETTINGS.items()
+    ]
+    return table(("setting", "default", "meaning"), rows)
+
+
+def events() -> str:
+    parts: list[str] = []
+    for event in (zhero.JobEvent, zhero.TaskEvent, zhero.MemberEvent, zhero.NodeEvent):
+        docstring = inspect.getdoc(event) or ""
+        attributes = [(code(name), text) for name, text in descriptions_in(event).items() if name != "kind"]
+        parts += [
+            f"## `{event.__name__}`",
+            docstring.partition("\n\nAttributes:")[0],
+            table(("kind", "meaning"), event_kinds(docstring, get_args(get_type_hints(event)["kind"]))),
+            table(("attribute", "meaning"), attributes),
+        ]
+    return "\n\n".join(parts)
+
+
+def event_kinds(docstring: str, kinds: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield a row for each item of the docstring's list. An item that begins with no kind covers the remaining ones."""
+    remaining = list(kinds)
+    for label, text in re.findall(r'^ {8}- ("[\w", ]+": )?(.*(?:\n {10}.*)*)', docstring, re.MULTILINE):
+        named = re.findall(r"\w+", label) or remaining
+        remaining = [kind for kind in remaining if kind not in named]
+        yield code(*named), " ".join(text.split())
+    assert not remaining, f"the docstring does not describe the events {remaining}"
+
+
+async def scrape() -> str:
+    """Return the metrics of a node that has run one job, so that they have samples with all their labels."""
+
+    @zhero.task
+    async def example() -> None: ...
+
+    async with TestNode([example]) as node:
+        await example.on(node).enqueue()
+        await node.advance()
+        return await render_metrics(node)
+
+
+def metrics() -> str:
+    rows = []
+    for name, text, kind, sample in re.findall(r"# HELP (\w+) (.*)\n# TYPE \w+ (\w+)\n(\w.*)?", asyncio.run(scrape())):
+        assert sample, f"{name} has no sample that shows its labels"
+        labels = [label for label in re.findall(r'(\w+)="', sample) if label != "le"]
+        rows.append((code(name), kind, code(*labels), f"{text}."))
+    return table(("metric", "type", "labels", "meaning"), rows)
+
+
+def commands() -> str:
+    parsers = commands_of(build_parser(zhero.__version__))
+    arguments = {name: list(arguments_of(parser)) for name, parser in parsers.items()}
+    counts = Counter(row for rows in arguments.values() for row in rows)
+    common = [row for row, count in counts.items() if count > len(parsers) / 2]
+    headings = ("argument", "meaning")
+    parts = ["The commands that connect to a cluster share these options:", table(headings, common)]
+    for name, parser in parsers.items():
+        example = (parser.epilog or "").removeprefix("example:").strip()
+        parts += [f"### `zhero {name}`", f"{parser.description} Example: `{example}`"]
+        if own := [row for row in arguments[name] if row not in common]:
+            parts.append(table(headings, own))
+    return "\n\n".join(parts)
+
+
+def arguments_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
+    """Yield the spelling and the help text of each argument. The layout of `--help` depends on the Python version."""
+    for action in parser._actions:
+        if action.dest == "help" or action.help == argparse.SUPPRESS:
+            continue
+        choices = "{" + ",".join(action.choices) + "}" if action.choices else ""
+        value = "" if action.nargs == 0 else action.metavar or choices or action.dest.upper()
+        yield code(f"{', '.join(action.option_strings)} {value}".strip()), action.help or ""
+
+
+TABLES = {
+    "task options": task_options,
+    "job options": job_options,
+    "settings": settings,
+    "events": events,
+    "metrics": metrics,
+    "commands": commands,
+}
+
+
+def outdated_pages() -> Iterator[tuple[Path, str]]:
+    """Yield each page whose tables differ from the code, with the text that it should have."""
+    for page in sorted(REFERENCE.glob("*.md")):
+        text = page.read_text(encoding="utf-8")
+        current = GENERATED.sub(lambda found: f"{found[1]}\n{TABLES[found[2]]()}\n\n{found[3]}", text)
+        if current != text:
+            yield page, current
+
+
+if __name__ == "__main__":
+    for page, text in outdated_pages():
+        page.write_text(text, encoding="utf-8")
+        print("updated", page.name)
