@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from .examples import Example
-from .reference import Definition, Limit
+from .reference import Definition, Limit, Unique
 from .regressions import NEW, OLD, PLAIN, TOGGLE_PAUSE
 
 SLOW, FAST = (Definition(limits=(Limit("task", interval_ms=interval_ms),)) for interval_ms in (1000, 200))
+ORDERED = Definition(retries=1, unique=Unique(True, "again"), limits=(Limit("task", in_order=True),))
+OTHER = ("enqueue", "a", 2, "other")
 
 FOUND = {
     "a rate that a deploy has raised holds after a restart": Example(
         (SLOW, PLAIN), [TOGGLE_PAUSE, OLD, NEW, ("deploy", "a", FAST), TOGGLE_PAUSE, ("restart",)], has_journal=True
+    ),
+    "a retry with new arguments keeps its turn after a restart": Example(
+        (ORDERED, PLAIN),
+        [OLD, OTHER, ("pause_or_resume", "a", 1), ("finish", 0, "bug"), ("advance", 300), NEW, ("restart",)],
+        has_journal=True,
     ),
 }

@@ -362,6 +362,7 @@ class Shard:
             self.queue.limiter.release(record.job, will_retry=True, has_started=has_started)
         if record.job in self.unique.keys:
             self.unique.check_later(record, is_unassigned=True)
+        record.has_turn = True
         self.jobs.unassign(record)
 
     def _apply_doubt_cleared(self, entry: DoubtCleared) -> None:
@@ -489,7 +490,7 @@ class Shard:
         self.jobs.require_transition(job, entry)
         record = self.endings.take_failed_job(job)
         record.state = JobState.READY
-        record.tries, record.never_expires = 0, True
+        record.tries, record.never_expires, record.has_turn = 0, True, False
         record.worker = None
         if entry.target is not None:
             record.target = entry.target

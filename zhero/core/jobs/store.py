@@ -297,10 +297,11 @@ class JobStore:
     def is_retrying(self, job: JobId) -> bool:
         """Return whether `job` has run before and is now delayed or ready for another attempt."""
         record = self.stored_records.get(job)
-        if record is None or not record.attempt:
+        if record is None or not record.attempt or record.state not in (JobState.DELAYED, JobState.READY):
             return False
-        is_retried_failed_job = record.outcome is not None and not (record.tries or record.due_at_ms)
-        return record.state in (JobState.DELAYED, JobState.READY) and not is_retried_failed_job
+        if record.has_turn is None:  # An operator's retry clears the tries and the due time, but so can new arguments.
+            return record.outcome is None or bool(record.tries or record.due_at_ms)
+        return record.has_turn
 
     def is_held_in_line(self, job: JobId) -> bool:
         """Return whether `job` is held, and blocks the later jobs of its `in_order` limits meanwhile."""

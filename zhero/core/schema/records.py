@@ -55,6 +55,8 @@ class JobRecord:
         awaited_log: For a job that is held because its replica was outdated, the log that has continued. Otherwise 0.
         awaited_nodes: For a job that its restarted primary holds, the former peers that have not answered yet.
         is_outdated: Whether the job is held because its node stopped gracefully while another node kept the job.
+        has_turn: Whether the job has come back from a worker, and so keeps its turn in strict FIFO order. False after
+            an operator's retry. None before either, and in the records of zhero 0.3.0 and of exports.
     """
 
     job: JobId
@@ -84,6 +86,7 @@ class JobRecord:
     awaited_log: int = 0
     awaited_nodes: tuple[NodeId, ...] = ()
     is_outdated: bool = False
+    has_turn: bool | None = None
 
     def forget_hold(self) -> None:
         """Clear the fields that describe why the job was held."""
