@@ -49,7 +49,7 @@ from .queries.workflows import WorkflowView, load_workflow
 from .tasks import schedules
 from .tasks.enqueue import prepare, submit
 from .tasks.job import Job
-from .tasks.job_context import StoredContext, report_missing_context
+from .tasks.job_context import StoredContext
 from .tasks.job_options import JobKeywords
 from .tasks.schedules import Plan
 from .tasks.selections import pause_target, search_history
@@ -295,7 +295,7 @@ class Hub(HubBase):
 
         Raises:
             JobNotFound: The job is unknown, or is no longer in the history.
-            ParamsInvalid: The job has not finished, or the history does not have its arguments or headers.
+            ParamsInvalid: The job has not finished, or the history does not have its arguments.
             ZheroError: Any other error that `enqueue` raises.
         """
         try:
@@ -309,11 +309,14 @@ class Hub(HubBase):
         if not view.can_run_again:
             raise ParamsInvalid(f"job {job_id} cannot run again: {history_queries.why_not_again(view)}")
         template, headers = template_for(view.name, self), found.headers()
-        if headers is None and options.get("headers") is None:
-            report_missing_context(job_id, self._enqueue_middleware + template.middleware)
         original = {"queue": found.own_queue(), "extra": bool(view.number), "headers": dict(headers or ())}
         prepared = prepare(self, template.with_options(original).with_options(options), [view.params])
-        prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
+        if headers is None and options.get("headers") is None:
+            # Only the rows of zhero 0.3.0 have no headers. Programs for that release set the context themselves.
+            advice = "the history does not have its headers; pass them as `headers`, or `headers={}` for none"
+            LOG.warning("! job runs again with the caller's context id=%r: %s", job_id, advice)
+        else:
+            prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
         (job,) = await submit(self, prepared)
         if job.existed:
             LOG.warning("! no new job created id=%r: the call was merged into its duplicate %s", job_id, job.id)

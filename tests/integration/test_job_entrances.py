@@ -50,6 +50,10 @@ async def enter(entrance, node, task, executor):
     match entrance:
         case "enqueue":
             return (await task.enqueue(entrance)).id
+        case "enqueue_soon":
+            return task.enqueue_soon(entrance).id
+        case "enqueue_sync":
+            return (await asyncio.to_thread(task.enqueue_sync, entrance)).id
         case "batch":
             return (await task.enqueue_many([{"key": entrance}]))[0].id
         case "another job":
@@ -83,7 +87,7 @@ async def enter(entrance, node, task, executor):
 
 ENTRANCES = (
     *("enqueue", "batch", "another job", "automatic retry", "failure handler", "retry", "bulk retry", "run_again"),
-    *("schedule", "run_now", "workflow step"),
+    *("schedule", "run_now", "workflow step", "enqueue_soon", "enqueue_sync"),
 )
 
 
@@ -110,6 +114,8 @@ async def test_no_entrance_adds_a_duplicate(executor, tmp_path, caplog):
             await other.export_jobs(export)
         entrances = {
             "enqueue": (lambda: task.enqueue("a"), lambda job: job.existed),
+            "enqueue_soon": (lambda: node.job(task.enqueue_soon("a").id), lambda job: job.id == kept.id),
+            "enqueue_sync": (lambda: asyncio.to_thread(task.enqueue_sync, "a"), lambda job: job.existed),
             "batch": (lambda: task.enqueue_many([{"key": "a"}]), lambda jobs: jobs[0].existed),
             "run_again": (lambda: node.run_again(done.id), lambda job: job.existed and "was merged" in caplog.text),
             "run_now": (plan.run_now, lambda job: job.existed),
@@ -266,16 +272,15 @@ async def test_child_passes_on_the_context_that_it_cannot_restore(caplog):
     assert caplog.text.count("does not run in child processes task=work_process middleware=Region:") == 1
 
 
-async def test_job_whose_headers_are_unknown_runs_again_only_with_given_headers(monkeypatch, caplog):
+async def test_job_from_an_old_history_runs_again_in_the_callers_context_with_a_warning(monkeypatch, caplog):
     monkeypatch.setattr(rows, "context_headers", lambda headers: None)
     async with node_for(WORK["async"]) as node:
         job = await finished(WORK["async"], "a")
-        with pytest.raises(zhero.ParamsInvalid, match="does not have its headers"):
-            await node.run_again(job.id)
         assert await (await node.run_again(job.id, headers={"tenant": "acme"})).result(PATIENCE_S) == ["acme", None]
-        async with zhero.Client() as client:
-            await client.run_again(job.id)
-    assert "runs again without headers" in caplog.text
+        assert "does not have its headers" not in caplog.text
+        with acting_for("acme"):
+            assert await (await node.run_again(job.id)).result(PATIENCE_S) == ["acme", None]
+    assert "does not have its headers" in caplog.text
 
 
 async def test_batch_that_changes_the_context_is_reported(caplog):
@@ -283,11 +288,10 @@ async def test_batch_that_changes_the_context_is_reported(caplog):
         with acting_for("acme"):
             yield {"key": "a"}
 
-    async with node_for(WORK["async"]):
-        with pytest.raises(zhero.ParamsInvalid, match="separate call"):
+    for middleware in (zhero.Carry(tenant), Region()):
+        caplog.clear()
+        async with node_for(WORK["async"], [middleware]):
+            await WORK["async"].enqueue_many({"key": key} for key in "bc")
+            assert "batch changes" not in caplog.text
             await WORK["async"].enqueue_many(batch())
-    async with node_for(WORK["async"], [Region()]):
-        await WORK["async"].enqueue_many({"key": key} for key in "bc")
-        assert "batch changes" not in caplog.text
-        await WORK["async"].enqueue_many(batch())
-    assert "batch changes a context variable" in caplog.text
+        assert "batch changes a context variable" in caplog.text

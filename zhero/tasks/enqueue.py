@@ -134,12 +134,11 @@ def _in_one_context(hub: HubBase | None, template: JobTemplate, batch: Iterable[
         contexts.add(current_context(hub, template))
         variables += [copy_context()] if has_hooks else []
         yield item
-    advice = "all jobs of one call get the same headers: enqueue the jobs of each context in a separate call"
-    if contexts - {current_context(hub, template)}:
-        raise ParamsInvalid(f"task {template.task}: the batch changes a `Carry` variable, but {advice}")
-    # This is only a warning, because it is unknown which variables a custom hook reads.
-    last = copy_context()
-    if any(seen.get(variable) is not last.get(variable) for seen in variables for variable in (*seen, *last)):
+    last = copy_context()  # It is unknown which variables a custom hook reads.
+    has_changed = any(seen.get(item) is not last.get(item) for seen in variables for item in (*seen, *last))
+    # This is no error, because the generator may need the variable only for itself, for example for a query.
+    if has_changed or contexts - {current_context(hub, template)}:
+        advice = "all jobs of one call get the same headers: enqueue the jobs of each context in a separate call"
         LOG.warning("! batch changes a context variable task=%s: %s", template.task, advice)
 
 

@@ -10,8 +10,6 @@ from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager
 
 from ..core.schema.payloads import CarriedHeaders, context_headers
-from ..diagnostics.logger import LOG
-from ..errors import ParamsInvalid
 from ..runtime.execution.children.carried import CarriedContext, locate_variable
 from ..runtime.execution.context import RUNNING
 from .middleware import Carry, EnqueueContext, Middleware, MiddlewareLike, carried_variables, enqueue_middleware
@@ -55,14 +53,6 @@ class InheritedContext(Middleware):
 def sets_context(item: Middleware) -> bool:
     """Return whether an enqueue hook can set headers of the application, and not only those of a trace."""
     return type(item) in (Carry, InheritedContext) or _is_custom(item)
-
-
-def report_missing_context(job_id: str, middleware: Sequence[Middleware]) -> None:
-    """Refuse to repeat a job whose headers are unknown. Only warn if the caller has no middleware that sets any."""
-    advice = "the history does not have its headers; pass them as `headers`, or `headers={}` for none"
-    if any(map(sets_context, middleware)):
-        raise ParamsInvalid(f"job {job_id} cannot run again: {advice}")
-    LOG.warning("! job runs again without headers id=%r: %s", job_id, advice)
 
 
 def context_for_children(middleware: Iterable[MiddlewareLike]) -> CarriedContext:
