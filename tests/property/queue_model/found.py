@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .examples import Example
 from .reference import Definition, Limit, Unique
-from .regressions import NEW, OLD, PLAIN, TOGGLE_PAUSE
+from .regressions import NEW, OLD, ONE_AT_A_TIME, PLAIN, TOGGLE_PAUSE
 
 SLOW, FAST = (Definition(limits=(Limit("task", interval_ms=interval_ms),)) for interval_ms in (1000, 200))
 ORDERED = Definition(retries=1, unique=Unique(True, "again"), limits=(Limit("task", in_order=True),))
@@ -17,6 +17,11 @@ FOUND = {
     "a retry with new arguments keeps its turn after a restart": Example(
         (ORDERED, PLAIN),
         [OLD, OTHER, ("pause_or_resume", "a", 1), ("finish", 0, "bug"), ("advance", 300), NEW, ("restart",)],
+        has_journal=True,
+    ),
+    "a rate that a deploy has added holds after a restart": Example(
+        (ONE_AT_A_TIME, PLAIN),
+        [TOGGLE_PAUSE, OLD, NEW, ("deploy", "a", SLOW), TOGGLE_PAUSE, ("restart",)],
         has_journal=True,
     ),
 }

@@ -108,6 +108,8 @@ class Limiter:
 
     def _set_limit(self, pool: PermitPool, limit: LimitSpec) -> None:
         pool.set_limit(limit)
+        if pool.key in self._queue.limiter_states.histories:  # A limit without a rate has ignored the stored start.
+            self._restore(pool)
         # Fast rate limits are not replicated. After a failover, assume that the old primary had just started a job.
         if pool.interval_us and not pool.is_slow and self._taken_over_at_ms:
             pool.block_until(self._taken_over_at_ms + pool.interval_us // 1_000)
