@@ -19,12 +19,10 @@ from .core.schema.ids import JobId
 from .core.schema.requests import (
     CancelJob,
     ClusterStatus,
-    CountJobs,
     DiscardFailedJob,
     FindJob,
     GetStats,
     GetStatus,
-    JobCounts,
     JobList,
     ListJobs,
     RetryFailedJob,
@@ -34,8 +32,6 @@ from .core.schema.requests import (
 )
 from .core.schema.search import Stage
 from .core.schema.values import Queue
-from .diagnostics.logger import LOG
-from .diagnostics.spelling import did_you_mean
 from .errors import JobNotFound, ParamsInvalid
 from .history import queries as history_queries
 from .history.arguments import parse_search, parse_series, parse_text
@@ -49,8 +45,8 @@ from .queries.workflows import WorkflowView, load_workflow
 from .tasks import schedules
 from .tasks.enqueue import prepare, submit
 from .tasks.job import Job
-from .tasks.job_context import StoredContext
 from .tasks.job_options import JobKeywords
+from .tasks.run_again import run_again
 from .tasks.schedules import Plan
 from .tasks.selections import pause_target, search_history
 from .tasks.selections import set_pause as set_pause
@@ -298,29 +294,7 @@ class Hub(HubBase):
             ParamsInvalid: The job has not finished, or the history does not have its arguments.
             ZheroError: Any other error that `enqueue` raises.
         """
-        try:
-            view, found = await jobs.find_finished(
-                self._channel, job_id, JobNotFound(f"job {job_id!r} is not in the history")
-            )
-        except JobNotFound:
-            if (await self.queued_job(job_id)).state == "dead":
-                raise
-            raise ParamsInvalid(f"job {job_id} has not finished, so it cannot run again yet") from None
-        if not view.can_run_again:
-            raise ParamsInvalid(f"job {job_id} cannot run again: {history_queries.why_not_again(view)}")
-        template, headers = template_for(view.name, self), found.headers()
-        original = {"queue": found.own_queue(), "extra": bool(view.number), "headers": dict(headers or ())}
-        prepared = prepare(self, template.with_options(original).with_options(options), [view.params])
-        if headers is None and options.get("headers") is None:
-            # Only the rows of zhero 0.3.0 have no headers. Programs for that release set the context themselves.
-            advice = "the history does not have its headers; pass them as `headers`, or `headers={}` for none"
-            LOG.warning("! job runs again with the caller's context id=%r: %s", job_id, advice)
-        else:
-            prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
-        (job,) = await submit(self, prepared)
-        if job.existed:
-            LOG.warning("! no new job created id=%r: the call was merged into its duplicate %s", job_id, job.id)
-        return job
+        return await run_again(self, job_id, options)
 
     async def queued_job(self, job_id: str) -> JobView:
         """Return a snapshot of an unfinished job or a failed job, without reading the history.
@@ -393,13 +367,7 @@ class Hub(HubBase):
         Raises:
             ValueError: No task and no node names this queue, and no job has used it since the nodes started.
         """
-        name = queue.value if isinstance(queue, Queue) else queue
-        counted = await self._channel.request(CountJobs(), JobCounts)
-        counts = counted.named_queues | counted.queues
-        if not isinstance(name, str) or name not in counts:  # pyright: ignore[reportUnnecessaryIsInstance]
-            hint = did_you_mean(str(name), counts)
-            raise ValueError(f"there is no queue {name!r}; expected one of {', '.join(sorted(counts))}{hint}")
-        return QueueLength(counts[name], counted.unreachable)
+        return await filters.queue_length(self._channel, queue)
 
     async def cancel(self, job_id: str) -> bool:
         """Cancel a job.

@@ -20,9 +20,11 @@ from ..core.schema.requests import (
     StartTask,
     StopTask,
 )
+from ..core.schema.values import Queue
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
 from ..errors import ZheroError
+from ..views.models import QueueLength
 
 
 async def warn_if_unknown(channel: Channel, task: str) -> None:
@@ -39,6 +41,17 @@ async def warn_if_unknown_queue(channel: Channel, queue: str) -> None:
         known = sorted(counts.named_queues)
         hint = did_you_mean(queue, known) or f"; the queues are: {', '.join(known)}"
         LOG.warning("! no task, node or waiting job uses the queue %s%s", queue, hint)
+
+
+async def queue_length(channel: Channel, queue: Queue | str) -> QueueLength:
+    """Count the jobs in a queue, or raise `ValueError` if the cluster does not know its name."""
+    name = queue.value if isinstance(queue, Queue) else queue
+    counted = await channel.request(CountJobs(), JobCounts)
+    counts = counted.named_queues | counted.queues
+    if not isinstance(name, str) or name not in counts:  # pyright: ignore[reportUnnecessaryIsInstance]
+        hint = did_you_mean(str(name), counts)
+        raise ValueError(f"there is no queue {name!r}; expected one of {', '.join(sorted(counts))}{hint}")
+    return QueueLength(counts[name], counted.unreachable)
 
 
 async def change_task(channel: Channel, call: PauseJobs | StartTask | StopTask) -> ActionResult:

@@ -1,0 +1,43 @@
+"""Enqueueing a finished job again, from what the history has stored about it."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from ..channel import channel_of
+from ..diagnostics.logger import LOG
+from ..errors import JobNotFound, ParamsInvalid
+from ..history.queries import why_not_again
+from ..queries import jobs
+from .enqueue import prepare, submit
+from .job import Job
+from .job_context import StoredContext
+from .job_options import JobKeywords
+from .template import HubBase, template_for
+
+
+async def run_again(hub: HubBase, job_id: str, options: JobKeywords) -> Job[Any]:
+    """Enqueue a new job like the finished job `job_id`; see `Hub.run_again`."""
+    channel = channel_of(hub)
+    try:
+        view, found = await jobs.find_finished(channel, job_id, JobNotFound(f"job {job_id!r} is not in the history"))
+    except JobNotFound:
+        if (await jobs.with_job_id(channel, job_id, partial(jobs.queued_view, channel))).state == "dead":
+            raise
+        raise ParamsInvalid(f"job {job_id} has not finished, so it cannot run again yet") from None
+    if not view.can_run_again:
+        raise ParamsInvalid(f"job {job_id} cannot run again: {why_not_again(view)}")
+    template, headers = template_for(view.name, hub), found.headers()
+    original = {"queue": found.own_queue(), "extra": bool(view.number), "headers": dict(headers or ())}
+    prepared = prepare(hub, template.with_options(original).with_options(options), [view.params])
+    if headers is None and options.get("headers") is None:
+        # Only the rows of zhero 0.3.0 have no headers. Programs for that release set the context themselves.
+        advice = "the history does not have its headers; pass them as `headers`, or `headers={}` for none"
+        LOG.warning("! job runs again with the caller's context id=%r: %s", job_id, advice)
+    else:
+        prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
+    (job,) = await submit(hub, prepared)
+    if job.existed:
+        LOG.warning("! no new job created id=%r: the call was merged into its duplicate %s", job_id, job.id)
+    return job
