@@ -1,8 +1,8 @@
 """Random orders of stops and starts of nodes with separate journals, with long gaps in which a node works alone.
 
-Graceful stops are not faults, so these scenarios allow no exemption: each job runs once unless its cancellation was
-confirmed, and no job needs an operator once all nodes are back. With kills a job may run again, but an
-at-most-once job may not.
+Graceful stops and blocked loops are not faults, so these scenarios allow no exemption: each job succeeds once unless
+its cancellation was confirmed, and no job needs an operator once all nodes are back. With kills a job may run again,
+but an at-most-once job may not.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from random import Random
 import pytest
 
 from tests.support.scripts import FailsOnce, Script
+from zhero.core.limits import Limits
 from zhero.core.schema.requests import ActionResult, CancelJob, Leave
 from zhero.core.schema.values import Disposition, TaskSpec
 from zhero.sim.tasks import SimTask
@@ -28,7 +29,8 @@ class RandomOrder:
     def __init__(self, seed, kills=0):
         self.rng = Random(seed)
         self.names = self.rng.choice(("ab", "abc", "abc", "abcd"))
-        self.script = Script(*self.names, tasks=TASKS, seed=seed)
+        limits = Limits(backups=self.rng.choice((1, 1, 2)))
+        self.script = Script(*self.names, tasks=TASKS, limits=limits, seed=seed)
         self.kills, self.has_faults = kills, False
         self.jobs, self.cancellations = {}, []
 
@@ -46,12 +48,14 @@ class RandomOrder:
 
     def stop(self):
         nodes = [self.script.node(name) for name in self.some(self.running)]
+        if self.rng.random() < 0.3:
+            self.script.block_loop(self.rng.choice(self.running), seconds=self.rng.choice((0.3, 2, 6)))
         for node in nodes:
             if self.kills and self.rng.random() < 0.4:
                 self.kills, self.has_faults = self.kills - 1, True
                 self.script.kill(node.address)
             else:
-                self.script.send(node.address, Leave(self.rng.choice((10_000, 10_000, 3_000))))
+                self.script.send(node.address, Leave(self.rng.choice((10_000, 10_000, 3_000, 0))))
             self.script.wait(seconds=self.rng.choice((0, 0.005, 0.02, 0.5)))
         self.script.wait_until(lambda: all(node.has_exited for node in nodes))
 
