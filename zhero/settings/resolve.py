@@ -123,12 +123,12 @@ class Settings:
             members.
         max_jobs: The maximum number of unfinished jobs on this node. An enqueue call raises `QueueFull` if it would
             exceed the limit, or if more than 95% of the limit is already in use.
-        max_bytes: The maximum total size in bytes of the arguments of those jobs. It is enforced like `max_jobs`.
+        max_bytes: The maximum total size in bytes of those jobs, their results and the failed jobs.
         max_payload: The maximum size in bytes of one job's arguments, and of its result.
         crash_delay: The time in seconds for which a job waits after two nodes have died while running it.
         id_ttl: The time in seconds for which a caller-supplied job id is remembered after the job finishes. Until then,
             enqueuing the same id returns the same job.
-        data_dir: The journal folder, or None for no journal. The default is a folder in the project.
+        data_dir: The journal folder, if the node has a journal. The default is a folder in the project.
         durability: The kind of failure that an accepted job survives. With "process", the job survives a crash of the
             process. With "power", it also survives a power loss. With "memory", only its replicas protect it.
         durable_disk: Whether the journal outlives this node, as on a persistent volume. Such nodes are preferred as the

@@ -92,7 +92,7 @@ class MemberEvent:
             - "outdated": A node was refused because its zhero version is too old. `detail` is that version.
             - "owner_changed": The member became the owner, which manages the delayed queue.
         name: The member's name.
-        id: The member's node id, as 32 hexadecimal digits. It changes each time the node starts.
+        id: The member's node id, as 32 hexadecimal digits. Without a journal, it changes at each start.
         endpoint: The member's network address.
         detail: Additional information. For "died", how the death was detected: "refused" (connection refused), "silent"
             (no heartbeats), "told" (reported by another member) or "replaced" (another node uses its address).
@@ -173,9 +173,8 @@ class NodeEvent:
             - "reborn": The node is rejoining the cluster, because other members had declared it dead.
             - "identity_taken": Another process uses this node's id, so this node stops.
             - "took_over": The node took over the jobs of a member that died or left.
-            - "doubtful": The node took over at-most-once jobs that may already have started on a lost member. The jobs
-              wait until that member returns, or until an operator retries or cancels them. The event also reports jobs
-              that are held because their journal is older than the cluster remembers.
+            - "doubtful": The node holds jobs that may already have run on another node. The jobs wait until their
+              newer state returns, or until an operator retries or discards them.
             - "shard_lost": A member died, and no live member has a replica of its jobs. Only one node gets this event.
             - "shard_awaits_journal": Like "shard_lost", but the jobs are on a durable disk and are expected to return.
             - "degraded": The number of under-replicated jobs changed.

@@ -269,7 +269,7 @@ class MemberView:
     """A snapshot of a cluster member.
 
     Attributes:
-        id: The node id, as 32 hexadecimal digits. It changes each time the node starts.
+        id: The node id, as 32 hexadecimal digits. Without a journal, it changes at each start.
         name: The node's name.
         endpoint: The network address at which other members reach the node.
         pid: The id of the node's process.
