@@ -24,4 +24,8 @@ FOUND = {
         [TOGGLE_PAUSE, OLD, NEW, ("deploy", "a", SLOW), TOGGLE_PAUSE, ("restart",)],
         has_journal=True,
     ),
+    "a discarded job is a failed job again if its retry expires": Example(
+        (Definition(unique=Unique(True, "replace"), expires_ms=33), PLAIN),
+        [OLD, ("finish", 0, "discard"), TOGGLE_PAUSE, ("retry", 0), NEW, ("advance", 100)],
+    ),
 }

@@ -20,7 +20,7 @@ from ..schema.payloads import INTERNAL_HEADER_PREFIX
 from ..schema.records import JobRecord
 from ..schema.values import EXPIRED, JOB_LOST, SNOOZE_KINDS, Failure, Header, JobState, Outcome, Status, expired_retry
 
-_RUN_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED)
+_RUN_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
 _MAY_BE_FAILURES = (Status.LOST, Status.SKIPPED)
 
 
