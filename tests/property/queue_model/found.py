@@ -28,4 +28,9 @@ FOUND = {
         (Definition(unique=Unique(True, "replace"), expires_ms=33), PLAIN),
         [OLD, ("finish", 0, "discard"), TOGGLE_PAUSE, ("retry", 0), NEW, ("advance", 100)],
     ),
+    "a retry begins after its assignment is journaled": Example(
+        (PLAIN, PLAIN),
+        [(*OLD, 0, 9), ("finish", 0, "bug"), TOGGLE_PAUSE, ("retry", 0), NEW, TOGGLE_PAUSE],
+        has_journal=True,
+    ),
 }

@@ -386,18 +386,27 @@ class QueueMachine:
         """Wait until the node is idle, and apply the runs that have started to the model."""
         await until_stable(self.is_idle, "the node becomes idle")
         started, self.started = self.started, []
+        starts: list[tuple[Job, Run | None, int]] = []
         for job_id, attempt in started:
             run = self.find_run(job_id, attempt)
             text = None if run is None else run.arguments[1]
             jobs = [job for job in self.model.jobs if job_id in job.ids[:1] or (job.flow and job.text == text)]
             assert jobs, f"a job ran that has been replaced or was never enqueued: {run}"
             (job,) = jobs
+            starts.append((job, run, attempt))
+        # These runs begin once their assignment is journaled, so a job that gets the next slot can begin before them.
+        journaled = [
+            job
+            for job, _, attempt in starts
+            if self.folder and (attempt > 1 or self.model.tasks[job.task].at_most_once)
+        ]
+        for job, run, attempt in starts:
             if run is not None:
                 assert run.arguments == (job.key, job.text, job.previous, job.user), f"wrong arguments for {job}"
                 assert (attempt, run.context.tries) == (job.attempt + 1, job.tries + 1), f"wrong tries for {job}"
                 self.run_of[job] = run
             self.history.append(f"{job.task}({job.key}, {job.text!r}) at {self.model.now}")
-            self.model.start(job)
+            self.model.start(job, assigned=() if job in journaled else journaled)
 
     def find_run(self, job_id: str, attempt: int) -> Run | None:
         return next((run for run in self.runs if (run.context.job_id, run.context.attempt) == (job_id, attempt)), None)

@@ -7,6 +7,7 @@ should have started. Times are in milliseconds.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, field, fields
 
 BACKOFF_MS = 105
@@ -452,14 +453,14 @@ class Queue:
             else:
                 flow.cleanup.state = "skipped"
 
-    def start(self, job: Job) -> None:
-        """Check that the job may start now, and start it."""
+    def start(self, job: Job, assigned: Container[Job] = ()) -> None:
+        """Check that the job may start now, and start it. The jobs in `assigned` start in the same moment."""
         obstacle = self._obstacle(job, self.in_state("running"), is_strict=False)
         assert obstacle is None, f"a job started although {obstacle}: {job}"
         self.start_count += 1
         rivals = [other for other in self._must_start() if other is not job and other.released_at < self.now]
         if self.now > self.changed_at:  # After a restart, an interrupted job becomes ready a moment later.
-            self._check_order(job, rivals)
+            self._check_order(job, [other for other in rivals if other not in assigned])
         self._count_losses(job)
         self.rate_starts += [(pool, self.now) for pool, limit in self.pools(job).items() if limit.interval_ms]
         standby = [other for other in self.duplicates(job, *WAITING) if self._stands_by(other)]
