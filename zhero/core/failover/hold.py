@@ -17,7 +17,7 @@ from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
-from ..schema.entries import DoubtCleared, Moved, ScheduleSet
+from ..schema.entries import Adopted, DoubtCleared, Moved, ScheduleSet
 from ..schema.events import AtMostOnceJobsHeld, JobsHeld, JobsInDoubt
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, NodeId
@@ -86,6 +86,8 @@ class Hold:
         held = replace(record, state=JobState.DOUBTFUL, worker=None, target=self.awaited)
         held.awaited_log, held.awaited_nodes = self.awaited_log, self.awaited_nodes
         held.is_outdated |= self.doubt is Doubt.OUTDATED
+        if record.header.once and record.worker is not None:
+            held.former_worker = record.worker
         if record.awaited_nodes:  # The answers of those nodes no longer suffice.
             nodes = tuple(dict.fromkeys((*record.awaited_nodes, *self.awaited_nodes))) if self.awaited_nodes else ()
             return replace(held, awaited_nodes=nodes)
@@ -125,15 +127,11 @@ def _store_held(log: ShardLog, chunks: list[Chunk]) -> None:
             log.amend(chunk.filtered(held.__contains__, ()))
 
 
-def _await_nodes(log: ShardLog, nodes: dict[JobId, tuple[NodeId, ...]]) -> None:
-    """Let held jobs wait for nothing but the answers of these nodes."""
-    chunks = list(export_jobs(log.shard, list(nodes))) if nodes else []
-    for chunk in chunks:
-        chunk.records = [
-            replace(record, target=NO_PRIMARY, awaited_log=0, awaited_nodes=nodes[record.job])
-            for record in chunk.records
-        ]
-    _store_held(log, chunks)
+def _update_held(log: ShardLog, records: list[JobRecord]) -> None:
+    """Store changed copies of the records of held jobs."""
+    changed = {record.job: record for record in records}
+    chunks = list(export_jobs(log.shard, list(changed))) if changed else []
+    _store_held(log, [replace(chunk, records=[changed[item.job] for item in chunk.records]) for chunk in chunks])
 
 
 def _held_records(shard: Shard) -> list[JobRecord]:
@@ -157,14 +155,28 @@ def awaited_nodes(shard: Shard) -> set[NodeId]:
 
 def release_answered(log: ShardLog, answered: Collection[NodeId]) -> None:
     """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node."""
-    remaining = {
-        record.job: tuple(node for node in record.awaited_nodes if node not in answered)
+    remaining = [
+        replace(record, awaited_nodes=tuple(node for node in record.awaited_nodes if node not in answered))
         for record in _held_records(log.shard)
         if any(node in answered for node in record.awaited_nodes)
-    }
-    _await_nodes(log, {job: nodes for job, nodes in remaining.items() if nodes})
-    if released := [job for job, nodes in remaining.items() if not nodes]:
-        log.append(DoubtCleared(released))
+    ]
+    _update_held(log, [record for record in remaining if record.awaited_nodes])
+    released = [record for record in remaining if not record.awaited_nodes]
+    for record in released:
+        if record.former_worker is not None:  # The job may have started, so it is treated like any job of that worker.
+            log.append(Adopted([record.job], [record.attempt], record.former_worker))
+    if unassigned := [record.job for record in released if record.former_worker is None]:
+        log.append(DoubtCleared(unassigned))
+
+
+def _with_primary_hold(local: JobRecord, incoming: JobRecord) -> JobRecord:
+    """Combine the hold of a local job with the hold that a restarted primary has on the same job."""
+    worker, attempt = incoming.former_worker, max(local.attempt, incoming.attempt)
+    if local.awaited_nodes:
+        return replace(local, former_worker=local.former_worker or worker, attempt=attempt)
+    # The copy of a restarted primary is reliable but for its absent peers, so its hold replaces any other.
+    nodes = incoming.awaited_nodes
+    return replace(local, target=NO_PRIMARY, awaited_log=0, awaited_nodes=nodes, former_worker=worker, attempt=attempt)
 
 
 def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int]) -> set[JobId]:
@@ -187,10 +199,8 @@ def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int]) -> set
         return set()
     held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.DOUBTFUL]
     undecided = {record.job for record in held if record.awaited_log and record.awaited_log not in source_logs}
-    # The copy of a restarted primary is reliable but for its absent peers, so its hold replaces any other.
-    replaceable = {record.job for record in held if not record.awaited_nodes} - undecided
-    incoming = {item.job: item.awaited_nodes for item in chunk.records if item.awaited_nodes}
-    _await_nodes(log, {job: nodes for job, nodes in incoming.items() if job in replaceable})
+    incoming = {item.job: item for item in chunk.records if item.awaited_nodes and item.job not in undecided}
+    _update_held(log, [_with_primary_hold(record, incoming[record.job]) for record in held if record.job in incoming])
     # An assigned at-most-once job goes straight to its worker, and is never ready in between.
     kept = {item.job for item in chunk.records if item.state is JobState.DOUBTFUL or (item.worker and item.header.once)}
     if cleared := [record.job for record in held if record.job not in kept and record.job not in undecided]:

@@ -57,6 +57,7 @@ class JobRecord:
         is_outdated: Whether the job is held because its node stopped gracefully while another node kept the job.
         has_turn: Whether the job has come back from a worker, and so keeps its turn in strict FIFO order. False after
             an operator's retry. None before either, and in the records of zhero 0.3.0 and of exports.
+        former_worker: For a held at-most-once job, the worker to which it was assigned when the hold began, or None.
     """
 
     job: JobId
@@ -87,10 +88,12 @@ class JobRecord:
     awaited_nodes: tuple[NodeId, ...] = ()
     is_outdated: bool = False
     has_turn: bool | None = None
+    former_worker: Incarnation | None = None
 
     def forget_hold(self) -> None:
         """Clear the fields that describe why the job was held."""
-        self.target, self.awaited_log, self.awaited_nodes, self.is_outdated = None, 0, (), False
+        self.target = self.former_worker = None
+        self.awaited_log, self.awaited_nodes, self.is_outdated = 0, (), False
 
     @property
     def called_at_ms(self) -> int:
