@@ -121,6 +121,38 @@ def test_snapshot_that_arrives_after_its_backup_has_left_is_outdated() -> None:
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+@pytest.mark.parametrize("is_successor_first", [False, True])
+def test_end_of_a_hold_does_not_repeat_an_at_most_once_job(is_successor_first: bool) -> None:
+    once = replace(ONCE, run_ms=(500, 500))
+    script = Script("a", "b", tasks=[once])
+    script.set_workers("a", 0)
+    script.form_cluster("a", "b")
+    job, primary = script.enqueue("b", once), script.node("b")
+    script.wait_until(lambda: script.runs_of(job))
+    script.block_loop("a", seconds=30)
+    script.send("b", Leave(1_000))
+    script.wait_until(lambda: primary.has_exited)
+    script.kill("a")  # It has read neither the handoff nor the result.
+
+    for name in "ab" if is_successor_first else "ba":
+        script.start(name)
+        script.wait(seconds=12)
+    script.finish()
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
+def test_owner_that_dies_before_its_first_heartbeat_arrives_is_replaced_promptly() -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a")
+    script.drop_heartbeats()
+    script.start("b")
+    job = script.enqueue("b", QUICK, delay_s=0.5)
+    script.kill("a")
+
+    script.wait(seconds=1.5)
+    script.expect(script.has_succeeded(job), "P6: the job of a killed node is late", job)
+
+
 @pytest.mark.parametrize("earlier_delay_s", [0, 0.1])
 def test_old_cluster_keeps_a_job_that_only_a_late_backup_has(
     monkeypatch: pytest.MonkeyPatch, earlier_delay_s: float

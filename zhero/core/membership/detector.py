@@ -228,6 +228,7 @@ class FailureDetector:
         if member.awaits_return_pong:
             self._outbox.send(member.incarnation, Ping(RETURN_PING_REF))
         member.heartbeat_count, member.view_hash = heartbeat.number, heartbeat.view_hash
+        member.was_reached = True
         member.busy, member.is_listener_paused = heartbeat.busy, heartbeat.paused
         member.loop_lag_ms, member.full_percent = heartbeat.age_ms, heartbeat.full_percent
         if heartbeat.age_ms > self._profile.lag_ms:
@@ -338,7 +339,7 @@ class FailureDetector:
         A refusal proves nothing if the member was never reached, if its address may belong to a proxy, or if the member
         has temporarily stopped accepting connections.
         """
-        return member.heartbeat_count > 0 and not member.info.is_advertised and not member.is_listener_paused
+        return member.was_reached and not member.info.is_advertised and not member.is_listener_paused
 
     def handle_probe_result(self, incarnation: Incarnation, result: ProbeResult, now_ms: int) -> None:
         """Handle the result of a test connection to a member.
@@ -382,7 +383,7 @@ class FailureDetector:
 
     def handle_indirect_probe(self, sender: Incarnation, message: IndirectProbe, now_ms: int) -> None:
         target = self._member_list.get(message.target)
-        if target is None or not target.heartbeat_count:
+        if target is None or not target.was_reached:
             departed = self._member_list.departed.get(message.target)
             if departed is not None and departed.state is MemberState.LEFT:  # The sender has missed the leave message.
                 self._outbox.send(sender, MemberUpdates([departed.as_update]))

@@ -186,6 +186,10 @@ class Link:
         self.active_peers.clear()
         self._outbox.reliable.clear()
 
+    def is_relayed(self, peer: Incarnation) -> bool:
+        session = self._sessions.get(peer)
+        return session is not None and session.relay is not None
+
     def use_relay(self, peer: Incarnation, relay: Incarnation, now_ms: int, until_ms: int) -> None:
         """Send the reliable messages and acks for `peer` through `relay` too, beginning with those that are overdue."""
         session = self._sessions[peer]

@@ -92,6 +92,7 @@ class Member:
         vouched_at_ms: When an indirect ping of the member last succeeded, or None.
         reappeared_at_ms: When contact with the member last resumed after a long silence or a local pause, or None.
         awaits_return_pong: Whether the member has pinged this node, and has not answered this node's ping since.
+        was_reached: Whether a connection from this node to the member has ever worked.
         heartbeat_count: Sequence number of the last heartbeat, or 0 if none has arrived yet.
         view_hash: Hash of the member's own member list, from its last heartbeat.
         is_lagging: Whether a recent heartbeat reported that the member's event loop is blocked.
@@ -125,6 +126,7 @@ class Member:
     vouched_at_ms: int | None = None
     awaits_return_pong: bool = False
     heartbeat_count: int = 0
+    was_reached: bool = False
     view_hash: int = 0
     is_lagging: bool = False
     is_silent: bool = False
@@ -226,6 +228,7 @@ class MemberList:
         self.lifecycle = Lifecycle()
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
         self.local = Member(local_info, local_info.incarnation, tasks_hash=hash_task_table({}), heartbeat_count=1)
+        self.local.was_reached = True
         self.local.set_pools(pools)
         self.departed: dict[Incarnation, DepartedMember] = {}
         self.specs: dict[str, TaskSpec] = {}

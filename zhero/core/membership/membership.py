@@ -183,6 +183,8 @@ class Membership:
 
     def _receive_from_member(self, member: Member, frame: Frame, now_ms: int) -> list[Message]:
         messages = frame.messages + self.link.receive(frame, now_ms)
+        if not member.was_reached:  # A new member may die before its first heartbeat has arrived.
+            member.was_reached = frame.ack > 0 and not self.link.is_relayed(member.incarnation)
         if self._swim.disputed_deaths or not self._gossip_types.isdisjoint(map(type, messages)):
             self._check_reachability(member.info, frame, now_ms)
             return self._handle_gossip(member, self._release_gate.screen_gossip(messages), now_ms)
