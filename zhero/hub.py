@@ -48,8 +48,7 @@ from .tasks.job import Job
 from .tasks.job_options import JobKeywords
 from .tasks.run_again import run_again
 from .tasks.schedules import Plan
-from .tasks.selections import pause_target, search_history
-from .tasks.selections import set_pause as set_pause
+from .tasks.selections import pause_target, search_history, set_pause
 from .tasks.task import Task
 from .tasks.template import HubBase, template_for
 from .tasks.times import time_left_ms, timeout_s

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from ..client import Client
 from ..core.schema.queues import DEFAULT_QUEUE
-from ..hub import set_pause
+from ..tasks.selections import set_pause
 from ..tasks.shell_values import guess_values
 from ..views.limits import LimitView
 from ..views.models import ClusterView
