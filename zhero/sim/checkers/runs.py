@@ -33,7 +33,6 @@ from .job_history import JobHistories, JobHistory, ObservedEnqueue, ObservedRun,
 
 TAKEOVER_MAX_US = 8_000_000
 """The maximum time that a backup takes to take over the shard of a dead primary."""
-_LEFT_ALONE = "the job had finished on a node that then left alone with its journal"
 _MILLION = 1_000_000
 _ROUNDING_US = 2_000
 
@@ -96,7 +95,7 @@ class RunChecker:
                 raise InvariantViolation(
                     f"{reason} on {node.address}, although the job's previous worker is healthy", run.job
                 )
-            if reason.startswith("P2") and exemption != _LEFT_ALONE and self._is_recorded(history):
+            if reason.startswith("P2") and self._is_recorded(history) and not self._has_finished_apart(history):
                 raise InvariantViolation(
                     f"{reason} on {node.address}, although a journal had recorded the job's completion", run.job
                 )
@@ -268,11 +267,15 @@ class RunChecker:
         since_us = min(since_us, min_us) - self._fault_window_us
         fault_history = self._fault_history
         exemption = fault_history.find_fault(involved, since_us) or fault_history.find_partitioned_owners(since_us)
-        # A backup that has stopped gracefully knows that its replica is outdated. One that was killed does not.
-        has_left_alone = any(fault_history.has_left_alone(finish.node) for finish in history.finishes)
-        if not exemption and has_left_alone and fault_history.find_any_fault(history.stored_since_us):
-            return _LEFT_ALONE
+        if not exemption and self._has_finished_apart(history):
+            return "the job had finished on a node that then left alone with its journal"
         return exemption
+
+    def _has_finished_apart(self, history: JobHistory) -> bool:
+        """Return whether a fault has left two trusted journals, of which only one shows the job as finished."""
+        # A backup that has stopped gracefully knows that its replica is outdated. One that was killed does not.
+        has_left_alone = any(self._fault_history.has_left_alone(finish.node) for finish in history.finishes)
+        return has_left_alone and bool(self._fault_history.find_any_fault(history.stored_since_us))
 
     # --- content of a run ---------------------------------------------------------------------------------------------
 
