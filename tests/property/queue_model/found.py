@@ -33,4 +33,9 @@ FOUND = {
         [(*OLD, 0, 9), ("finish", 0, "bug"), TOGGLE_PAUSE, ("retry", 0), NEW, TOGGLE_PAUSE],
         has_journal=True,
     ),
+    "a job that fails again without a run calls its handler again": Example(
+        (Definition(unique=Unique(True, "replace"), expires_ms=33, has_handler=True), PLAIN),
+        [OLD, ("finish", 0, "bug"), TOGGLE_PAUSE, ("retry", 0), NEW, ("advance", 100)],
+        has_queues=True,
+    ),
 }

@@ -91,7 +91,6 @@ class Job(_Brief):
     tries: int = 0
     attempt: int = 0
     has_failed: bool = False  # whether the last run that has finished has failed
-    handled_attempt: int = 0  # the last run for whose failure the handler was called
     has_turn: bool = False  # waits for a retry, and blocks the later jobs of its FIFO limits
     was_sensitive: bool = False
     window_rule: Unique | None = None
@@ -432,8 +431,7 @@ class Queue:
     def _end(self, job: Job, state: str) -> None:
         job.state, job.has_turn = state, False
         self._release_followers(job)
-        if state == "dead" and self.tasks[job.task].has_handler and job.handled_attempt < job.attempt:
-            job.handled_attempt = job.attempt
+        if state == "dead" and self.tasks[job.task].has_handler:
             self.handled.append((job.task, job.text))
         if state == "dead":
             job.tries = max(job.tries, 1)

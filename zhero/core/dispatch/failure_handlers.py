@@ -12,13 +12,26 @@ A failure and its `on_failure` job form one atomic batch in the log, so no repli
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import reduce
 
 from ..replication.log import ShardLog
 from ..schema.entries import Adopted, Done, MarkedFailed, Put
 from ..schema.ids import JobId, display_id, failure_job_id
 from ..schema.payloads import INTERNAL_HEADER_PREFIX
 from ..schema.records import JobRecord
-from ..schema.values import EXPIRED, JOB_LOST, SNOOZE_KINDS, Failure, Header, JobState, Outcome, Status, expired_retry
+from ..schema.values import (
+    EXPIRED,
+    JOB_LOST,
+    SNOOZE_KINDS,
+    Failure,
+    Header,
+    JobState,
+    Outcome,
+    Status,
+    expired_retry,
+    is_expired_retry,
+)
+from ..schema.versions import NO_VERSION
 
 _RUN_FAILURES = (Status.FAILED, Status.TIMED_OUT, Status.CRASHED, Status.DISCARDED)
 _MAY_BE_FAILURES = (Status.LOST, Status.SKIPPED)
@@ -105,6 +118,9 @@ def _handler_job(log: ShardLog, job: JobId, outcome: Outcome, at_ms: int) -> Put
     policy = shard.queue.policies.get(record.header.task)
     handler = record.header.on_failure if policy is None else policy.on_failure
     handler_job = failure_job_id(job, record.attempt)
+    # A failed job that is retried and replaced can expire without another attempt, and needs another handler job.
+    if is_expired_retry(outcome) and record.params_version != NO_VERSION:
+        handler_job = reduce(failure_job_id, record.params_version, handler_job)
     # The handler job of an earlier job with the same custom id can still be waiting, or be a failed job.
     while (
         record.header.key

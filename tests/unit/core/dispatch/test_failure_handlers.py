@@ -10,8 +10,9 @@ from tests.support.engine_cluster import form_cluster
 from zhero.codec.values import decode, encode
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
+from zhero.core.schema.constraints import UniqueRule
 from zhero.core.schema.ids import failure_job_id, format_job_id
-from zhero.core.schema.requests import CancelJob, GetStats, RetryFailedJob
+from zhero.core.schema.requests import CancelJob, GetStats, PauseJobs, RetryFailedJob
 from zhero.core.schema.values import (
     FAILURE_PARAMETERS,
     SUCCEEDED,
@@ -103,3 +104,17 @@ def test_handler_runs_again_for_a_retried_failed_job_but_not_for_a_cancelled_job
     a.ask_and_wait(RetryFailedJob(failed))
     cluster.run(500)
     assert [decode(run.params)["job_id"] for run in handler_runs(cluster)] == [format_job_id(failed)] * 2
+
+
+def test_each_expiry_of_a_retried_job_gets_its_own_handler_job():
+    spec = replace(CHARGE, unique=UniqueRule(then="replace"), expires_ms=100)
+    cluster = failing_cluster("a", spec=spec)
+    a = cluster.peers["a"]
+    (job,) = a.put("charge")
+    cluster.run(500)
+    a.ask_and_wait(PauseJobs("charge"))
+    for _ in range(2):
+        a.ask_and_wait(RetryFailedJob(job))
+        a.put("charge")  # The replacement gives the job a new deadline.
+        cluster.run(500)
+    assert len({run.job for run in handler_runs(cluster)}) == 3
