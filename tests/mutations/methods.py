@@ -104,8 +104,8 @@ def last_in_first_out(push: Any, queue: ReadyQueue, task: str, priority: int, jo
         queue.push_front(task, priority, job)
 
 
-def starve_lower_priorities(order: Any, queue: ReadyQueue) -> Any:
-    return order(queue)[:1]
+def starve_lower_priorities(order: Any, queue: ReadyQueue, pool: str) -> Any:
+    return order(queue, pool)[:1]
 
 
 def report_running_as_cancelled(cancel: Any, calls: JobCalls, caller: Any, call: Any, now_ms: int) -> None:

@@ -38,4 +38,10 @@ FOUND = {
         [OLD, ("finish", 0, "bug"), TOGGLE_PAUSE, ("retry", 0), NEW, ("advance", 100)],
         has_queues=True,
     ),
+    "jobs in other slots do not count towards the turn of a lower priority": Example(
+        (PLAIN, Definition(queue="video")),
+        [*[("enqueue", "b", 1, "video"), ("finish", 0, "return")] * 14, OTHER, OLD, (*NEW, 0, 9)],
+        workers=1,
+        has_queues=True,
+    ),
 }

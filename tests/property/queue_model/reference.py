@@ -7,6 +7,7 @@ should have started. Times are in milliseconds.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container
 from dataclasses import dataclass, field, fields
 
@@ -141,7 +142,9 @@ class Queue:
         self.rate_starts: list[tuple[Pool, int]] = []
         self.limit_pauses: list[tuple[Pool, int]] = []  # the pool that `TooMany` has paused, and the end
         self.changed_at = 0  # the last deploy or restart, after which a rate limit may start slowly
-        self.start_count = self.inversion_count = 0
+        # Priorities apply among the jobs that compete for the same slots, so the key is `uses_video_slots`.
+        self.start_counts: Counter[bool] = Counter()
+        self.inversion_counts: Counter[bool] = Counter()
         self._pools: dict[tuple[str, int], dict[Pool, Limit]] = {}  # a cache, by task and key
 
     # --- options, which always come from the current definition -------------------------------------------------------
@@ -455,7 +458,7 @@ class Queue:
         """Check that the job may start now, and start it. The jobs in `assigned` start in the same moment."""
         obstacle = self._obstacle(job, self.in_state("running"), is_strict=False)
         assert obstacle is None, f"a job started although {obstacle}: {job}"
-        self.start_count += 1
+        self.start_counts[self.uses_video_slots(job)] += 1
         rivals = [other for other in self._must_start() if other is not job and other.released_at < self.now]
         if self.now > self.changed_at:  # After a restart, an interrupted job becomes ready a moment later.
             self._check_order(job, [other for other in rivals if other not in assigned])
@@ -506,8 +509,10 @@ class Queue:
             rivals = [other for other in recent if other.is_coordinated == job.is_coordinated]
         same_pools = [other for other in rivals if self.pools(other) == pools]
         if any(self.priority(other) > self.priority(job) for other in same_pools):
-            self.inversion_count += 1
-            assert self.inversion_count * LOWER_PRIORITY_EVERY <= self.start_count, f"started too early: {job}"
+            is_video = self.uses_video_slots(job)
+            self.inversion_counts[is_video] += 1
+            turn_count = self.start_counts[is_video] // LOWER_PRIORITY_EVERY
+            assert self.inversion_counts[is_video] <= turn_count, f"started too early: {job}"
         equals = [other for other in rivals if self.priority(other) == self.priority(job)]
         for other in equals:
             if other.task == job.task:

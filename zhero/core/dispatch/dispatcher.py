@@ -460,7 +460,7 @@ class Dispatcher:
                 self.host_limits.pass_over(shard.queue, pool.incarnation, blocked)
             if not limited.isdisjoint(runnable):
                 count = min(count, 1)  # Each job can use up a limit.
-        jobs = shard.queue.take(count, pool.incarnation, runnable)
+        jobs = shard.queue.take(count, pool.incarnation, runnable, pool.name)
         if not jobs:
             return 0
         if crashed := shard.jobs.crashed_among(jobs):

@@ -222,6 +222,7 @@ class Limiter:
         lane.denial = lane.pass_count = 0
         for pool in lane.pools:
             pool.taken_by, pool.taken_in_round = lane.work_class, self._round
+            pool.losses.pop(lane.work_class.priority, None)
             pool.add_admitted(lane.work_class, -1)
             if pool.interval_us:
                 pool.record_start(job, self._now_ms)
@@ -239,7 +240,7 @@ class Limiter:
         has_competed = pool.taken_in_round == self._round and rival is not None and rival.work[2] == kind.work[2]
         others = [other for other in lane.pools if other.taken_in_round < self._round]
         if has_competed and all(other.has_permit(kind, self._now_ms) for other in others):
-            lane.passed_in_round = self._round  # The order of the ready queue gives the job its turn.
+            self.reservations.lose_contest(job, lane, pool, self._now_ms, worker)
         else:
             self.reservations.pass_over(job, lane, pool, self._now_ms, worker)
 

@@ -128,6 +128,7 @@ class PermitPool:
             is set.
         undone_until_ms: The time until which the replicated state still counts a start that was undone, or 0.
         taken_by, taken_in_round: The kind of job that got the latest permit, and in which round of dispatching.
+        losses: For each priority, how many rounds it has lost to higher ones since its last permit, and the last round.
     """
 
     __slots__ = (
@@ -138,6 +139,7 @@ class PermitPool:
         "lane_count",
         "last_started",
         "limit",
+        "losses",
         "next_start_us",
         "paused_until_ms",
         "started_at_ms",
@@ -157,6 +159,7 @@ class PermitPool:
         self.last_started = NO_JOB
         self.taken_by: WorkClass | None = None
         self.taken_in_round = 0
+        self.losses: dict[int, tuple[int, int]] = {}
         self.admitted: dict[WorkClass, int] = {}
         self.waiting: dict[WorkClass, OrderedDict[Lane, None]] = {}
 

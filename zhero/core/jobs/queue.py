@@ -31,6 +31,7 @@ from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec, RateLimiterState, 
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
 from ..schema.policies import Policies, TaskPolicy, limits_of, priority_of, work_of
+from ..schema.queues import ANY_QUEUE
 from ..schema.records import PREFIX_BYTES, JobRecord
 from ..schema.values import Header, JobState, WorkKey
 from .crashes import is_suspect
@@ -118,19 +119,19 @@ class JobQueue:
 
     # --- taking jobs --------------------------------------------------------------------------------------------------
 
-    def take(self, count: int, member: Incarnation, runnable: Container[WorkKey]) -> list[JobId]:
+    def take(self, count: int, member: Incarnation, runnable: Container[WorkKey], pool: str = ANY_QUEUE) -> list[JobId]:
         """Remove and return up to `count` ready jobs that `member` can run, in dispatch order.
 
-        `runnable` contains the tasks, with their definitions, that the member can run. The caller must assign the jobs
-        immediately.
+        `runnable` contains the tasks, with their definitions, that the member can run in the slot pool named `pool`.
+        The caller must assign the jobs immediately.
         """
         if count <= 0 or not self._jobs.has_ready:
             return []  # do not advance the round-robin position
-        jobs = self.ready_queues.take(count, member, runnable)
-        return jobs if self.limiter is None else self._take_limited(jobs, count, member, runnable)
+        jobs = self.ready_queues.take(count, member, runnable, pool)
+        return jobs if self.limiter is None else self._take_limited(jobs, count, member, runnable, pool)
 
     def _take_limited(
-        self, jobs: list[JobId], count: int, member: Incarnation, runnable: Container[WorkKey]
+        self, jobs: list[JobId], count: int, member: Incarnation, runnable: Container[WorkKey], pool: str
     ) -> list[JobId]:
         """Return up to `count` jobs that their concurrency and rate limits allow to start.
 
@@ -149,8 +150,8 @@ class JobQueue:
                 else:
                     taken[job] = None
             # If refused jobs counted, they could always use up the turn of the lower priorities.
-            self.ready_queues.uncount(len(refused) - refused_count)
-            jobs = self.ready_queues.take(count - len(taken), member, runnable)
+            self.ready_queues.uncount(len(refused) - refused_count, pool)
+            jobs = self.ready_queues.take(count - len(taken), member, runnable, pool)
         self.limiter.take_back(refused)
         return list(taken)
 

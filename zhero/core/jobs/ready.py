@@ -11,11 +11,12 @@ called.
 from __future__ import annotations
 
 from bisect import insort
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterator, Sequence
 
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
+from ..schema.queues import ANY_QUEUE
 from ..schema.values import Header, WorkKey
 
 LOWER_PRIORITY_EVERY = 16
@@ -33,13 +34,14 @@ class ReadyQueue:
     Empty FIFOs and empty priority levels are removed.
     """
 
-    __slots__ = ("_discarded", "_levels", "_order", "_taken_count", "size")
+    __slots__ = ("_discarded", "_levels", "_order", "_taken_counts", "size")
 
     def __init__(self) -> None:
         self._levels: dict[int, dict[WorkKey, deque[JobId]]] = {}
         self._order: list[int] = []  # negated priorities in ascending order, so the highest priority is first
         self._discarded: dict[tuple[int, WorkKey], set[JobId]] = {}  # ids that are stale in one FIFO only
-        self._taken_count = 0
+        # Each name of a slot pool has its own count, or one pool could use up every turn of the lower priorities.
+        self._taken_counts: defaultdict[str, int] = defaultdict(int)
         self.size = 0  # number of queued ids, including stale ones
 
     def __len__(self) -> int:
@@ -79,9 +81,9 @@ class ReadyQueue:
         discarded = self._discarded.get((priority, work))
         return (lambda job: job not in discarded and is_ready(job)) if discarded else is_ready
 
-    def uncount(self, count: int) -> None:
+    def uncount(self, count: int, pool: str) -> None:
         """Undo the effect that the last `count` taken jobs had on the turn of the lower priorities."""
-        self._taken_count -= count
+        self._taken_counts[pool] -= count
 
     def _get_fifo(self, work: WorkKey, priority: int) -> deque[JobId]:
         level = self._levels.get(priority)
@@ -103,24 +105,24 @@ class ReadyQueue:
             del self._levels[priority]
             self._order.remove(-priority)
 
-    def take(self, count: int, is_ready: IsReady, runnable: Container[WorkKey]) -> list[JobId]:
+    def take(self, count: int, is_ready: IsReady, runnable: Container[WorkKey], pool: str = ANY_QUEUE) -> list[JobId]:
         """Remove and return up to `count` jobs whose task and definition are in `runnable`, in dispatch order.
 
         The ids of jobs that are no longer ready are dropped. The cost per job is O(priorities + tasks).
         """
         taken: dict[JobId, None] = {}  # an id that was cancelled and enqueued again can be queued twice
         while len(taken) < count:
-            for negated in self._priority_order():
+            for negated in self._priority_order(pool):
                 if jobs := self._take_from(-negated, count - len(taken), is_ready, runnable):
                     taken |= jobs
-                    self._taken_count += len(jobs)  # only a successful take advances the rotation
+                    self._taken_counts[pool] += len(jobs)  # only a successful take advances the rotation
                     break
             else:
                 break
         return list(taken)
 
-    def _priority_order(self) -> list[int]:
-        order, number = self._order, self._taken_count + 1
+    def _priority_order(self, pool: str) -> list[int]:
+        order, number = self._order, self._taken_counts[pool] + 1
         if number % LOWER_PRIORITY_EVERY or len(order) < 2:
             return order[:]
         position = 1 + number // LOWER_PRIORITY_EVERY % (len(order) - 1)
@@ -267,9 +269,9 @@ class ReadyQueues:
         """Remove a job that any member can run from the FIFO for its former task definition and priority."""
         self._shared.discard(work, priority, job)
 
-    def uncount(self, count: int) -> None:
+    def uncount(self, count: int, pool: str) -> None:
         """Record that `count` of the jobs that were just taken are not dispatched, because a limit refused them."""
-        self._shared.uncount(count)
+        self._shared.uncount(count, pool)
 
     def push_front(
         self, header: Header, work: WorkKey, job: JobId, target: Incarnation | None, priority: int = 0
@@ -277,19 +279,19 @@ class ReadyQueues:
         """Put a job at the front of its queue, after a worker has returned the job."""
         self._queue_of(header, target).push_front(work, priority, job)
 
-    def take(self, count: int, member: Incarnation, runnable: Container[WorkKey]) -> list[JobId]:
-        """Remove and return up to `count` jobs for `member`.
+    def take(self, count: int, member: Incarnation, runnable: Container[WorkKey], pool: str = ANY_QUEUE) -> list[JobId]:
+        """Remove and return up to `count` jobs for the slot pool of `member` that is named `pool`.
 
         If some jobs are reserved for this member, they make up half of the result. The other half comes from the queue
         that all members share.
         """
         is_ready, shared, pinned = self._is_ready, self._shared, self._pinned.get(member)
         if not pinned:
-            return shared.take(count, is_ready, runnable)
+            return shared.take(count, is_ready, runnable, pool)
         first, second = (shared, pinned) if member in self._shared_first else (pinned, shared)
-        taken = dict.fromkeys(first.take(-(-count // 2), is_ready, runnable))
+        taken = dict.fromkeys(first.take(-(-count // 2), is_ready, runnable, pool))
         for queue in (second, first):  # the dict removes an id that was queued twice
-            taken |= dict.fromkeys(queue.take(count - len(taken), is_ready, runnable))
+            taken |= dict.fromkeys(queue.take(count - len(taken), is_ready, runnable, pool))
         if taken:
             self._shared_first ^= {member}
         return list(taken)

@@ -56,6 +56,19 @@ class Reservations:
         if lane.pass_count >= max_count:
             self._reserve(job, lane, now_ms, worker)
 
+    def lose_contest(self, job: JobId, lane: Lane, pool: PermitPool, now_ms: int, worker: Incarnation | None) -> None:
+        """Count that `job` had all that it needs, but that a job ahead of it in the ready queue took the permit."""
+        priority, lane.passed_in_round = lane.work_class.priority, pool.taken_in_round
+        if pool.taken_by is None or pool.taken_by.priority <= priority:
+            return  # The order of the ready queue gives the job its turn.
+        count, last_round = pool.losses.get(priority, (0, 0))
+        count += last_round < pool.taken_in_round
+        pool.losses[priority] = count, pool.taken_in_round
+        # The turn of the lower priorities can keep coming while the limit is full, and then goes to unrelated jobs.
+        if count >= LOWER_PRIORITY_EVERY * len(pool.losses):
+            self._passed_since_ms.setdefault(job, now_ms)
+            self._reserve(job, lane, now_ms, worker)
+
     def handle_return(self, job: JobId, lane: Lane, now_ms: int, worker: Incarnation | None) -> None:
         """Keep the permits of a job that was passed over, and whose worker then had no slot for it after all."""
         if job in self._passed_since_ms:

@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.conversations import Node
 from tests.support.engine_cluster import Cluster
+from zhero.core.jobs.ready import LOWER_PRIORITY_EVERY
 from zhero.core.jobs.reservations import PASSES_MAX_COUNT, RESERVATION_MIN_MS
 from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.requests import CancelJob, PauseJobs
@@ -56,3 +57,24 @@ def test_reservation_ends_if_its_job_does_not_start(ending):
     else:
         node.ask(CancelJob(job) if ending == "cancel" else PauseJobs("both"))
     assert node.started_jobs == [others[others.index(other) + 2]]
+
+
+@pytest.mark.parametrize("offset_ms", [45, 145])
+@pytest.mark.parametrize(
+    "needs",
+    [{"queue": "video"}, {"limits": (DATABASE,)}, {"limits": (replace(DATABASE, per="host"),)}],
+    ids=["slot", "limit", "host"],
+)
+def test_unrelated_jobs_do_not_use_up_the_turn_of_a_lower_priority(needs, offset_ms):
+    cluster = Cluster()
+    worker = cluster.start("worker", queues={"default": 4, "video": 1, "mail": 1})
+    worker.run_duration_ms = 100
+    other = TaskSpec("other", limits=(API,)) if "limits" in needs else TaskSpec("other", queue="mail")
+    worker.define(TaskSpec("high", priority=5, **needs), TaskSpec("low", **needs), other)
+    cluster.run(2_000)
+    high = worker.put("high", 40)
+    cluster.run(offset_ms)
+    worker.put("other", 40)  # From now on, the two tasks start their jobs alternately.
+    low = worker.put("low")
+    cluster.until(lambda: bool(cluster.runs_of(low)))
+    assert len(cluster.runs_of(high)) <= LOWER_PRIORITY_EVERY + 2
