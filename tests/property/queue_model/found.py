@@ -44,4 +44,8 @@ FOUND = {
         workers=1,
         has_queues=True,
     ),
+    "a superseded job keeps the successor that has started": Example(
+        (Definition(retries=1, unique=Unique(True, "replace")), PLAIN),
+        [OLD, NEW, ("enqueue", "a", 1, "cancelled", 405), ("cancel", 2), ("finish", 0, "bug")],
+    ),
 }

@@ -202,7 +202,7 @@ class Queue:
             self.jobs.append(job)
             self._wait(job, self.now + delay_ms)
             return job
-        older = [other for other in self.duplicates(job, *LIVE, "dead") if other.state != "dead" or not other.successor]
+        older = [other for other in self.duplicates(job, *LIVE, "dead") if other.successor is None]
         older = [other for other in older if not self._is_void(other)]
         newest = self._newest(job)
         older = [other for other in older if not self._stands_by(other)]
@@ -212,7 +212,7 @@ class Queue:
             self.jobs.append(job)
             self._wait(job, self.now + delay_ms)
         for other in older:
-            if other is not job and (other.state in WAITING or other.successor or not _is_newer(job, other)):
+            if other is not job and (other.state in WAITING or not _is_newer(job, other)):
                 other.successor = job
                 if other.state in WAITING:
                     self._merge(other)

@@ -207,14 +207,14 @@ def _superseded_now(shard: Shard, key: bytes, new: JobRecord, now_ms: int) -> It
     index = shard.unique
     newest = index.newest(key, now_ms)
     for record in index.records_with(key):
-        if record.job == new.job or is_void(record, now_ms):
+        # A superseded job keeps its successor, because `new` may never run.
+        if record.job == new.job or record.superseded_by or is_void(record, now_ms):
             continue
         is_retrying = record is newest and record.attempt
         has_started = record.worker or record.state is JobState.DEAD or is_retrying or record.job in index.standby
         if (
             new.state is JobState.DEAD
             or not (has_started or record.state is JobState.DOUBTFUL)
-            or record.superseded_by
             or not is_newer(new, record)
             or not is_replacing(shard, record.header.task, index.keys[record.job])
         ):
