@@ -48,4 +48,9 @@ FOUND = {
         (Definition(retries=1, unique=Unique(True, "replace")), PLAIN),
         [OLD, NEW, ("enqueue", "a", 1, "cancelled", 405), ("cancel", 2), ("finish", 0, "bug")],
     ),
+    "an interrupted retry keeps its last error": Example(
+        (Definition(retries=1, unique=Unique(True, "replace"), expires_ms=153), PLAIN),
+        [OLD, ("finish", 0, "bug"), ("advance", 100), TOGGLE_PAUSE, ("restart",), NEW, ("advance", 300)],
+        has_journal=True,
+    ),
 }

@@ -45,7 +45,7 @@ from ..schema.entries import (
     WorkerRejoined,
 )
 from ..schema.exports import RESTORE_TASK
-from ..schema.ids import NO_JOB, JobId, child_job_id
+from ..schema.ids import NO_JOB, JobId, child_job_id, is_derived
 from ..schema.members import Incarnation, ShardName
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedJob, InFlightBatch, JobProgress, JobRecord
@@ -54,6 +54,7 @@ from ..schema.values import Header, JobInfo, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION, Version
 from ..schema.waits import Wait
 from ..schema.workflows import PROVISIONAL, is_never
+from .crashes import is_suspect
 from .endings import Endings
 from .job_info import describe
 from .lineage import Lineage
@@ -413,7 +414,8 @@ class Shard:
         record.never_expires |= not entry.uses_retry and entry.outcome.status is not Status.SKIPPED
         record.started_at_ms = 0
         record.due_at_ms = entry.due_at_ms
-        record.outcome = entry.outcome
+        if not _keeps_last_error(record, entry.outcome):
+            record.outcome = entry.outcome
         record.progress_version = Version(self.epoch, self.last_index)
         self.jobs.bytes += record.size
         self._unassign_for_retry(record)
@@ -768,6 +770,15 @@ class Shard:
         indexed = (*self.unique.keys, *self.unique.superseded, *self.unique.aliases.jobs.values())
         if any(job not in self.jobs for job in indexed):
             raise self.jobs.bug("the deduplication index contains a job that is not in the shard")
+
+
+def _keeps_last_error(record: JobRecord, outcome: Outcome) -> bool:
+    """Return whether a stopping worker has given up a run, after which the job can still expire with its last error."""
+    if record.outcome is None or is_suspect(record):
+        return False
+    # An interrupted job has no deadline until a duplicate replaces it, which cannot happen to a derived id. A scheduled
+    # run has such an id, and would give way to the next run if it counted as failing.
+    return outcome.status is Status.SKIPPED or (outcome.status is Status.CANCELLED and not is_derived(record.job))
 
 
 def _queued_state(header: Header, due_at_ms: int) -> JobState:

@@ -11,7 +11,7 @@ from tests.support.engine_cluster import form_cluster
 from zhero.core.dispatch.expiry import EXPIRED_PER_ITERATION
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.requests import AwaitResult, GetStats, GetStatus, Leave, PauseJobs, RetryFailedJob
-from zhero.core.schema.values import Disposition, Failure, Outcome, Status, TaskSpec, interrupted_report
+from zhero.core.schema.values import Disposition, Failure, Outcome, RunReport, Status, TaskSpec, interrupted_report
 
 CODE = TaskSpec("send_code", expires_ms=1_000)
 FAILED = Outcome(Status.FAILED, failure=Failure("OSError", "refused"))
@@ -72,6 +72,18 @@ def test_job_that_a_stopping_worker_postpones_unstarted_still_expires():
     report = replace(interrupted_report(a.runs[0], has_started=False), delay_ms=5_000)
     a.do(partial(a.engine.handle_finished, [report]))
     assert a.outcomes(jobs) == {"expired": 1}
+
+
+def test_retry_that_a_stopping_worker_postpones_unstarted_keeps_the_last_error():
+    cluster = form_cluster("a", run_duration_ms=None, specs=(CODE,))
+    a = cluster.peers["a"]
+    (job,) = a.put("send_code")
+    a.do(partial(a.engine.handle_finished, [RunReport(job, 1, Disposition.RETRY, FAILED)]))
+    cluster.run(100)
+    report = replace(interrupted_report(a.runs[-1], has_started=False), delay_ms=5_000)
+    a.do(partial(a.engine.handle_finished, [report]))
+    assert a.ask_and_wait(AwaitResult(job)).outcome.failure.message.endswith("OSError: refused")
+    assert a.ask_and_wait(GetStatus()).dead == 1
 
 
 def test_retry_after_the_deadline_fails_with_the_last_error():
