@@ -144,15 +144,15 @@ class Recovery:
             or self._context.placement.responder.is_awaited
             or all(node in nodes for node in self._former_peers)
         ):
-            absent = [node for node in self._former_peers if node not in nodes]
-            self._context.placement.gate.absent.update(absent)
+            self._context.placement.gate.absent.update(node for node in self._former_peers if node not in nodes)
             # In a minority, wait: the majority may have taken the shards over.
             if self._shards.has_role(Role.RECOVERED) and self._context.majority.has_lease:
                 endpoints = {member.info.endpoint for member in self._member_list.others}
                 # Where the journals are shared, every peer that could return has done so during the wait.
                 may_return = not self._context.awaited_journals.are_shared
                 may_return = may_return or self._founding.may_have_hidden_peer(endpoints)
-                self._rejoin.start_after_restart(absent if may_return else [], now_ms, was_final=self._was_final)
+                peers = self._former_peers if may_return else ()
+                self._rejoin.start_after_restart(peers, now_ms, was_final=self._was_final)
             if has_timed_out or not self._former_peers:
                 self._context.ownership.awaits_previous_owner = False
         for shard_id in list(self._waiting_replicas):

@@ -640,5 +640,5 @@ def test_owner_releases_the_delayed_job_queue_if_it_shuts_down_during_recovery()
     cluster.peers["a"].ask(Leave(5_000))
     cluster.run(1)
     assert b.is_owner
-    b.ask(Leave(0))
+    b.ask_and_wait(Leave(0))  # b first confirms the handoff.
     assert [(log.name, log.role) for log in b.engine.shards] == [("own", Role.RETIRED), ("delayed", Role.RETIRED)]

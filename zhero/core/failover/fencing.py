@@ -9,9 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from ..membership.lifecycle import Stage
 from ..replication.roles import BackupRole
 from ..schema.members import Incarnation
-from ..schema.messages import AssignJobs, DropReplica, PrimaryMessage, ShardMoved
+from ..schema.messages import AssignJobs, DropReplica, PrimaryMessage, ShardMoved, StartReplica
 from .context import FailoverContext
 
 
@@ -33,6 +34,8 @@ class Fencing:
         shard_id, moves = message.shard_id, self._moves
         if shard_id.primary != sender:
             return
+        if type(message) is StartReplica and self._context.members.lifecycle.stage is Stage.LEFT:
+            return  # The journal would get a replica that is not marked as outdated.
         if shard_id not in moves.destinations or (into := moves.resolve(shard_id)) == shard_id:
             handler(sender, message, now_ms)
             return

@@ -123,6 +123,7 @@ class Offers:
         self._handoffs = handoffs
         self._ownership = ownership
         self.pending: dict[ShardId, _Offer] = {}
+        self._unconfirmed: dict[ShardId, Incarnation] = {}  # The accepted shards whose senders do not know that yet.
         self.check_at_ms: int | None = None
 
     def handle_chunk(self, sender: Incarnation, message: HandoffChunk, now_ms: int) -> None:
@@ -162,6 +163,7 @@ class Offers:
 
     def handle_member_removed(self, incarnation: Incarnation) -> None:
         """Discard the offers of a member that has died or left, unless an offer may be the only copy of its shard."""
+        self._unconfirmed = {key: sender for key, sender in self._unconfirmed.items() if sender != incarnation}
         has_left = self._members.final_state(incarnation) is MemberState.LEFT
         for shard_id, offer in list(self.pending.items()):
             if offer.sender == incarnation and not (has_left and offer.chunks and offer.arrived_at_ms is not None):
@@ -303,6 +305,8 @@ class Offers:
                 return
             offer.merge.finish()
         self._discard(shard_id)
+        if offer.sender in self._members:
+            self._unconfirmed[shard_id] = offer.sender
         moved = ShardMoved(shard_id, target.id, is_split)
         context.broadcast(moved)
         if not offer.has_passed_gate:
@@ -344,6 +348,11 @@ class Offers:
         elif shard_id.primary in self._members:
             self._context.outbox.send_reliable(shard_id.primary, HandoffRefused(shard_id))
 
+    def owes_confirmation(self, log: ShardLog) -> bool:
+        """Return whether a member still keeps a shard that was merged into `log`, and would serve it again."""
+        return any(shard_id.name == log.name for shard_id in self._unconfirmed)
+
     def _confirm(self, sender: Incarnation, shard_id: ShardId, into: ShardId) -> None:
+        self._unconfirmed.pop(shard_id, None)
         if sender in self._members:
             self._context.outbox.send_reliable(sender, HandoffAccepted(shard_id, into))

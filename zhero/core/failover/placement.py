@@ -178,20 +178,24 @@ class Placement:
         self.handoffs.flush()
         for log in self._shards:
             log.is_outdated |= self.would_continue_elsewhere(log)
-        self._mark_outdated_replicas()
-
-    def _mark_outdated_replicas(self) -> None:
         for shard_id, replica in self._context.replicas:
             # The last node that has a shard never marks it, so some journal can always end the hold.
-            replica.is_outdated |= (self._moves.successor_of(shard_id) or shard_id).primary in self._members
+            holders = {shard_id.primary, (self._moves.successor_of(shard_id) or shard_id).primary}
+            if replica.is_orphaned:  # The other backups can complete the takeover.
+                holders |= {*replica.backups} - {self._members.local.incarnation}
+            replica.is_outdated |= any(holder in self._members for holder in holders)
 
     def would_continue_elsewhere(self, log: ShardLog) -> bool:
         """Return whether a member would continue a local shard if this node left now."""
-        copies = [self._members.get(member) for member in (*log.backups, self.handoffs.successor_of(log)) if member]
+        if log.shard.is_blank:
+            return False
+        if log.role is Role.HANDING_OFF or self.offers.owes_confirmation(log):
+            return True  # Until a handoff is confirmed, both sides may keep the shard, even if both are leaving.
+        copies = [self._members.get(member) for member in log.backups]
         local = self._members.local.incarnation
         # A leaving backup takes over only to record the results of the runs that are in progress.
         has_runs = any(worker != local and worker in self._members for worker in log.shard.jobs.assigned_counts)
-        return not log.shard.is_blank and any(item is not None and (has_runs or not item.is_leaving) for item in copies)
+        return any(item is not None and (has_runs or not item.is_leaving) for item in copies)
 
     def handle_pause(self, paused_ms: int, now_ms: int) -> bool:
         """Adjust the protocols after this process was stalled. Return whether it must verify that it is the owner."""
@@ -244,9 +248,7 @@ class Placement:
 
     def process_pending(self, now_ms: int) -> None:
         """Advance all failover protocols. The caller must then call `Ownership.announce_if_new`."""
-        if self._members.lifecycle.stage is Stage.LEFT:
-            self._mark_outdated_replicas()  # A snapshot that was on its way still reaches the journal.
-        else:
+        if self._members.lifecycle.stage is not Stage.LEFT:
             self.elect_owner(now_ms)
             self.imports.process_pending(now_ms)
             self.handoffs.process_pending(now_ms)

@@ -54,17 +54,17 @@ class Rejoin:
         self._ownership = ownership
         self._gate = gate
         self._on_resumed = on_resumed
-        self._absent: Sequence[NodeId] = ()
+        self._former_peers: Sequence[NodeId] = ()
         self._was_final = False
 
-    def start_after_restart(self, absent: Sequence[NodeId], now_ms: int, *, was_final: bool) -> None:
+    def start_after_restart(self, former_peers: Sequence[NodeId], now_ms: int, *, was_final: bool) -> None:
         """Verify the shards that were loaded from the journal. The runs of the old process count as interrupted.
 
         Args:
-            absent: The former peers that have not returned, and may still do so.
+            former_peers: The nodes that may have continued the shards, unless they answer that they have not.
             was_final: See `ClusterMetadata.is_final`.
         """
-        self._absent, self._was_final = absent, was_final
+        self._former_peers, self._was_final = former_peers, was_final
         for log in self._shards:
             if log.role is Role.RECOVERED:
                 self._verify_under_new_incarnation(log, now_ms, restarted=True)
@@ -132,8 +132,9 @@ class Rejoin:
         return next((member for member in serving if member in self._members), None)
 
     def _hold_after_restart(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
+        # Membership is not enough, because a member can stop before it has answered.
         answered = {member.node for member in query.assignments}
-        absent = tuple(node for node in self._absent if node not in answered)
+        absent = tuple(node for node in self._former_peers if node not in answered)
         jobs = None
         if query.is_forgotten:
             hold = Hold(Doubt.FORGOTTEN)
