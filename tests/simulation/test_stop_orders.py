@@ -2,7 +2,7 @@
 
 Graceful stops and blocked loops are not faults, so these scenarios allow no exemption: each job succeeds once unless
 its cancellation was confirmed, and no job needs an operator once all nodes are back. With kills a job may run again,
-but an at-most-once job may not.
+but an at-most-once job may not. Such a job may be lost after a kill or a missed shutdown deadline.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ import pytest
 
 from tests.support.scripts import FailsOnce, Script
 from zhero.core.limits import Limits
-from zhero.core.schema.requests import ActionResult, CancelJob, Leave
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, Leave
 from zhero.core.schema.values import Disposition, TaskSpec
 from zhero.sim.tasks import SimTask
 
@@ -46,8 +47,8 @@ class RandomOrder:
             self.script.start(name)
             self.script.wait(seconds=self.rng.choice((0, 0.02, 1)))
 
-    def stop(self):
-        nodes = [self.script.node(name) for name in self.some(self.running)]
+    def stop(self, names=None):
+        nodes = [self.script.node(name) for name in names or self.some(self.running)]
         if self.rng.random() < 0.3:
             self.script.block_loop(self.rng.choice(self.running), seconds=self.rng.choice((0.3, 2, 6)))
         for node in nodes:
@@ -63,22 +64,40 @@ class RandomOrder:
         name = self.rng.choice(self.running)
         self.script.wait_until(lambda: self.script.node(name).engine.is_stable)
         for delay_s in self.rng.choices((0, 0, 3, 10, 30), k=3):
-            task = self.rng.choice(TASKS)
-            self.jobs[self.script.enqueue(name, task, delay_s=delay_s)] = task
+            task, job = self.rng.choice(TASKS), self.script.new_job(name)
+            if self.script.call(name, Enqueue(task.spec.name, [(job, NO_PARAMS)], delay_ms=delay_s * 1000)) == Accepted(
+                [job]
+            ):
+                self.jobs[job] = task
+            else:
+                self.script.require(self.has_faults, "the job is accepted")
 
     def cancel(self):
         for job in self.some([job for job in self.jobs if not self.script.runs_of(job)]):
             self.cancellations.append((job, self.script.send(self.rng.choice(self.running), CancelJob(job))))
 
-    def run(self):
+    def in_any_order(self):
+        for _ in range(12):
+            steps = (self.start, self.stop, self.stop, self.enqueue, self.cancel) if self.running else (self.start,)
+            self.rng.choice(steps)()
+            self.script.wait(seconds=self.rng.choice((0, 0.1, 2, 12 if len(self.running) < 3 else 1)))
+
+    def each_alone(self):
+        """Stop all nodes together, and then let each of them work alone."""
+        self.script.wait(seconds=self.rng.choice((0, 0.5)))
+        self.enqueue()
+        self.stop(self.rng.sample(self.names, len(self.names)))
+        for name in self.rng.sample(self.names, len(self.names)):
+            self.script.start(name)
+            self.script.wait(seconds=20)
+            self.script.stop(name)
+
+    def run(self, order):
         script = self.script
         for name in self.names:
             script.start(name)
         self.enqueue()
-        for _ in range(12):
-            steps = (self.start, self.stop, self.stop, self.enqueue, self.cancel) if self.running else (self.start,)
-            self.rng.choice(steps)()
-            script.wait(seconds=self.rng.choice((0, 0.1, 2, 12 if len(self.running) < 3 else 1)))
+        order(self)
         for name in sorted({*self.names} - {*self.running}):
             script.start(name)
         script.wait(seconds=1)
@@ -91,7 +110,9 @@ class RandomOrder:
         answers = [answer() for cancelled, answer in self.cancellations if cancelled == job]
         successes = [run for run in runs if run.report and run.report.disposition is Disposition.DONE]
         is_cancelled = ActionResult(True) in answers
-        may_be_lost = task.spec.once and (self.has_faults or runs)
+        may_be_lost = task.spec.once and (
+            self.has_faults or any(node.observed.missed_deadline for node in script.simulation.nodes)
+        )
         script.expect(successes or is_cancelled or None in answers or may_be_lost, "P1: an accepted job never ran", job)
         script.expect(len(runs) <= 1 or not task.spec.once, "P2: an at-most-once job started twice", job)
         if not self.has_faults:
@@ -99,7 +120,22 @@ class RandomOrder:
             script.expect(not (is_cancelled and successes), "P3: a cancelled job ran", job)
 
 
+@pytest.mark.parametrize("order", [RandomOrder.in_any_order, RandomOrder.each_alone])
 @pytest.mark.parametrize("kills", [0, 2])
-@pytest.mark.parametrize("seed", [0, 1, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 200)]])
-def test_stops_and_starts_in_any_order_run_each_job(seed, kills):
-    RandomOrder(seed, kills).run()
+@pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 100)]])
+def test_stops_and_starts_in_any_order_run_each_job(seed, kills, order):
+    RandomOrder(seed, kills).run(order)
+
+
+FOUND = {
+    "a primary leaves before its leaving successor confirms": (22054, 2, RandomOrder.in_any_order),
+    "a successor leaves before it confirms": (144, 0, RandomOrder.each_alone),
+    "a backup outlasts the successor but not the primary": (47, 0, RandomOrder.each_alone),
+    "a blocked worker accepts the shard and then answers a takeover": (22137, 2, RandomOrder.in_any_order),
+}
+
+
+@pytest.mark.parametrize("name", FOUND)
+def test_order_that_once_repeated_a_job(name):
+    seed, kills, order = FOUND[name]
+    RandomOrder(seed, kills).run(order)

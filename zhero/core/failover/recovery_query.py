@@ -211,6 +211,10 @@ class RecoveryQueries:
         query.known_logs.update((log, max(index, query.known_logs.get(log, 0))) for log, index in message.known_logs)
         query.assignments.setdefault(sender, []).extend(message.assignments)
         self._record_move(query, message.into)
+        if (
+            message.into is not None
+        ):  # The member now reports to that shard, so it may have jobs that it has not listed.
+            query.expected.pop(sender, None)
         if message.more:
             return None
         query.copies += [(sender, copy) for copy in message.copies or ()]
