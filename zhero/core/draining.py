@@ -148,11 +148,12 @@ class Draining:
         return self._journal.is_current and not (self._member_list.local.info.durable_disk or self.is_recovery_node)
 
     def announce_leaving(self, member: Member) -> None:
-        """Notify a member that this node is leaving. The message is a `ReplicaAck` with `is_leaving` set."""
-        self._outbox.send_reliable(
-            member.incarnation,
-            ReplicaAck(ShardId("own", self._member_list.local.incarnation, 0), NO_REPLICA, is_leaving=True),
-        )
+        """Notify a member that this node is leaving."""
+        self._outbox.send_reliable(member.incarnation, self._announcement)
+
+    @property
+    def _announcement(self) -> ReplicaAck:
+        return ReplicaAck(ShardId("own", self._member_list.local.incarnation, 0), NO_REPLICA, is_leaving=True)
 
     def _notify_client(self, client: Incarnation, now_ms: int) -> None:
         self._outbox.send(client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping")))
@@ -210,7 +211,7 @@ class Draining:
         if self._expects_successor_until_ms is not None and now_ms >= self._expects_successor_until_ms:
             self._expects_successor_until_ms = None
         owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers
-        busy = owes_answers or self._is_moving_shards or self._assignments.is_busy
+        busy = owes_answers or self._is_moving_shards or self._assignments.is_busy or self._may_miss_assignment()
         busy = busy or self._shards.own.role is not Role.SERVING or self._context.replicas.are_needed(self._member_list)
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
         if is_draining and (busy or (successor is None and self._should_wait())):
@@ -228,6 +229,15 @@ class Draining:
         is_extended = not is_draining and now_ms < self._until_ms + DEADLINE_EXTENSION_MS and self._needs_extension()
         if now_ms >= self._stop_by_ms or not (self._assignments.has_stoppable_runs or is_extended):
             self._leave(now_ms)
+
+    def _may_miss_assignment(self) -> bool:
+        """Return whether an at-most-once job may be on its way here. Its next primary would have to give it up."""
+        local, link = self._member_list.local, self._context.membership.link
+        if not (local.has_workers and any(spec.once for spec in local.specs.values())):
+            return False
+        # A member's acknowledgement of the announcement follows all the assignments that it has sent before.
+        peers = [member.incarnation for member in self._member_list.peers if not member.is_lagging]
+        return any(self._announcement in link.unacked_messages(peer) for peer in peers)
 
     def _needs_extension(self) -> bool:
         if self._journal.is_current:
@@ -285,6 +295,7 @@ class Draining:
             self._outbox.emit(JobsLeftBehind(left_behind))
         for log in self._shards:
             if self._journal.is_current and log.role is Role.SERVING:
+                self._context.dispatcher.return_unsent(log, now_ms)
                 self._requeue_own_runs(log)
             # After a journal failure, keep the replicas: the node may restart from a journal that lacks the last
             # entries.

@@ -118,7 +118,8 @@ class Assignments:
         self._in_flight: dict[JobId, Assignment] = {}
         self._unacked: dict[JobId, Assignment] = {}
         self._queued: dict[JobId, Assignment] = {}  # assignments that wait for an earlier run of the same job to end
-        self._rejected: dict[JobId, None] = {}  # jobs returned unstarted on their first attempt, oldest first
+        # The jobs returned unstarted on their first attempt, oldest first. False once a check has returned a job again.
+        self._rejected: dict[JobId, bool] = {}
         self.last_occurrences: dict[str, int] = {}  # task -> highest occurrence number ever assigned to this node
         self._newly_local: set[ShardId] = set()  # shards that just became local and may have unacknowledged reports
         self._reports: dict[tuple[ShardId, str], list[RunReport]] = {}  # by shard and slot pool
@@ -358,7 +359,7 @@ class Assignments:
         # can send the message again, to the next primary.
         returned = set(returned)
         # Only first attempts are safe: another primary may have an older record, of an attempt that did start.
-        self._rejected.update((run.job, None) for run in runs if run.attempt == 1 and run.job in returned)
+        self._rejected.update((run.job, True) for run in runs if run.attempt == 1 and run.job in returned)
         while len(self._rejected) > REJECTED_MAX_COUNT:
             del self._rejected[next(iter(self._rejected))]
 
@@ -616,7 +617,8 @@ class Assignments:
                 self._report_again(unacked)  # the first report was lost
             elif not self.holds(job, message.shard_id):
                 missing.append(job)
-        returned = self.take_rejected(missing)
+        returned = [job for job in missing if self._rejected.get(job)]
+        self._rejected.update(dict.fromkeys(returned, False))  # This primary may miss them too, so a leave lists them.
         if returned:
             self._return_jobs(sender, message.shard_id, returned)
             missing = [job for job in missing if job not in returned]
