@@ -53,4 +53,19 @@ FOUND = {
         [OLD, ("finish", 0, "bug"), ("advance", 100), TOGGLE_PAUSE, ("restart",), NEW, ("advance", 300)],
         has_journal=True,
     ),
+    "calls from the same millisecond keep their order": Example(
+        (Definition(retries=1, unique=Unique(False, "again")), PLAIN),
+        [
+            ("enqueue_while_stopped", [("a", 1, 0, 0), ("a", 1, 55, 0)]),
+            ("finish", 0, "bug"),
+            ("deploy", "a", Definition(retries=1, unique=Unique(True, "again"))),
+            ("advance", 100),
+        ],
+        has_journal=True,
+    ),
+    "an urgent job becomes due in the moment in which a rate opens": Example(
+        (Definition(limits=(Limit("key", in_order=True), *FAST.limits)), PLAIN),
+        [(*NEW, 405, 9), ("advance", 180), ("enqueue_while_stopped", [("a", 1, 0, 0)]), ("advance", 300)],
+        has_journal=True,
+    ),
 }

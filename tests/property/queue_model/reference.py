@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Container
 from dataclasses import dataclass, field, fields
+from itertools import count
 
 BACKOFF_MS = 105
 SNOOZE_MS = 305
@@ -83,7 +84,7 @@ class Job(_Brief):
     ids: list[str] = field(default_factory=list)
     state: str = "ready"  # one of LIVE, "blocked" (a workflow step), "dead", or the status of a finished job
     enqueued_at: int = 0
-    called_at: int | None = None  # the time of the latest call, if its rule was "replace" or "again"
+    called_at: tuple[int, int] | None = None  # the time and number of the latest call under "replace" or "again"
     ready_at: int = 0
     line_at: int = 0  # the position in a FIFO limit: the due time of a delayed job, or else the enqueue time
     released_at: int = -1  # when a job that this one had to wait for ended; another job may start in that moment
@@ -120,7 +121,7 @@ class Flow:
 
 
 def _is_newer(job: Job, other: Job) -> bool:
-    if None not in (job.called_at, other.called_at) and job.called_at != other.called_at:
+    if None not in (job.called_at, other.called_at):
         return job.called_at > other.called_at
     return job.enqueued_at > other.enqueued_at
 
@@ -145,6 +146,7 @@ class Queue:
         # Priorities apply among the jobs that compete for the same slots, so the key is `uses_video_slots`.
         self.start_counts: Counter[bool] = Counter()
         self.inversion_counts: Counter[bool] = Counter()
+        self._call_numbers = count()
         self._pools: dict[tuple[str, int], dict[Pool, Limit]] = {}  # a cache, by task and key
 
     # --- options, which always come from the current definition -------------------------------------------------------
@@ -197,7 +199,7 @@ class Queue:
                 return kept[0]
             job.window_rule = rule
         elif rule is not None:
-            job.called_at = self.now - waited_ms
+            job.called_at = self.now - waited_ms, next(self._call_numbers)
         if rule is None or rule.then in ("keep", "raise") or self._is_void(job):
             self.jobs.append(job)
             self._wait(job, self.now + delay_ms)
@@ -374,11 +376,23 @@ class Queue:
         for job in self.in_state("delayed"):
             if job.ready_at <= now:
                 job.state = "ready"
-                if any(until == job.ready_at for _, until in self.limit_pauses):
+                if any(until == job.ready_at for _, until in self.limit_pauses) or self._is_due_as_rate_opens(job):
                     job.released_at = now  # The job becomes due in the moment in which its limit opens for all jobs.
         for job in self.in_state("ready"):
             if job.expires_at is not None and job.expires_at <= now and not is_stopped:
                 self._end(job, "dead" if job.has_failed else "expired")
+
+    def _is_due_as_rate_opens(self, job: Job) -> bool:
+        """Return whether a rate may release a job that shares a limit with `job`, just as `job` becomes due."""
+        if self.now > job.ready_at + 1:  # The node rounds a delay up to the next millisecond.
+            return False
+        rivals = [it for it in self.in_state("ready") if it is not job and self.pools(it).keys() & self.pools(job)]
+        starts = [
+            (max([self.changed_at, *[at for started, at in self.rate_starts if started == pool]]), limit.interval_ms)
+            for rival in rivals
+            for pool, limit in self.pools(rival).items()
+        ]
+        return any(0 < interval_ms <= self.now - at <= interval_ms * RATE_MARGIN for at, interval_ms in starts)
 
     def in_state(self, *states: str) -> list[Job]:
         return [job for job in self.jobs if job.state in states]
