@@ -7,6 +7,7 @@ import pytest
 from tests.support.scripts import Script
 from zhero.core.limits import Limits
 from zhero.core.replication.roles import Role
+from zhero.core.schema.effects import SendToEndpoint
 from zhero.core.schema.ids import JobId, keyed_id
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import (
@@ -175,3 +176,22 @@ def test_owner_with_a_full_disk_and_a_returning_owner_agree_on_one_owner() -> No
     script.expect(len(script.owners()) == 1, "P6: the delayed queue has several owners")
     script.skip(hours=1)
     script.finish()
+
+
+def test_late_join_request_of_the_previous_process_does_not_stop_its_successor() -> None:
+    """Small seed 9130415."""
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a")
+    script.cut("b", "a")
+    script.start("b")
+    effects = [effect for step in script.simulation.trace if step.node == "b" for effect in step.effects]
+    request = next(effect.frame for effect in effects if isinstance(effect, SendToEndpoint))
+    script.kill("b")
+    script.wait(seconds=5)
+    script.heal_network()
+    script.form_cluster("b")
+    successor = script.node("b")
+
+    script.node("a").receive(request)
+    script.wait(seconds=5)
+    script.expect(not successor.has_exited, "P6: a healthy node has stopped")

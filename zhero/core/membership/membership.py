@@ -441,9 +441,9 @@ class Membership:
         self.majority.record_grant(sender, message.ref, now_ms)
 
     def _handle_identity_in_use(self, sender: Incarnation, message: IdentityInUse, now_ms: int) -> None:
-        if message.member.incarnation.node == self._member_list.local.incarnation.node and is_valid_member(
-            message.member
-        ):
+        holder, local = message.member.incarnation, self._member_list.local.incarnation
+        # The answer to a late join request of the previous process at this address names this very process.
+        if holder.node == local.node and holder.boot != local.boot and is_valid_member(message.member):
             self._outbox.emit(IdentityTaken(message.member))
 
     # --- this node's membership ---------------------------------------------------------------------------------------
