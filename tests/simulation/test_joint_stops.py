@@ -64,3 +64,20 @@ def test_at_most_once_job_that_is_on_its_way_to_a_leaving_worker_is_not_lost():
     script.set_workers("b", 1)
     script.wait(seconds=10)
     script.expect(script.has_succeeded(job), "P1: an accepted job never ran", job)
+
+
+def test_hold_ends_although_an_awaited_peer_is_blocked_when_it_becomes_a_member():
+    script = Script("a", "b", "c", tasks=[ONCE], limits=Limits(backups=0))
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("a", ONCE, delay_s=5)
+    script.kill("a")
+    script.cut("a", "b")
+    script.cut("a", "c")
+    script.start("a")
+    script.wait(seconds=15)
+    script.require(not script.runs_of(job), "the job is held")
+
+    script.block_loop("c", seconds=25)
+    script.heal_network()
+    script.wait(seconds=40)
+    script.expect(script.has_succeeded(job), "P6: a job is held, although all journals have returned", job)

@@ -129,9 +129,12 @@ class Gate:
             elif current.merged_index != log.merged_index or (
                 current.due_at_ms is not None and now_ms >= current.due_at_ms
             ):
-                started = self._rounds[log] = _Round(None, log.merged_index, current.required)
+                # Held jobs wait for the answers of these members, and nothing would ask again once the gate is open.
+                awaited = filter(None, map(self._members.get_by_node, sorted(awaited_nodes(log.shard))))
+                required = [*dict.fromkeys([*current.required, *[member.incarnation for member in awaited]])]
+                started = self._rounds[log] = _Round(None, log.merged_index, required)
                 on_done = partial(self._handle_result, log, started)
-                self._queries.survey(Survey.GATE, Copy.of_shard(log), on_done, now_ms, required=current.required)
+                self._queries.survey(Survey.GATE, Copy.of_shard(log), on_done, now_ms, required=required)
 
     def _handle_result(self, log: ShardLog, current: _Round, query: RecoveryQuery, now_ms: int) -> None:
         if self._rounds.get(log) is not current:
