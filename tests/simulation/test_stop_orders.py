@@ -131,6 +131,7 @@ FOUND = {
     "a primary leaves before its leaving successor confirms": (22054, 2, RandomOrder.in_any_order),
     "a successor leaves before it confirms": (144, 0, RandomOrder.each_alone),
     "a backup outlasts the successor but not the primary": (47, 0, RandomOrder.each_alone),
+    "a result arrives during a handoff that never ends": (425, 0, RandomOrder.each_alone),
     "a blocked worker accepts the shard and then answers a takeover": (22137, 2, RandomOrder.in_any_order),
 }
 

@@ -43,7 +43,7 @@ from .recovery_query import RecoveryQueries
 from .rejoin import Rejoin
 from .replica_import import ReplicaImports
 from .takeover import Takeover
-from .workers import adopt_late_reply, release_worker
+from .workers import adopt_late_reply, journal_successes, release_worker
 
 ANNOUNCED_MAX_COUNT = 100
 """The maximum number of recent moves of each kind of shard that this node announces to a new member."""
@@ -178,6 +178,8 @@ class Placement:
         self.handoffs.flush()
         for log in self._shards:
             log.is_outdated |= self.would_continue_elsewhere(log)
+            if log.role is Role.HANDING_OFF and log.journaled_index is not None:
+                journal_successes(self._context, log, now_ms)
         for shard_id, replica in self._context.replicas:
             # The last node that has a shard never marks it, so some journal can always end the hold.
             holders = {shard_id.primary, (self._moves.successor_of(shard_id) or shard_id).primary}

@@ -103,6 +103,23 @@ def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, onl
             release_worker(context, log, worker, now_ms, is_progress_unknown=True)
 
 
+def journal_successes(context: FailoverContext, log: ShardLog, now_ms: int) -> None:
+    """Record the runs that have succeeded during an unfinished handoff. The successor may never learn of them."""
+    local = [(context.members.local.incarnation, report) for report in context.assignments.unacked_reports]
+    outcomes: dict[JobId, Outcome] = {}
+    for worker, report in (*log.buffered_reports.values(), *local):
+        record = None if report is None else log.shard.jobs.record(report.job)
+        if report is None or record is None or (record.worker, record.attempt) != (worker, report.attempt):
+            continue
+        # The end of a workflow step, a broadcast or a scheduled run changes other jobs, which only a primary may do.
+        affects_others = record.header.step is not None or record.parent or record.job in log.shard.occurrences
+        if report.outcome.status is Status.SUCCEEDED and not affects_others:
+            outcomes[report.job] = report.outcome
+    if outcomes:
+        log.append_fact(Done(list(outcomes), list(outcomes.values()), now_ms))
+        log.shard.endings.finished.clear()  # The successor reports the results if it receives them.
+
+
 def release_worker(
     context: FailoverContext, log: ShardLog, worker: Incarnation, now_ms: int, *, is_progress_unknown: bool = False
 ) -> None:

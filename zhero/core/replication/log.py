@@ -192,6 +192,12 @@ class ShardLog:
         self.record_end(final_index)
         self.role = role
 
+    def append_fact(self, entry: Entry) -> None:
+        """Append an entry in any role. It must be true whatever another primary has done, so that a merge keeps it."""
+        role, self.role = self.role, Role.PREPARING
+        self.append(entry)
+        self.role = role
+
     def record_end(self, final_index: int) -> None:
         """Record how much of the current log the shard includes, before the shard gets a new id."""
         # Even an empty log counts. A backup may have entries that the journal has lost, and they are not forgotten.
