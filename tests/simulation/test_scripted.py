@@ -184,6 +184,7 @@ def test_late_join_request_of_the_previous_process_does_not_stop_its_successor()
     script.form_cluster("a")
     script.cut("b", "a")
     script.start("b")
+    script.wait(seconds=0.1)
     effects = [effect for step in script.simulation.trace if step.node == "b" for effect in step.effects]
     request = next(effect.frame for effect in effects if isinstance(effect, SendToEndpoint))
     script.kill("b")
