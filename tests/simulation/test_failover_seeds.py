@@ -81,3 +81,22 @@ def test_fifo_job_starts_when_the_journal_of_a_killed_owner_is_gone_for_good() -
     script.simulation.disk_history.record_loss("a", script.simulation.now_us)
     script.finish()
     script.expect(script.runs_of(second), "P6: a job waits for ever for a journal", second)
+
+
+def test_replica_of_a_blocked_primary_closes_the_gate_of_an_older_copy() -> None:
+    """Small seed 9140126."""
+    quick = SimTask(TaskSpec("quick"), run_ms=(10, 10))
+    script = Script("a", "b", "c", tasks=[quick], limits=Limits(backups=2), workers=0)
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("c", quick)
+    script.kill("c")
+    script.cancel("a", job)
+    script.require(job in script.node("a").engine.shards.own.shard.results, "a has taken the job over")
+    script.block_loop("a", seconds=25)
+
+    script.start("c")
+    script.wait_until(lambda: any(job in replica.shard for _, replica in script.node("b").engine.replicas))
+    script.kill("c")
+    script.set_workers("b", 1)
+    script.wait(seconds=30)
+    script.expect(not script.runs_of(job), "P7: a job started after its cancellation was confirmed", job)

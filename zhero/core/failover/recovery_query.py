@@ -246,14 +246,15 @@ class RecoveryQueries:
                 self._queries.pop(ref, None)
 
     def _complete_copies(self, query: RecoveryQuery) -> None:
-        """Add this node's copies, and leave out the replicas for which their primary speaks."""
+        """Add this node's copies, and leave out the replicas whose primary has answered for itself."""
         if query.copy is not None:
             local = overlapping_copies(self._context, query.copy.info, query.copy.position)
             query.copies += [(self._member_list.local.incarnation, copy) for copy in local]
+        answered = self._member_list.members.keys() - query.awaiting.keys()
         query.copies = [
             (member, copy)
             for member, copy in query.copies
-            if copy.state is not CopyState.FOLLOWING or copy.shard_id.primary not in self._member_list
+            if copy.state is not CopyState.FOLLOWING or copy.shard_id.primary not in answered
         ]
 
     def _should_wait_for(self, query: RecoveryQuery, incarnation: Incarnation, now_ms: int) -> bool:
