@@ -172,7 +172,12 @@ class LossChecker:
             return True
         losses = self._fault_history.disk_history.losses
         is_intact = node.disk is not None and all(loss.address != node.address for loss in losses)
-        return is_intact and node.incarnation.node == primary.node
+        # After a handoff, the state was only on the disks of other nodes.
+        has_handed_off = any(
+            process.incarnation == primary and process.observed.has_left and not process.engine.shards.jobs_count
+            for process in self._fault_history.processes
+        )
+        return is_intact and not (has_handed_off and losses) and node.incarnation.node == primary.node
 
     def _can_progress(self, live_nodes: list[SimNode], primary: SimNode, job: JobId) -> bool:
         """Return whether the live nodes are able to run the job, or the other jobs that this job is waiting for."""
