@@ -310,6 +310,26 @@ def test_job_is_not_cancelled_while_a_stopped_node_has_its_newest_state(project:
             assert not states()
 
 
+def test_success_on_an_absent_node_outranks_a_discard(project: Path, zhero: Shell) -> None:
+    def states() -> list[str]:
+        return [job["state"] for job in zhero.read("jobs") if job["name"] == "add"]
+
+    with running(project, "--data-dir", "primary") as primary:
+        with running(project, "--data-dir", "backup") as backup:
+            zhero("pause", "add")
+            job = zhero("enqueue", "add", "-p", "a=1", "--in", "0.1").strip()
+            assert backup.stop() == 0
+        zhero("resume", "add")
+        until_sync(lambda: not states(), "the job did not run")
+        assert primary.stop() == 0
+    with running(project, "--data-dir", "backup"):
+        until_sync(lambda: states() == ["doubtful"], "the job was not held")
+        zhero("discard", job)
+        with running(project, "--data-dir", "primary"):
+            until_sync(lambda: len(zhero.read("history", "add")) == 2, "an ending is missing")
+            assert zhero.read("job", job)["status"] == "succeeded"
+
+
 def test_job_command_shows_scheduled_cancelled_and_failed_jobs(project: Path, zhero: Shell) -> None:
     with running(project, "--name", "one") as node:
         later = zhero("enqueue", "add", "-p", "a=1", "--in", "3600").strip()

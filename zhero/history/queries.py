@@ -7,7 +7,7 @@ through one of the members that share it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -132,9 +132,20 @@ class Found(NamedTuple):
     enqueued_by: str | None
     silent: list[str]
 
+    def _endings(self) -> Iterator[Row]:
+        """Yield the rows that have ended the job, newest first."""
+        success = next((row for row in self.rows if row.status == "succeeded"), None)
+        succeeded_at_ms = 0 if success is None else (success.position >> records.POSITION_SHIFT) // 1_000
+        for row in self.rows:
+            # A success outranks a cancellation on a node that did not know of it. A reused id was enqueued later.
+            if row.status == "cancelled" and records.unpack_details(row.details).enqueued_at_ms < succeeded_at_ms:
+                continue
+            if row.status:
+                yield row
+
     def finished_view(self) -> JobView | None:
         """Return the view of the job when it last finished, or None if it has no stored ending."""
-        ending = next((row for row in self.rows if row.status), None)
+        ending = next(self._endings(), None)
         if ending is None:
             return None
         view = self.complete(job_view(ending))
@@ -143,12 +154,12 @@ class Found(NamedTuple):
 
     def own_queue(self) -> str | None:
         """Return the queue that was chosen for the finished job itself, or None if the job followed its task."""
-        ending = next(row for row in self.rows if row.status)
+        ending = next(self._endings())
         return ending.queue if records.unpack_details(ending.details).has_own_queue else None
 
     def headers(self) -> CarriedHeaders | None:
         """Return the context of the finished job, or None if it was not stored."""
-        details: records.Details = records.unpack_details(next(row for row in self.rows if row.status).details)
+        details: records.Details = records.unpack_details(next(self._endings()).details)
         return details.headers
 
     def complete(self, view: JobView) -> JobView:
