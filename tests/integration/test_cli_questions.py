@@ -17,6 +17,7 @@ import pytest
 import zhero
 from tests.support.waiting import until_sync
 from zhero.cli.main import main
+from zhero.cli.parser import build_parser
 
 pytestmark = pytest.mark.slow
 
@@ -223,3 +224,8 @@ def test_refused_retry_gives_its_reason(node: zhero.Node, cli: Cli) -> None:
     node.cancel_sync(node.workflow_sync(handle.id).steps[0].id)
     until_sync(lambda: handle.id in node.failed_jobs_sync())
     assert "were cancelled or discarded" in cli("retry", handle.id, code=1)
+
+
+def test_repeated_argument_name_causes_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    build_parser("1").parse_command(["pause", "receipt", "-p", "order=1", "-p", "order=2"])
+    assert "-p order is given more than once" in capsys.readouterr().err

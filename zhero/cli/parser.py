@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -23,6 +24,7 @@ from ..diagnostics.logger import printable
 from ..diagnostics.spelling import closest_match
 from ..settings.units import number_or_text, parse_duration
 from ..views.redaction import redact_keys
+from .output import print_notice
 
 DEFAULT_LIST_COUNT = 50
 """The number of jobs that a table lists unless `--limit` is given."""
@@ -47,6 +49,9 @@ class Parser(argparse.ArgumentParser):
             command.error(problem)
         if args.command in ("pause", "resume") and args.queue is not None and args.params:
             command.error("-p selects jobs of a task, and cannot be used with --queue")
+        counts = Counter[str](name for name, _ in getattr(args, "params", ()))
+        for name in [name for name, count in counts.items() if count > 1]:
+            print_notice(f"-p {name} is given more than once, and only its last value is used")
         return args
 
     def error(self, message: str) -> NoReturn:
