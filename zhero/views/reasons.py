@@ -39,7 +39,10 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "no_version": ("no_node", "no node runs the version of the task {task} that the job needs"),
     "no_queue": ("no_node", "no node that has the task {task} serves the queue {queue}"),
     "no_slot": ("no_slot", "no node that can run it has a free slot"),
-    "doubtful": ("held", "it may already have run on an unreachable node: retry or discard it"),
+    "doubtful": (
+        "held",
+        "it may already have run on an unreachable node: start that node, or else retry or discard it",
+    ),
     "crashed": ("held", "its node died while it ran, so it waits for a node on which it can run safely"),
     "moving": ("starting", "it is moving to the owner, which applies its limits"),
     "takeover": ("starting", "the node that stored it has died, and another node is taking it over"),
