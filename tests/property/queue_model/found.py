@@ -68,4 +68,14 @@ FOUND = {
         [(*NEW, 405, 9), ("advance", 180), ("enqueue_while_stopped", [("a", 1, 0, 0)]), ("advance", 300)],
         has_journal=True,
     ),
+    "jobs keep their order when their limit is paused": Example(
+        (Definition(limits=(Limit("task", running=4),)), ONE_AT_A_TIME),
+        [
+            ("enqueue_several", [("a", 1)] * 4 + [("b", 1)] * 2),
+            ("finish", 0, "too many"),
+            ("finish", 0, "return"),
+            ("advance", 300),
+        ],
+        workers=1,
+    ),
 }

@@ -41,6 +41,7 @@ from ..schema.values import Header, WorkKey
 from ..schema.waits import LimitUsage, Wait
 from .fifo import FifoOrder
 from .permits import Lane, LimiterStates, PermitPool, WorkClass, pool_key
+from .ready import ReadyQueues
 from .reservations import Reservations
 from .store import JobStore
 
@@ -58,6 +59,7 @@ class LimitedQueue(Protocol):
 
     policies: Policies
     limiter_states: LimiterStates
+    ready_queues: ReadyQueues
 
     def is_ready(self, job: JobId) -> bool: ...
 
@@ -257,9 +259,22 @@ class Limiter:
         for _, lane in refused:
             if not lane.denial:
                 lane.denial = self._denial_count = self._denial_count + 1
-        for job, lane in reversed(refused):
+        for job, lane in reversed(refused + self._take_followers(refused)):
             self._add_to_lane(lane, job, front=True)
             self._revoke_admission(job)
+
+    def _take_followers(self, refused: list[tuple[JobId, Lane]]) -> list[tuple[JobId, Lane]]:
+        """Take the later jobs of the same lanes out of the ready queue, where they would overtake the refused jobs."""
+        counts = Counter([lane for _, lane in dict.fromkeys(refused)])
+        # The search of a ready queue is slow, so skip the lanes that cannot have further admitted jobs.
+        kinds = {
+            lane.work_class: None
+            for lane, count in counts.items()
+            if all(pool.admitted[lane.work_class] > count for pool in lane.pools)
+        }
+        take, admitted = self._queue.ready_queues.take_admitted, self._admitted
+        jobs = [job for kind in kinds for job in take(kind.work, kind.priority, lambda it: admitted.get(it) in counts)]
+        return [(job, admitted[job]) for job in jobs]
 
     def _acquire(self, lane: Lane, job: JobId) -> None:
         for pool in lane.pools:

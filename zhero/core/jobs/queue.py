@@ -152,7 +152,8 @@ class JobQueue:
             # If refused jobs counted, they could always use up the turn of the lower priorities.
             self.ready_queues.uncount(len(refused) - refused_count, pool)
             jobs = self.ready_queues.take(count - len(taken), member, runnable, pool)
-        self.limiter.take_back(refused)
+        if refused:
+            self.limiter.take_back(refused)
         return list(taken)
 
     def park(self, job: JobId) -> None:

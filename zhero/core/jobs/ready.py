@@ -13,6 +13,7 @@ from __future__ import annotations
 from bisect import insort
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterator, Sequence
+from itertools import filterfalse
 
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -75,6 +76,17 @@ class ReadyQueue:
         """Treat `job` as stale in one FIFO, even while it is ready, until it is added to that FIFO again."""
         if work in self._levels.get(priority, ()):
             self._discarded.setdefault((priority, work), set()).add(job)
+
+    def take_matching(self, work: WorkKey, priority: int, matches: Callable[[JobId], bool]) -> list[JobId]:
+        """Remove and return the matching ids of one FIFO, in order."""
+        level = self._levels.get(priority, {})
+        taken = list(filter(matches, level.get(work, ())))
+        if taken:
+            self.size -= len(taken)
+            level[work] = deque(filterfalse(matches, level[work]))
+            if not level[work]:
+                self._remove_fifo(priority, work)
+        return taken
 
     def _ready_in(self, priority: int, work: WorkKey, is_ready: IsReady) -> IsReady:
         """Return a function like `is_ready` that also rejects the jobs that were discarded from one FIFO."""
@@ -264,6 +276,10 @@ class ReadyQueues:
     def push_admitted(self, work: WorkKey, priority: int, jobs: Sequence[JobId]) -> None:
         """Queue jobs that the limiter has admitted. Any member can run them."""
         self._shared.push(work, priority, jobs)
+
+    def take_admitted(self, work: WorkKey, priority: int, matches: Callable[[JobId], bool]) -> list[JobId]:
+        """Undo `push_admitted` for the matching jobs, and return them in order."""
+        return self._shared.take_matching(work, priority, matches)
 
     def discard(self, work: WorkKey, priority: int, job: JobId) -> None:
         """Remove a job that any member can run from the FIFO for its former task definition and priority."""
