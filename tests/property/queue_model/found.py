@@ -78,4 +78,12 @@ FOUND = {
         ],
         workers=1,
     ),
+    "a duplicate of two successful jobs gets the later one": Example(
+        (Definition(in_thread=True, unique=Unique(True, "keep", per_ms=2005)), PLAIN),
+        [OLD, ("cancel", 0), NEW, ("finish_several", 0, ["return", "return"]), OLD],
+    ),
+    "an older job that succeeds last does not shorten the window": Example(
+        (Definition(in_thread=True, unique=Unique(True, "keep", per_ms=2005)), PLAIN),
+        [OLD, ("cancel", 0), ("advance", 1100), NEW, ("finish_several", 1, ["return"] * 2), ("advance", 1100), OLD],
+    ),
 }

@@ -248,13 +248,15 @@ class Queue:
         rule = self.tasks[job.task].unique
         if rule is None or rule.then not in ("keep", "raise"):
             return []
-        return [other for other in self.duplicates(job, *LIVE) if self._can_run(other)] or [
+        succeeded = [
             other
             for other in self.duplicates(job, "succeeded")
             if other.window_rule is not None
             and other.window_rule.by_key == rule.by_key
             and self.now < other.enqueued_at + other.window_rule.per_ms
         ]
+        succeeded.sort(key=lambda other: other.enqueued_at + other.window_rule.per_ms)
+        return [other for other in self.duplicates(job, *LIVE) if self._can_run(other)] or succeeded[-1:]
 
     def _replace(self, job: Job, new: Job, rule: Unique, delay_ms: int, overdue_ms: int) -> Job:
         due_at = self.now + delay_ms

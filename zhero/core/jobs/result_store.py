@@ -86,7 +86,7 @@ class ResultStore:
         self._groups: dict[JobId, _ResultGroup] = {}
         self._child_outcomes: dict[JobId, dict[Incarnation, Outcome]] = {}  # only for broadcast jobs
         self._unique_windows: dict[JobId, UniqueWindow] = {}  # only for unique jobs
-        self._by_unique_key: dict[bytes, JobId] = {}  # unique key -> the last finished job with that key
+        self._by_unique_key: dict[bytes, JobId] = {}  # unique key -> the finished job whose window ends last
         self.aliases = AliasIndex()  # the aliases in `_unique_windows`
         self._expiry_queues: dict[int, deque[_ResultGroup]] = {}  # TTL -> groups in order of expiry; no queue is empty
         self._keyed_ids: dict[JobId, int] = {}  # job -> expiry time in ms
@@ -210,7 +210,8 @@ class ResultStore:
         if job in self._groups:
             self._drop_unique_window(job)
             self._unique_windows[job] = window
-            self._by_unique_key[window.key] = job
+            if self.find_duplicate(window.key, window.until_ms) is None:  # An older job can finish after a newer one.
+                self._by_unique_key[window.key] = job
             self.aliases.add(job, window.aliases)
 
     def add_alias(self, alias: JobId, job: JobId) -> None:
