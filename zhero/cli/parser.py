@@ -205,7 +205,7 @@ def _add_job_actions(add: _AddCommand) -> None:
         target = command.add_mutually_exclusive_group()
         target.add_argument("id", nargs="?", metavar="ID", help=_JOB_ID_HELP)
         target.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
-        target.add_argument("--held", action="store_true", help=f"{name} all jobs that are listed as doubtful")
+        target.add_argument("--held", action="store_true", help=f"{name} all held jobs, whose state is doubtful")
         help_text = f"{name} the failed jobs whose arguments or error contain this text"
         command.add_argument("--text", type=_parse_text, help=help_text)
         command.add_argument("--error", type=_parse_text, help=f"{name} {_ERROR_HELP}")
