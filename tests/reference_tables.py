@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import get_args, get_type_hints
 
 import zhero
+from tests.support.docstrings import definition_of, exports_of
 from zhero.cli.parser import build_parser, commands_of
 from zhero.settings.resolve import SETTINGS, Settings
 from zhero.tasks import options
@@ -40,6 +41,28 @@ COMPUTED_SETTING_DEFAULTS = {
     "durable_disk": "[depends on `join`](journal.md#durable-disks)",
     "runtime_dir": "a private directory",
     "secret": "generated",
+}
+
+PUBLIC_MODULES = (
+    "zhero",
+    "zhero.testing",
+    "zhero.web",
+    "zhero.celery",
+    "zhero.django",
+    "zhero.fastapi",
+    "zhero.flask",
+    "zhero.sqlalchemy",
+    "zhero.sentry",
+    "zhero.opentelemetry",
+)
+# A public name belongs to the first section that lists a prefix of the module in which the name is defined.
+API_SECTIONS = {
+    "Nodes and clients": ("node", "client", "hub", "hosting", "producer", "testing"),
+    "Tasks and jobs": ("tasks", "runtime"),
+    "Exceptions": ("errors",),
+    "Events": ("views.events",),
+    "Job and cluster information": ("views", "queries", "history", "core"),
+    "Dashboard and integrations": ("",),
 }
 
 
@@ -157,6 +180,25 @@ def arguments_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
         yield code(f"{', '.join(action.option_strings)} {value}".strip()), action.help or ""
 
 
+def public_names() -> str:
+    rows: dict[str, list[tuple[str, str]]] = {heading: [] for heading in API_SECTIONS}
+    for module in PUBLIC_MODULES:
+        for name in sorted(set(exports_of(module)) - {"__version__"}):
+            origin, docstring = definition_of(module, name)
+            assert docstring, f"{module}.{name} has no docstring"
+            heading = next(key for key in API_SECTIONS if origin.removeprefix("zhero.").startswith(API_SECTIONS[key]))
+            first_sentence = re.split(r"(?<=\.) (?=[A-Z`])", docstring.partition("\n")[0])[0]
+            rows[heading].append((code(f"{module}.{name}"), first_sentence))
+    return "\n\n".join(f"## {heading}\n\n{table(('name', 'summary'), rows[heading])}" for heading in rows)
+
+
+def docstrings() -> str:
+    """Return the directives that mkdocstrings replaces by the full docstrings when it builds the site."""
+    # The directive for a whole submodule would also show the constants that are not in its `__all__`.
+    names = [f"{module}.{name}" for module in PUBLIC_MODULES if module != "zhero" for name in exports_of(module)]
+    return "\n".join(f"::: {name}" for name in ("zhero", *names))
+
+
 TABLES = {
     "task options": task_options,
     "job options": job_options,
@@ -164,6 +206,8 @@ TABLES = {
     "events": events,
     "metrics": metrics,
     "commands": commands,
+    "public names": public_names,
+    "docstrings": docstrings,
 }
 
 

@@ -6,7 +6,6 @@ In the manual, the generated tables, routes and profiles must match the code, an
 
 from __future__ import annotations
 
-import ast
 import importlib
 import re
 from collections.abc import Iterator
@@ -14,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-import zhero
 from tests.reference_tables import outdated_pages
 from zhero.core.limits import PROFILES, Limits
 from zhero.web.actions import ACTIONS
@@ -101,21 +99,6 @@ def test_llms_txt_matches_the_manual_index() -> None:
     )
     lines = (DOCS / "llms.txt").read_text(encoding="utf-8").splitlines()
     assert [line for line in lines if line.startswith("- ")] == [f"- {page}: {topics}" for page, topics in rows]
-
-
-def test_reference_lists_every_public_name() -> None:
-    text = (DOCS / "reference/api.md").read_text(encoding="utf-8")
-    shown = {*re.findall(r"^::: zhero\.(\w+)$", text, re.MULTILINE), *vars(zhero.errors)}
-    assert sorted(name for name in zhero.__all__ if name not in shown and name not in ("Event", "__version__")) == []
-
-
-@pytest.mark.parametrize("module", ["web", "django", "fastapi", "flask", "sqlalchemy", "sentry", "opentelemetry"])
-def test_reference_lists_the_names_of_each_integration(module: str) -> None:
-    path = DOCS.parent / "zhero" / module
-    source = (path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text(encoding="utf-8")
-    (names,) = re.findall(r"^__all__ = (\[.*?\])", source, re.MULTILINE | re.DOTALL)
-    listed = re.findall(rf"^::: zhero\.{module}\.(\w+)$", (DOCS / "reference/api.md").read_text("utf-8"), re.MULTILINE)
-    assert sorted(listed) == sorted(ast.literal_eval(names))
 
 
 def anchors_of(page: Path) -> set[str]:

@@ -171,6 +171,7 @@ class TaskDecorator(_DecoratorBase):
 
 
 task = TaskDecorator({})
+"""The decorator that turns a function into a `Task`. Write `@zhero.task`, or pass options as keyword arguments."""
 
 
 def task_from(definition: object) -> Task:

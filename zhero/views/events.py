@@ -207,6 +207,7 @@ class EventsDropped:
 
 
 Event = MemberEvent | JobEvent | TaskEvent | NodeEvent | EventsDropped
+"""The type of any event that `node.events()` yields."""
 
 
 class Events:
