@@ -68,6 +68,17 @@ FOUND = {
         [(*NEW, 405, 9), ("advance", 180), ("enqueue_while_stopped", [("a", 1, 0, 0)]), ("advance", 300)],
         has_journal=True,
     ),
+    "an urgent job becomes due in the moment in which a rate opens, and a deploy came between": Example(
+        (Definition(limits=(Limit("key", in_order=True), *FAST.limits)), PLAIN),
+        [
+            (*NEW, 405, 9),
+            ("advance", 180),
+            ("enqueue_while_stopped", [("a", 1, 0, 0)]),
+            ("deploy", "b", ONE_AT_A_TIME),
+            ("advance", 300),
+        ],
+        has_journal=True,
+    ),
     "jobs keep their order when their limit is paused": Example(
         (Definition(limits=(Limit("task", running=4),)), ONE_AT_A_TIME),
         [

@@ -143,6 +143,7 @@ class Queue:
         self.rate_starts: list[tuple[Pool, int]] = []
         self.limit_pauses: list[tuple[Pool, int]] = []  # the pool that `TooMany` has paused, and the end
         self.changed_at = 0  # the last deploy or restart, after which a rate limit may start slowly
+        self.restarted_at = 0
         # Priorities apply among the jobs that compete for the same slots, so the key is `uses_video_slots`.
         self.start_counts: Counter[bool] = Counter()
         self.inversion_counts: Counter[bool] = Counter()
@@ -360,7 +361,7 @@ class Queue:
 
     def restart(self) -> None:
         """Interrupt the running jobs, which run again without using a retry."""
-        self.changed_at = self.now
+        self.changed_at = self.restarted_at = self.now
         for job in self.jobs:
             job.skipped_turns = 0
         for job in self.in_state("running"):
@@ -374,7 +375,8 @@ class Queue:
     def advance_to(self, now: int, *, is_stopped: bool = False) -> None:
         """Move the clock. A stopped node ends no expired job until it has read its inbox."""
         self.now = now
-        self.changed_at = now if is_stopped else self.changed_at
+        if is_stopped:
+            self.changed_at = self.restarted_at = now
         for job in self.in_state("delayed"):
             if job.ready_at <= now:
                 job.state = "ready"
@@ -389,10 +391,12 @@ class Queue:
         if self.now > job.ready_at + 1:  # The node rounds a delay up to the next millisecond.
             return False
         rivals = [it for it in self.in_state("ready") if it is not job and self.pools(it).keys() & self.pools(job)]
+        # A rate opens one interval after its last start or, if the node does not trust that time, after a restart.
         starts = [
-            (max([self.changed_at, *[at for started, at in self.rate_starts if started == pool]]), limit.interval_ms)
+            (at, limit.interval_ms)
             for rival in rivals
             for pool, limit in self.pools(rival).items()
+            for at in [self.restarted_at, *[at for started, at in self.rate_starts if started == pool][-1:]]
         ]
         return any(0 < interval_ms <= self.now - at <= interval_ms * RATE_MARGIN for at, interval_ms in starts)
 
