@@ -24,6 +24,14 @@ FOUND = {
         [TOGGLE_PAUSE, OLD, NEW, ("deploy", "a", SLOW), TOGGLE_PAUSE, ("restart",)],
         has_journal=True,
     ),
+    "a lowered rate counts from the last start of an idle limit": Example(
+        (FAST, PLAIN), [OLD, ("finish", 0, "return"), ("advance", 300), ("deploy", "a", SLOW), NEW]
+    ),
+    "a lowered rate counts from the last start before a restart": Example(
+        (FAST, PLAIN),
+        [OLD, ("finish", 0, "return"), ("restart",), ("advance", 300), ("deploy", "a", SLOW), NEW],
+        has_journal=True,
+    ),
     "a discarded job is a failed job again if its retry expires": Example(
         (Definition(unique=Unique(True, "replace"), expires_ms=33), PLAIN),
         [OLD, ("finish", 0, "discard"), TOGGLE_PAUSE, ("retry", 0), NEW, ("advance", 100)],

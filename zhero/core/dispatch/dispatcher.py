@@ -281,8 +281,7 @@ class Dispatcher:
         if log is None or log.role is not Role.SERVING or not log.shard.queue.has_queued:
             return
         if jobs := log.shard.queue.take_granted():
-            states = log.shard.queue.limiter_states_of(jobs)
-            log.append(Assigned(jobs, self._member_list.local.incarnation, states, now_ms if states else 0))
+            _append_assigned(log, jobs, self._member_list.local.incarnation, now_ms)
             append_final(log, Done(jobs, [SUCCEEDED] * len(jobs), now_ms))
 
     def _report_renamed_functions(self) -> None:
@@ -482,8 +481,7 @@ class Dispatcher:
 
     def _assign_jobs(self, log: ShardLog, pool: SlotPool, jobs: list[JobId], now_ms: int) -> None:
         shard, key = log.shard, pool.key
-        limiter_states = shard.queue.limiter_states_of(jobs)
-        log.append(Assigned(jobs, pool.incarnation, limiter_states, now_ms if limiter_states else 0))
+        has_slow_rate = _append_assigned(log, jobs, pool.incarnation, now_ms)
         if self._member_list.members[pool.incarnation].has_several_pools:
             self._pool_usage.add(pool, jobs)
         self.wait_times.observe(shard, jobs, now_ms)
@@ -501,7 +499,7 @@ class Dispatcher:
             else:
                 header, attempt, params = in_flight.header, 1, b""
             needs_preload = params and len(params) > LARGE_BYTES and key[0] != self._member_list.local.incarnation
-            if attempt > 1 or header.once or needs_preload or limiter_states or self._majority.is_enabled:
+            if attempt > 1 or header.once or needs_preload or has_slow_rate or self._majority.is_enabled:
                 replica_count = shard.queue.replica_count_of(header)
                 if replica_count or shard.queue.is_journaled or needs_preload:
                     self._start(log, key, immediate)
@@ -725,3 +723,11 @@ class Dispatcher:
         """
         if self._outgoing or self._after_indexes:
             raise Bug("jobs were assigned to workers but were not sent to them")
+
+
+def _append_assigned(log: ShardLog, jobs: list[JobId], worker: Incarnation, now_ms: int) -> bool:
+    """Append the assignment of `jobs` with the new states of their rate limits. Return whether any rate is slow."""
+    limiter = log.shard.queue.limiter
+    rates = () if limiter is None else limiter.rates_of(jobs)
+    log.append(Assigned(jobs, worker, [rate.limiter_state for rate in rates], now_ms if rates else 0))
+    return bool(rates) and any(rate.is_slow for rate in rates)

@@ -32,7 +32,7 @@ from typing import Protocol
 
 from ...errors import Bug
 from ..schema.codec import NO_CODEC, ReadParam
-from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, TAKE_TASK_PREFIX, LimitSpec, PoolKey, RateLimiterState
+from ..schema.constraints import ALL_TASKS, HOLDS_PERMIT, TAKE_TASK_PREFIX, LimitSpec, PoolKey
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.policies import Policies, limits_of, priority_of, work_of
@@ -112,7 +112,7 @@ class Limiter:
         pool.set_limit(limit)
         if pool.key in self._queue.limiter_states.histories:  # A limit without a rate has ignored the stored start.
             self._restore(pool)
-        # Fast rate limits are not replicated. After a failover, assume that the old primary had just started a job.
+        # A failover can lose the last starts of a fast rate limit, so assume that the old primary had just started one.
         if pool.interval_us and not pool.is_slow and self._taken_over_at_ms:
             pool.block_until(self._taken_over_at_ms + pool.interval_us // 1_000)
 
@@ -283,21 +283,10 @@ class Limiter:
         if lane.fifo_keys:
             self._fifo.mark_started(job, lane.work_class.work, lane.fifo_keys)
 
-    def limiter_states_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
-        """Return the states of the rate limits of `jobs`, so that the primary can replicate these states.
-
-        Call this after the jobs have acquired their permits.
-
-        Only rate limits with a long interval between job starts (`SLOW_INTERVAL_US`) are replicated.
-        """
-        slow = {
-            candidate: None
-            for job in jobs
-            if job in self._assigned
-            for candidate in self._assigned[job].pools
-            if candidate.is_slow
-        }
-        return [candidate.limiter_state for candidate in slow]
+    def rates_of(self, jobs: Iterable[JobId]) -> list[PermitPool]:
+        """Return the pools with a rate limit from which `jobs` have acquired their permits."""
+        pools = {pool: None for job in jobs if job in self._assigned for pool in self._assigned[job].pools}
+        return [pool for pool in pools if pool.interval_us]
 
     # --- admission ----------------------------------------------------------------------------------------------------
 

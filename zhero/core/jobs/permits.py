@@ -28,7 +28,7 @@ VALUE_MAX_BYTES = 32
 SLOW_INTERVAL_US = 1_000_000
 """A rate limit counts as slow if its interval between job starts is at least this many microseconds.
 
-Only the state of slow rate limits is replicated.
+A job with a slow rate limit starts only after the new state of that limit is committed.
 """
 _US_PER_MS = 1_000
 # Without the margin, jobs could start too close together for two reasons. Some workers receive their jobs sooner than
@@ -237,9 +237,7 @@ class PermitPool:
         """Undo `record_start` for a job that was assigned to a worker but never started."""
         # If another job has started since, giving the allowance back could let two jobs start too close together.
         if self.last_started == job:
-            self.last_started = NO_JOB
-            if self.is_slow:
-                self.undone_until_ms = self.idle_at_ms
+            self.last_started, self.undone_until_ms = NO_JOB, self.idle_at_ms
             self.next_start_us -= self.interval_us
 
     def add_admitted(self, work_class: WorkClass, count: int) -> None:
@@ -261,10 +259,10 @@ class PermitPool:
 
     @property
     def is_slow(self) -> bool:
-        """Whether this rate limit has such a long interval between job starts that its state must be replicated.
+        """Whether this rate limit has such a long interval between job starts that no start may be forgotten.
 
-        The state of a faster limit is not replicated. After a failover, the new primary simply waits for one interval
-        before it starts a job.
+        The jobs of a faster limit start before its state is committed. After a failover, the new primary therefore
+        waits for one interval before it starts a job.
         """
         return self.interval_us >= SLOW_INTERVAL_US
 
@@ -289,7 +287,7 @@ def merge_histories(first: LimitHistory, second: LimitHistory) -> LimitHistory:
 
 
 class LimiterStates:
-    """The stored state of each permit pool that has a slow rate limit or has been paused.
+    """The stored state of each permit pool that has a rate limit or has been paused.
 
     Attributes:
         until_ms: The time until which each pool was used up, according to the rate at that time.
@@ -303,8 +301,12 @@ class LimiterStates:
 
     def add(self, states: Iterable[RateLimiterState], started_at_ms: int = 0) -> None:
         """Store the states of rate limits. `started_at_ms` is the time of the start that caused them, if any."""
+        if started_at_ms:
+            self.prune(started_at_ms)  # Otherwise the expired states of fast rates would displace those of slow rates.
         for name, value, until_ms in states:
-            self.until_ms[name, value] = max(until_ms, self.until_ms.pop((name, value), 0))
+            stored_ms = self.until_ms.pop((name, value), 0)
+            # The state after a start is complete. The stored one may belong to a slower rate that a deploy has changed.
+            self.until_ms[name, value] = until_ms if started_at_ms else max(until_ms, stored_ms)
             if len(self.until_ms) > STATES_MAX_COUNT:
                 del self.until_ms[next(iter(self.until_ms))]
             if started_at_ms:
@@ -328,4 +330,4 @@ class LimiterStates:
             for key in [key for key, until_ms in self.until_ms.items() if until_ms <= now_ms]:
                 del self.until_ms[key]
                 self.histories.pop(key, None)
-            self._prune_count = PRUNE_ABOVE_COUNT + 2 * len(self.until_ms)
+            self._prune_count = PRUNE_ABOVE_COUNT + len(self.until_ms)

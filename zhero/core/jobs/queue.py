@@ -21,13 +21,13 @@ ids.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterator
 from itertools import groupby
 from typing import Protocol
 
 from ..limits import Limits
 from ..schema.codec import ReadParam
-from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec, RateLimiterState, UniqueKey
+from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec, UniqueKey
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
 from ..schema.policies import Policies, TaskPolicy, limits_of, priority_of, work_of
@@ -242,13 +242,6 @@ class JobQueue:
         """
         groups = self.uncommitted.groups_up_to(max(self.last_import_index, self._first_admission_index))
         return any(limit.in_order for group in groups for limit in limits_of(group.header, self.policies))
-
-    def limiter_states_of(self, jobs: Iterable[JobId]) -> list[RateLimiterState]:
-        """Return the current states of the rate limits that apply to `jobs`, so that the primary can replicate them.
-
-        Call this just before the jobs are assigned to a worker.
-        """
-        return [] if self.limiter is None else self.limiter.limiter_states_of(jobs)
 
     def permit_holders(self, tasks: Container[str]) -> list[tuple[str, Incarnation]]:
         """Return the task and the worker of each assigned job of `tasks` that has limits."""

@@ -57,7 +57,7 @@ class Assigned:
 
     Attributes:
         limiter_states: The new states of the jobs' rate limiters, which let a new primary keep the same rate after a
-            failover. Only limiters with a long interval between jobs are included.
+            failover. zhero 0.3.0 includes only the slow rates.
         at_ms: The time of the assignment if there are `limiter_states`, and otherwise 0.
     """
 

@@ -328,7 +328,7 @@ class Chunk:
         keyed_ids: The application-chosen ids of finished jobs, each with the time until which the id is remembered.
         tombstones: The ids of recently finished jobs, each with the time until which the id is remembered.
         epoch: The shard's epoch, a counter that is part of fencing tokens.
-        limiter_states: The state of each rate limit that has a long interval between job starts.
+        limiter_states: The state of each rate limit.
         origins: For each job, where it was enqueued: the id of a shard's log and the index of the entry in that log.
         known_logs: For each log that was merged into this shard, the log's id and its last merged index (see
             `jobs/lineage.py`).

@@ -13,8 +13,9 @@ from tests.support.engine_cluster import Cluster, T, form_cluster
 from tests.support.limits import cluster_with, max_concurrency, max_starts_within, params_for
 from tests.support.restarts import crash, restart
 from zhero.codec.values import encode
+from zhero.core.jobs.permits import STATES_MAX_COUNT, LimiterStates
 from zhero.core.journal import writer
-from zhero.core.schema.constraints import LimitSpec
+from zhero.core.schema.constraints import LimitSpec, RateLimiterState
 from zhero.core.schema.effects import Start
 from zhero.core.schema.entries import Replaced
 from zhero.core.schema.ids import JobId
@@ -362,6 +363,22 @@ def test_rate_limit_state_survives_journal_compaction_and_a_restart(monkeypatch:
     restart(cluster, "a", specs=(HOURLY,))
     cluster.run(10_000)
     assert len(cluster.runs_of(jobs)) == 1
+
+
+def test_starts_of_fast_rates_do_not_displace_the_state_of_a_slow_rate() -> None:
+    states = LimiterStates()
+    slow = [RateLimiterState("slow()", b"%d" % key, 3_600_000) for key in range(STATES_MAX_COUNT // 2)]
+    states.add(slow, started_at_ms=1)
+    for now_ms in range(2, 2 * STATES_MAX_COUNT):
+        states.add([RateLimiterState("fast()", b"%d" % now_ms, now_ms + 20)], started_at_ms=now_ms)
+    assert set(slow) <= set(states.export())
+
+
+def test_start_after_a_rate_was_raised_replaces_the_state_of_the_old_rate() -> None:
+    states = LimiterStates()
+    states.add([RateLimiterState("api", b"", 3_600_000)], started_at_ms=1)
+    states.add([RateLimiterState("api", b"", 120)], started_at_ms=100)
+    assert states.export() == [RateLimiterState("api", b"", 120)]
 
 
 def test_rate_limit_state_survives_a_restart_after_job_arguments_were_changed() -> None:
