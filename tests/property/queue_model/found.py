@@ -8,6 +8,7 @@ from .regressions import NEW, OLD, ONE_AT_A_TIME, PLAIN, TOGGLE_PAUSE
 
 SLOW, FAST = (Definition(limits=(Limit("task", interval_ms=interval_ms),)) for interval_ms in (1000, 200))
 ORDERED = Definition(retries=1, unique=Unique(True, "again"), limits=(Limit("task", in_order=True),))
+SHARED = Limit("shared", running=2)
 OTHER = ("enqueue", "a", 2, "other")
 
 FOUND = {
@@ -50,6 +51,15 @@ FOUND = {
         (PLAIN, Definition(queue="video")),
         [*[("enqueue", "b", 1, "video"), ("finish", 0, "return")] * 14, OTHER, OLD, (*NEW, 0, 9)],
         workers=1,
+        has_queues=True,
+    ),
+    "a reservation does not put a job ahead of a higher priority in its queue": Example(
+        (Definition(limits=(SHARED,)), Definition(priority=5, limits=(Limit("task", 1), SHARED), queue="video")),
+        [
+            ("enqueue_several", [("a", 1), ("a", 1), ("b", 1), ("b", 1)]),
+            ("enqueue", "b", 1, "less urgent", 0, 0),
+            ("enqueue_several", [("a", 1)] * 4 + [("b", 1)] * 2),
+        ],
         has_queues=True,
     ),
     "a superseded job keeps the successor that has started": Example(

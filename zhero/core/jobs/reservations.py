@@ -52,8 +52,11 @@ class Reservations:
         self._passed_since_ms.setdefault(job, now_ms)
         lane.passed_in_round = pool.taken_in_round
         lane.pass_count += 1
-        max_count = LOWER_PRIORITY_EVERY if rival.priority > lane.work_class.priority else PASSES_MAX_COUNT
-        if lane.pass_count >= max_count:
+        # A reservation would also put the job ahead of the jobs of its own queue that wait for one of its limits.
+        own, waiting = lane.work_class, (kind for it in lane.pools for kind in (*it.admitted, *it.waiting))
+        rivals = [rival, *[kind for kind in waiting if kind.work[2] == own.work[2]]]
+        is_outranked = any(kind.priority > own.priority for kind in rivals)
+        if lane.pass_count >= (LOWER_PRIORITY_EVERY if is_outranked else PASSES_MAX_COUNT):
             self._reserve(job, lane, now_ms, worker)
 
     def lose_contest(self, job: JobId, lane: Lane, pool: PermitPool, now_ms: int, worker: Incarnation | None) -> None:
