@@ -160,12 +160,22 @@ def commands() -> str:
     arguments = {name: list(arguments_of(parser)) for name, parser in parsers.items()}
     counts = Counter(row for rows in arguments.values() for row in rows)
     common = [row for row, count in counts.items() if count > len(parsers) / 2]
+    shared = [row for row, count in counts.items() if count > 2 and row[0].startswith("`--") and row not in common]
     headings = ("argument", "meaning")
-    parts = ["The commands that connect to a cluster share these options:", table(headings, common)]
+    parts = [
+        "The commands that connect to a cluster share these options:",
+        table(headings, common),
+        "Several commands also accept these options:",
+        table(
+            (*headings, "commands"),
+            [(*row, code(*(name for name in parsers if row in arguments[name]))) for row in shared],
+        ),
+    ]
     for name, parser in parsers.items():
         example = (parser.epilog or "").removeprefix("example:").strip()
-        parts += [f"### `zhero {name}`", f"{parser.description} Example: `{example}`"]
-        if own := [row for row in arguments[name] if row not in common]:
+        example_text = "" if example == f"zhero {name}" else f" Example: `{example}`"
+        parts += [f"### `zhero {name}`", f"{parser.description}{example_text}"]
+        if own := [row for row in arguments[name] if row not in (*common, *shared)]:
             parts.append(table(headings, own))
     return "\n\n".join(parts)
 
