@@ -1,7 +1,7 @@
 """Check the documentation against the code.
 
 In the manual, the generated tables, routes and profiles must match the code, and every link must resolve. In
-`docs/internals/`, every test that a page names must exist, and `bounds.md` must list every limit with its value.
+`docs/internals/`, every test that a page names must exist, and every limit in `bounds.md` must have its value.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.reference_tables import outdated_pages
+from tests.reference_tables import descriptions_in, outdated_pages
+from tests.support.docstrings import definition_of
 from zhero.core.limits import PROFILES, Limits
 from zhero.web.actions import ACTIONS
 from zhero.web.screens import SCREENS
@@ -179,26 +180,13 @@ UNITS = {"": 1, "KiB": 1024, "MiB": 1024 * 1024, "s": 1000, "ms": 1}
 UNLISTED_BOUNDS = {
     # batching of the node's own work
     "core.dispatch.balancing.LEAD_MAX_COUNT",
-    "runtime.journal.journal.GROUP_COMMIT_MAX_COUNT",
-    "runtime.journal.database.ROWS_MAX_COUNT",
-    "runtime.journal.migrations.CHUNK_JOBS_MAX_COUNT",
-    "runtime.network.connection._BATCH_MAX_COUNT",
     "tasks.enqueue.BATCH_MAX_COUNT",  # equal to `Limits.batch_max_count`
     "tasks.schedule_requests.RETRY_MAX_COUNT",
-    # thresholds at which internal indexes are pruned
-    "core.jobs.queue.STALE_MAX_COUNT",
-    "core.jobs.result_store.STALE_MAX_COUNT",
-    "core.jobs.schedule_index.STALE_KEYS_MAX_COUNT",
     # the amount of detail in error messages and views
-    "codec.annotations._SHOWN_CHOICES_MAX_COUNT",
-    "codec.models._SHOWN_ERRORS_MAX_COUNT",
     "codec.values._KEY_MAX_LENGTH",
     "codec.values._PATH_MAX_LENGTH",
-    "core.jobs.steps.SCANNED_STEPS_MAX_COUNT",
-    "core.jobs.steps.SHOWN_TASKS_MAX_COUNT",
     "sentry._SLUG_MAX_LENGTH",  # Sentry's limit on a monitor name
     # the application's own files and settings
-    "cluster.project.",
     "cluster.secrets._SCRYPT_MAX_BYTES",
     "runtime.journal.data_dir.SLOTS_MAX_COUNT",
     # tools
@@ -207,7 +195,7 @@ UNLISTED_BOUNDS = {
     "sim.",
     "testing.EVENTS_MAX_COUNT",
 }
-"""Prefixes of the constants that `bounds.md` omits, because they do not limit external input."""
+"""Prefixes of the constants that need no docstring and no row in `bounds.md`, because they limit no external input."""
 
 
 def documented_bounds() -> dict[str, int]:
@@ -234,13 +222,14 @@ def test_documented_bounds_match_the_code() -> None:
 
 def test_every_size_or_count_limit_in_the_code_is_documented() -> None:
     package = TESTS.parent / "zhero"
-    in_code = {f"core.limits.Limits.{field}" for field in Limits.__dataclass_fields__ if "_max" in field}
+    fields = Limits.__dataclass_fields__.keys() - descriptions_in(Limits).keys()
+    without_docstring = {f"core.limits.Limits.{field}" for field in fields if "_max" in field}
     for file in package.rglob("*.py"):
         module = ".".join(file.relative_to(package).with_suffix("").parts)
         names = re.findall(r"^(\w+_MAX_(?:COUNT|BYTES|LENGTH))\b.*=", file.read_text(encoding="utf-8"), re.MULTILINE)
-        in_code |= {f"{module}.{name}" for name in names}
+        without_docstring |= {f"{module}.{name}" for name in names if not definition_of(f"zhero.{module}", name)[1]}
     documented = documented_bounds()
-    missing = [name for name in in_code - documented.keys() if not name.startswith(tuple(UNLISTED_BOUNDS))]
+    missing = [name for name in without_docstring - documented.keys() if not name.startswith(tuple(UNLISTED_BOUNDS))]
     assert sorted(missing) == []
 
 

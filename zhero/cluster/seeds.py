@@ -37,6 +37,7 @@ UNRESOLVED_WARN_S = 30.0
 The name of a service often resolves only after its first node is ready.
 """
 SEEDS_MAX_COUNT = 1_000
+"""The maximum number of seeds. The rest are not tried."""
 PROBE_BATCH_COUNT = 8
 """The number of nodes on this host that are probed concurrently, to check whether they are still running."""
 OLDEST_COUNT, RANDOM_COUNT = 4, 4

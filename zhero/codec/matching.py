@@ -20,6 +20,10 @@ from .texts import canonical_text, canonical_texts
 from .values import decode, decode_dict, encode
 
 EARLIER_KEYS_MAX_COUNT = 32
+"""How many earlier signatures of a task the `per` window of a finished job is compared with.
+
+A job that matches only a further one is not a duplicate.
+"""
 _NOT_COMPARABLE = (ParamsInvalid, TypeError, RecursionError)
 """The errors for arguments that are not a dict, or are nested too deeply."""
 

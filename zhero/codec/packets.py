@@ -21,7 +21,10 @@ from .records import encoding_for, pack_row
 
 HEADER = b"zp" + bytes([VERSION])
 VALUE_MAX_BYTES = 2 * PAYLOAD_MAX_BYTES
-"""The maximum size of a value that is sent in chunks. A part of an import holds both arguments and a result."""
+"""The maximum size of a value that is sent in chunks. A part of an import holds both arguments and a result.
+
+A packet with a larger value is dropped with `WireInvalid`.
+"""
 
 Kind = Literal["frame", "want", "chunk", "preload", "loading", "loaded"]
 

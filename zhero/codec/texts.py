@@ -21,7 +21,10 @@ from .zones import load_zone
 _READINGS_COUNT = 8
 """The number of ways in which an ambiguous list or dict is read. Each one makes a search of the history slower."""
 _PLAIN_DIGITS_MAX_COUNT = 400
-"""The largest exponent of a number that `canonical_text` writes out in digits. It covers every float."""
+"""The largest exponent of a number that `canonical_text` writes out in digits. It covers every float.
+
+A filter matches a decimal with a larger exponent only as it is written.
+"""
 _COLLECTIONS = (list, tuple, set, frozenset)
 _CONSTANTS = {"true": True, "false": False, "null": None, "utc": UTC}
 _TYPES: dict[str, Callable[..., object]] = {

@@ -43,6 +43,7 @@ from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResul
 from .schema.timestamps import earliest
 
 CLIENTS_MAX_COUNT = 1_000
+"""The maximum number of clients that a node notifies when it leaves. Only the latest are notified."""
 CLIENT_IDLE_MS = 10_000
 """A stopping node sends a shutdown notice only to the clients that were active within this many milliseconds.
 

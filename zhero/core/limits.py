@@ -28,7 +28,8 @@ class Limits:
     Attributes:
         jobs_max: The maximum number of unfinished jobs. An enqueue call raises `QueueFull` if it would exceed this
             limit, or if more than `FULL_PERCENT` of the limit is used. Retries and periodic tasks are exempt.
-        jobs_max_bytes: The maximum total size of the arguments of unfinished jobs. It is enforced like `jobs_max`.
+        jobs_max_bytes: The maximum total size of the jobs, workflows, results and failed jobs. For unfinished jobs it
+            is enforced like `jobs_max`. Results and failed jobs are evicted.
         payload_max_bytes: The maximum size of one job's encoded arguments, and of its result.
         batch_max_count: The maximum number of jobs in one `enqueue_many` call.
         results_max_count: How many results each shard stores. The oldest result is evicted first.
@@ -159,7 +160,10 @@ TOMBSTONE_MS = 24 * 3600 * 1000
 """How long members remember the incarnation of a node that has died or left."""
 
 SUMMARY_BACKUPS_MAX_COUNT = 8
-"""The maximum number of backups that a heartbeat lists for one shard. Old and new backups can overlap."""
+"""The maximum number of backups that a heartbeat lists for one shard. Old and new backups can overlap.
+
+The sender omits the others, and a heartbeat with more is rejected.
+"""
 LOSS_TTL_MS = 24 * 3600 * 1000
 """How long the cluster's status shows a lost shard."""
 LOSSES_MAX_COUNT = 100
@@ -189,16 +193,17 @@ LIMITS_MAX_COUNT = 10
 SENSITIVE_MAX_COUNT = 100
 """The maximum number of sensitive parameters of one task."""
 ALIASES_MAX_COUNT = 10_000
-"""The maximum number of ids of duplicates that refer to one unique job."""
+"""The maximum number of ids of duplicates that refer to one unique job. The oldest id is forgotten first."""
 UNIQUE_BY_MAX_COUNT = 100
 """The maximum number of parameters that a deduplication rule compares."""
 UNIQUE_DEFAULTS_MAX_BYTES = 110_000
 """The maximum encoded size of the default values in a deduplication rule."""
 UNIQUE_KEY_MAX_BYTES = 64
+"""The maximum size of a deduplication key. A longer key from a member is rejected."""
 CHECKPOINT_MAX_BYTES = 16 * 1024
 """The maximum encoded size of a job's checkpoint."""
 PROGRESS_TEXT_MAX_LENGTH = 200
-"""The maximum length of the text in a progress report."""
+"""The maximum length of the text in a progress report. A longer text is truncated."""
 PAUSES_MAX_COUNT = 1_000
 """The maximum number of pause rules in a cluster. A pause rule keeps jobs of a task from starting.
 
@@ -225,15 +230,18 @@ MEMBER_TEXT_MAX_LENGTH = 400
 """The maximum length of a member's name, version and endpoints. A host name has at most 253 characters."""
 
 FRAME_MAX_BYTES = 2 * MIB
-"""The maximum size of a frame. libzmq closes a connection that sends a larger one."""
+"""The maximum size of a frame. libzmq closes a connection that sends a larger one.
+
+Large values are therefore sent in chunks, and a client's request that is still too large is refused.
+"""
 LARGE_BYTES = MIB
 """The size above which a payload is never copied, is sent in chunks, and has its own file in the journal."""
 UNPACKED_BYTES = 64 * 1024
 """The size above which a shard stores a job's arguments as they are, instead of copying them into a packed form."""
 INLINE_MAX_BYTES = FRAME_MAX_BYTES - 64 * 1024
-"""The size of the largest payload that fits into a frame."""
+"""The size of the largest payload that fits into a frame. A larger one is sent in chunks, and a listing omits it."""
 MESSAGES_MAX_COUNT = 10_000
-"""The maximum number of messages in one frame."""
+"""The maximum number of messages in one frame. A frame with more is dropped with `WireInvalid`."""
 CLIENTS_MAX_COUNT = 1_024
 """How many client connections a node remembers for its replies. The least recently active client is forgotten first."""
 DRAIN_TURN_MS = 5

@@ -24,10 +24,11 @@ from .from_cluster import read_pages
 from .requests import Ask, request
 
 PART_JOBS_MAX_COUNT = 250
+"""The maximum number of jobs in one part of an import."""
 PART_BYTES = 64 * 1024
 """The approximate size of a part, unless it has a single job. The owner needs a few milliseconds for one part."""
 UPLOADS_MAX_COUNT = 3
-"""How often the upload starts again if the owner has lost its parts."""
+"""How often the upload starts again if the owner has lost its parts. After that, the import raises `NotReached`."""
 POLL_S = 0.05
 
 

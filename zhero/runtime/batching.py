@@ -19,6 +19,7 @@ from ..core.schema.merged_enqueues import MERGED_JOBS_MAX_COUNT, answers_by_job,
 from ..core.schema.requests import Answer, Enqueue
 
 PARAMS_MAX_BYTES = 64 * 1024
+"""The maximum size of the arguments and custom ids in one merged call. Further enqueues form another call."""
 
 Waiter = asyncio.Future[Answer] | concurrent.futures.Future[Answer]
 

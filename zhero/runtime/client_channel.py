@@ -101,6 +101,7 @@ _IDEMPOTENT = (*LONG_CALLS, GetStats, GetStatus, CountJobs, FindJob, ListJobs, P
 _SEARCH_PAUSE_S = 0.2
 """The delay before the client searches for a node again."""
 _LEAVING_MAX_COUNT = 64
+"""The maximum number of stopping nodes that a client avoids. The oldest is forgotten first."""
 _SMALL_BYTES = 4_096
 """The maximum size of a job's arguments for which the enqueue call may share a network frame with other calls."""
 _LINGER_MS = 200

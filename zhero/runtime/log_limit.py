@@ -21,7 +21,10 @@ from ..views.log import format_event
 
 WINDOW_S = 60.0
 LINES_MAX_COUNT = 1_000
-"""Maximum number of lines about the cluster in `WINDOW_S`: enough for hundreds of nodes that join and leave."""
+"""Maximum number of lines about the cluster in `WINDOW_S`: enough for hundreds of nodes that join and leave.
+
+Further lines are omitted and counted.
+"""
 MISBEHAVED_MAX_COUNT = 1_000
 """The number of misbehaving peers that are remembered to avoid repeated warnings. At this number, all are forgotten."""
 

@@ -25,7 +25,10 @@ USED_S = 1.0
 IDLE_S = 600.0
 """How long a payload keeps its id while it is stored but not sent or written."""
 CACHED_MAX_BYTES = 512 * MIB
-"""The maximum total size of the payloads that nothing but the registry refers to."""
+"""The maximum total size of the payloads that nothing but the registry refers to.
+
+The oldest is dropped first, and transferred again if it is needed.
+"""
 _SWEEP_INTERVAL_S = 0.1
 
 

@@ -18,6 +18,7 @@ from ..core.schema.members import MemberInfo
 from .event_table import Description
 
 BUFFER_MAX_COUNT = 10_000
+"""The maximum number of events that wait for a subscriber. The oldest is dropped first, and counted."""
 
 MemberEventKind = Literal[
     "joined",

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 BODY_MAX_BYTES = 1024 * 1024
-"""The maximum size of a request body."""
+"""The maximum size of a request body. A larger request is refused with status 413."""
 
 Query = Mapping[str, str]
 """The query parameters of a request."""

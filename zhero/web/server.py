@@ -27,7 +27,9 @@ from .messages import BODY_MAX_BYTES, Request, Response, text_response
 from .site import Dashboard
 
 HEAD_MAX_BYTES = 32 * 1024
+"""The maximum size of the request headers. A larger request is refused with status 431."""
 CONNECTIONS_MAX_COUNT = 100
+"""The maximum number of open connections. Further connections are closed."""
 IDLE_TIMEOUT_S = 75.0
 """The time for which a connection stays open between requests."""
 REQUEST_TIMEOUT_S = 15.0

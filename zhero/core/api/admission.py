@@ -40,7 +40,9 @@ from .job_options import check_job_options, with_job_options
 from .unique import deduplicate
 
 HANDED_OFF_MAX_COUNT = 4
+"""How many shards a node remembers having handed off. The oldest is forgotten first."""
 CHOSEN_QUEUES_MAX_COUNT = 1_000
+"""How many empty queues a node remembers because a job has chosen them. The oldest is forgotten first."""
 _ID = itemgetter(0)
 
 

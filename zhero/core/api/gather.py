@@ -49,8 +49,15 @@ EXPORT_QUERIES = (BeginExport, CheckExport, ReadExport)
 CLUSTER_QUERIES = (ListJobs, FindJob, CountJobs, GetStats, GetStatus, *EXPORT_QUERIES)
 """The types of calls that are sent to every member of the cluster, and whose answers are merged."""
 QUERIES_MAX_COUNT = 10_000
+"""The maximum number of open cluster-wide queries.
+
+Beyond it, the node answers alone and reports the others as silent.
+"""
 HISTORY_QUERIES_MAX_COUNT = 1_000
-"""The limit for requests to the job history, which reads files for them."""
+"""The limit for requests to the job history, which reads files for them.
+
+Beyond it, the members are reported as silent.
+"""
 
 
 @dataclass(slots=True)

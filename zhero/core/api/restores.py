@@ -44,7 +44,10 @@ PART_INTERVAL_MS = 2
 """The pause between two parts of step 3, in which the application has the event loop."""
 EXPIRY_INTERVAL_MS = 1_000
 COUNTED_EXPORTS_MAX_COUNT = 100
-"""The number of imports for which the owner remembers how many jobs it has merged into duplicates."""
+"""The number of imports for which the owner remembers how many jobs it has merged into duplicates.
+
+The oldest is forgotten first.
+"""
 
 
 class Restores:

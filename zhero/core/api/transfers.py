@@ -37,6 +37,7 @@ from ..schema.values import JobState
 from .context import Context
 
 BATCH_COUNT = 200
+"""The maximum number of jobs in one transfer. The owner accepts a batch even if it is full."""
 BATCH_BYTES = 128 * 1024
 """The approximate size at which a batch is complete. A batch has at most `BATCH_COUNT` jobs."""
 RESEND_MS = 1_000

@@ -54,10 +54,14 @@ Above this limit, the worker drops the results that belong to primaries that hav
 FENCED_MAX_COUNT = 10_000
 """The maximum number of shards that a worker remembers as *fenced*.
 
-A shard is fenced while another node takes it over. The worker rejects new jobs from the shard's old primary.
+A shard is fenced while another node takes it over. The worker rejects new jobs from the shard's old primary. The oldest
+is forgotten first.
 """
 REJECTED_MAX_COUNT = 10_000
-"""The maximum length of a worker's list of jobs that it sent back to a primary without starting them."""
+"""The maximum length of a worker's list of jobs that it sent back to a primary without starting them.
+
+The oldest is forgotten first, and may count as started if its primary dies at that moment.
+"""
 ASSIGNMENTS_PER_MESSAGE = 500
 
 

@@ -71,6 +71,7 @@ BATCH_DIVISOR = 32
 The number of jobs is the worker's free capacity divided by this constant, but at least one.
 """
 ASSIGN_MAX_COUNT = 1_000
+"""The maximum number of jobs in one assignment message. The rest go in another message."""
 CHECK_MS = 5_000
 """How often a primary checks for lost assignments, by asking its workers whether they still have their jobs."""
 CHECK_DRAINING_MS = 250

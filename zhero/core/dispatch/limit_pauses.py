@@ -24,7 +24,7 @@ from ..schema.values import Pause
 from ..schema.versions import Version
 
 LISTED_MAX_COUNT = 100
-"""The maximum number of paused limits in the cluster's status."""
+"""The maximum number of paused limits in the cluster's status. The others stay paused, but are not listed."""
 _HIDDEN = b"\xa8(hidden)"
 """The MessagePack string that is shown in place of a sensitive key."""
 

@@ -17,7 +17,7 @@ from .graph import WorkflowGraph, step_of
 STEP_FAILED = "StepFailed"
 """The value of `Failure.kind` for a workflow that failed because one of its steps failed."""
 FAILURES_MAX_COUNT = 1_000
-"""The maximum number of failures that a cleanup step receives."""
+"""The maximum number of failures that a cleanup step receives. Those beyond half of `max_payload` are omitted too."""
 FAILURE_TEXT_MAX_LENGTH = 500
 """The maximum length of the error message in each of these failures."""
 _MISSING = "was cancelled or discarded"

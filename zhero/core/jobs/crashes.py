@@ -22,6 +22,7 @@ from ..schema.workflows import WORKFLOW_TASK
 SUSPECT_DEATHS = 2
 POISON_DEATHS = 3
 DOUBLINGS_MAX_COUNT = 6
+"""How often `crash_delay` is doubled for one job before the delay stops growing."""
 NODE_DIED = "NodeDied"
 
 

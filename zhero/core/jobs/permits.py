@@ -44,7 +44,10 @@ _TOLERANCE_US_PER_MS = 5
 If a job starts late by less than the tolerance (0.5% of the period), the following jobs are not delayed.
 """
 STATES_MAX_COUNT = 10_000
-"""The maximum number of permit pools whose state is stored. The state that changed least recently is dropped first."""
+"""The maximum number of permit pools whose state is stored. The state that changed least recently is dropped first.
+
+A new primary then does not know that pool's last start or its pause.
+"""
 PRUNE_ABOVE_COUNT = 1_000
 """The number of stored states above which the expired ones are removed."""
 

@@ -21,7 +21,10 @@ from ..schema.values import JobState
 from .aliases import AliasIndex
 
 CALLS_MAX_COUNT = 10_000
-"""The number of keys for which a shard remembers the latest call that has run."""
+"""The number of keys for which a shard remembers the latest call that has run.
+
+For any other key, a late call from the inbox or an import is compared only with the unfinished jobs.
+"""
 
 
 class UniqueJobs:

@@ -28,9 +28,15 @@ from .member_list import MemberList
 from .swim import Swim
 
 UNSTARTED_MAX_COUNT = 1_000
-"""The maximum number of unstarted jobs that a leave message lists."""
+"""The maximum number of unstarted jobs that a leave message lists.
+
+Only the latest are listed. The others count as started unless their return has reached the primary.
+"""
 REPORTS_MAX_BYTES = 256 * 1024
-"""The maximum size of the results in a leave message."""
+"""The maximum size of the results in a leave message.
+
+The other jobs run again, unless their results have reached the primary.
+"""
 UNSTARTED_KEEP_MS = 10_000
 """How long a node keeps a leave message that lists jobs. Their shard may be moving to this node."""
 

@@ -39,7 +39,10 @@ HEARTBEATS_PER_INTERVAL_COUNT = 25
 If the cluster has more members than this number, each member sends its heartbeats less often.
 """
 MATCHES_MAX_COUNT = 10_000
-"""The maximum number of kinds of jobs whose workers are cached. Callers can invent any number of queue names."""
+"""The maximum number of kinds of jobs whose workers are cached. Callers can invent any number of queue names.
+
+At this number, the cache is cleared.
+"""
 _ALWAYS_HASHED_COUNT = 13
 """How many fields of `TaskSpec`, counted from the first, are always included in the hash of a member's tasks.
 

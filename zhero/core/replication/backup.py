@@ -44,7 +44,7 @@ from .roles import BackupRole, checked_transition
 
 # A primary has at most two shards. Any further replicas belong to older versions of those two shards.
 REPLICAS_MAX_COUNT = 8
-"""Maximum number of replicas that a node keeps for one primary."""
+"""Maximum number of replicas that a node keeps for one primary. The oldest is dropped first."""
 # Without this delay, a primary would send snapshots continuously to a backup that cannot apply them.
 RESYNC_DELAY_MS = 250
 RESYNC_DELAY_MAX_MS = 60_000

@@ -13,6 +13,10 @@ from functools import lru_cache
 from typing import NamedTuple
 
 DEFINITION_MAX_LENGTH = 4_000
+"""The maximum length of the task definition that a job records.
+
+A longer one omits the parameter names, so any member with the task may get the job.
+"""
 _ANY = "**"
 
 

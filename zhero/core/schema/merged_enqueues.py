@@ -11,6 +11,7 @@ from .ids import JobId, parse_job_id
 from .requests import Accepted, Answer, Call, Enqueue, EnqueueResults, JobOverrides, Refusal, Refused
 
 MERGED_JOBS_MAX_COUNT = 1_000
+"""The maximum number of enqueues in one merged call. Further enqueues form another call."""
 
 
 def merge_calls(calls: Sequence[Enqueue], delays_ms: list[int]) -> Enqueue:

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 LOG_LINES_MAX_COUNT = 50
 """The number of log lines that are kept for each attempt. The last lines are kept."""
 LOG_LINE_MAX_LENGTH = 1_000
+"""The number of characters that are kept of each log line."""
 CHILDREN_MAX_COUNT = 1_000
 """The number of enqueued jobs for which an attempt is recorded as their origin. The first jobs are kept."""
 

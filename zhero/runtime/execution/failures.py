@@ -22,7 +22,7 @@ TRACEBACK_MAX_BYTES = 16 * 1024
 MESSAGE_MAX_LENGTH = 4 * 1024
 """Maximum length of an exception message, in characters. A longer message is cut off at the end."""
 STACKS_MAX_COUNT = 200
-"""Maximum number of formatted stacks that are kept for reuse."""
+"""Maximum number of formatted stacks that are kept for reuse. At this number, all are dropped."""
 
 _PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
 

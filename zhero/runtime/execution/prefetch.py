@@ -14,6 +14,7 @@ ROUND_TRIP_MIN_S = 0.002
 ROUND_TRIP_MAX_S = 0.05
 """A longer wait for the next job counts as this long. A wait of twice this time means that no job was ready."""
 PREFETCH_PER_SLOT_MAX = 128
+"""The maximum number of prefetched jobs per slot. The other jobs wait on their primary."""
 SAMPLES_MIN_COUNT = 16
 """The number of jobs that a pool must have finished before it relies on their mean run time."""
 SHORT_JOB_S = 0.001

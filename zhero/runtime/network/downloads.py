@@ -21,9 +21,12 @@ CHUNK_BYTES = 192 * 1024
 WINDOW_BYTES = 5 * CHUNK_BYTES
 """How much of a payload may be requested and not yet received."""
 RECEIVING_MAX_BYTES = 2048 * MIB
-"""The maximum total size of the payloads that are being fetched, or that wait for other payloads of their frame."""
+"""The maximum total size of the payloads that are being fetched, or that wait for other payloads of their frame.
+
+A frame that exceeds it is dropped, and resent later.
+"""
 DOWNLOADS_MAX_COUNT = 10_000
-"""The maximum number of such payloads."""
+"""The maximum number of such payloads. A frame that exceeds it is dropped too."""
 SILENT_TICKS_MAX = 20
 """The number of calls of `Downloads.tick` without a chunk after which the downloads from a peer are abandoned."""
 

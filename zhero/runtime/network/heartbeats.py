@@ -45,10 +45,13 @@ LOSS_REPORT_INTERVAL_S = 0.25
 BATCH_INTERVAL_S = 0.1
 """Maximum time for which a heartbeat waits, so that the node can read it together with others."""
 BATCH_MAX_COUNT = 1_000
+"""Maximum number of heartbeats that are read in one batch. The rest are read later."""
 SENDER_PREFIX_BYTES = 47
 """Length of the prefix that identifies the sender of a heartbeat. All heartbeats of one node have the same prefix."""
 _SUBSCRIBER_BACKLOG_MAX_COUNT = 8
+"""Maximum number of queued messages to or from one subscriber. libzmq drops further heartbeats for that subscriber."""
 _QUEUED_HEARTBEATS_MAX_COUNT = 10_000
+"""Maximum number of unread heartbeats. libzmq drops further ones."""
 
 
 class HeartbeatPublisher:

@@ -16,7 +16,10 @@ from ...core.schema.requests import AbandonRequest, ClientRequest, ClientRespons
 from .downloads import Download
 
 HELD_MAX_BYTES = 64 * MIB
-"""The maximum total size of the waiting frames, without their payloads."""
+"""The maximum total size of the waiting frames, without their payloads.
+
+A further frame is dropped, and resent later.
+"""
 _OVERHEAD_BYTES = 16 * 1024
 """The size that is counted for a frame in addition to its bytes, so that the number of frames is bounded too."""
 _RELIABLE = None

@@ -34,10 +34,16 @@ TEMPORARY_CONNECTION_S = 5.0
 REFUSALS_BEFORE_REPORT_COUNT = 2
 """Number of failed handshakes after which a refusal is reported. After one, the peer might just be shutting down."""
 TEMPORARY_CONNECTIONS_MAX_COUNT = 256
+"""Maximum number of open connections for join requests. The oldest is closed first."""
 _QUEUED_FRAMES_MAX = 1_000
+"""Maximum number of queued outgoing frames for one member. A further frame is dropped, and resent later."""
 _UNREAD_REPLIES_MAX_COUNT = 100
 """Maximum number of unread replies that an outgoing socket queues. Losing such a reply is harmless."""
 _REPORTED_MAX_COUNT = 256
+"""Number of endpoints that are remembered as reported for not belonging to the cluster.
+
+At this number, all are forgotten, and can be reported again.
+"""
 
 RejectionHandler = Callable[[str, str], None]
 """A callback that receives the endpoint of a node which has rejected this node, and the reason for the rejection."""

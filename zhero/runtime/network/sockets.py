@@ -34,7 +34,10 @@ ZmqContext = zmq.Context[Socket]
 MESSAGE_MAX_BYTES = FRAME_MAX_BYTES + 64
 """The message size limit for libzmq. It applies after encryption, which adds 33 bytes to a frame."""
 SOCKETS_MAX_COUNT = 8_192
-"""Maximum number of sockets in a ZeroMQ context. Each member and each temporary connection needs one socket."""
+"""Maximum number of sockets in a ZeroMQ context. Each member and each temporary connection needs one socket.
+
+At this number, the node connects to no further members.
+"""
 LINGER_MS = 200
 """Time for which queued frames may still be sent after a socket is closed."""
 RECONNECT_MS = (100, 300)
@@ -46,11 +49,12 @@ CONNECT_TIMEOUT_MS = 3_000
 UNACKED_TIMEOUT_MS = 3_000
 """Time after which a connection is closed and reopened if the peer has not acknowledged the TCP data that was sent."""
 HANDSHAKE_MS = 5_000
+"""Time after which a connection is closed if its handshake is not complete."""
 BACKLOG = 1_024
 SKIP_BATCH_COUNT = 100
 """Maximum number of message parts that one call of `MessageReader.read` discards if a message has too many parts."""
 CONNECTIONS_MAX_COUNT = 10_000
-"""Maximum number of connections whose file descriptors a `MessageReader` caches."""
+"""Maximum number of connections whose file descriptors a `MessageReader` caches. At this number, all are dropped."""
 HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 )

@@ -40,6 +40,7 @@ from .sockets import WRONG_IDENTITY, DropCounter, MessageReader, bind, new_conte
 from .watched import Socket, WatchedSocket
 
 _QUEUED_FRAMES_MAX = 10_000
+"""The number of queued incoming frames of one connection at which libzmq stops reading from it."""
 
 
 class Transport:
