@@ -153,7 +153,8 @@ def test_every_section_about_fault_handling_in_the_manual_names_a_test_file() ->
 
 
 def test_requirements_page_lists_each_requirement_and_known_pitfall_exactly_once() -> None:
-    listed = [cells[0] for cells in rows_with_tests(REQUIREMENTS.read_text(encoding="utf-8"))]
+    rows = rows_with_tests(REQUIREMENTS.read_text(encoding="utf-8"))
+    listed = [row for cells in rows for row in cells[0].split(", ")]
     assert [row for row in (*REQUIREMENT_IDS, *PITFALL_IDS) if listed.count(row) != 1] == []
 
 
