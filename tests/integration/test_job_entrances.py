@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import timedelta
 
@@ -272,15 +272,24 @@ async def test_child_passes_on_the_context_that_it_cannot_restore(caplog):
     assert caplog.text.count("does not run in child processes task=work_process middleware=Region:") == 1
 
 
-async def test_job_from_an_old_history_runs_again_in_the_callers_context_with_a_warning(monkeypatch, caplog):
+async def test_job_from_an_old_history_runs_again_without_context_and_with_a_warning(monkeypatch, caplog):
     monkeypatch.setattr(rows, "context_headers", lambda headers: None)
     async with node_for(WORK["async"]) as node:
         job = await finished(WORK["async"], "a")
         assert await (await node.run_again(job.id, headers={"tenant": "acme"})).result(PATIENCE_S) == ["acme", None]
         assert "does not have its headers" not in caplog.text
-        with acting_for("acme"):
-            assert await (await node.run_again(job.id)).result(PATIENCE_S) == ["acme", None]
+        with acting_for("operator"):
+            assert await (await node.run_again(job.id)).result(PATIENCE_S) == ["public", None]
     assert "does not have its headers" in caplog.text
+
+
+@pytest.mark.parametrize("has_context", [False, True])
+async def test_dashboard_refuses_a_job_from_an_old_history_if_jobs_have_a_context(has_context, monkeypatch):
+    monkeypatch.setattr(rows, "context_headers", lambda headers: None)
+    async with node_for(WORK["async"], None if has_context else []) as node:
+        request = json.dumps({"id": (await finished(WORK["async"], "a")).id}).encode()
+        with pytest.raises(zhero.ParamsInvalid, match="does not have its headers") if has_context else nullcontext():
+            await run_action(node, "run-again", request, "ann")
 
 
 async def test_batch_that_changes_the_context_is_reported(caplog):

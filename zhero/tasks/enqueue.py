@@ -37,7 +37,7 @@ from ..views.redaction import Redactor
 from .job import Job, ResultLoader
 from .job_context import StoredContext, sets_context
 from .job_options import NO_OPTIONS
-from .middleware import Carry, run_enqueue_hooks, with_carried
+from .middleware import Carry, Middleware, run_enqueue_hooks, with_carried
 from .shell_values import guess_values
 from .template import HubBase, JobTemplate
 
@@ -148,10 +148,15 @@ def current_context(hub: HubBase | None, template: JobTemplate) -> CarriedHeader
     return with_carried(template.task, template.options.headers, middleware)
 
 
+def context_hooks(hub: HubBase, template: JobTemplate) -> list[Middleware]:
+    """Return the enqueue hooks that can give a job a context."""
+    return [*filter(sets_context, hub._enqueue_middleware + template.middleware)]
+
+
 def schedule_context(hub: HubBase, template: JobTemplate, name: str) -> CarriedHeaders:
     """Return the headers that the dynamic schedule `name` stores for its jobs, or raise `ParamsInvalid`."""
     headers = current_context(hub, template)
-    hooks = [*filter(sets_context, hub._enqueue_middleware + template.middleware)]
+    hooks = context_hooks(hub, template)
 
     def ask_hooks() -> set[tuple[str, str]]:
         call = Enqueue(template.task, [(next(hub._channel.ids), NO_PARAMS)], carried=template.options.headers)

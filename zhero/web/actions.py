@@ -14,6 +14,7 @@ from ..errors import ParamsInvalid
 from ..hub import Hub
 from ..queries.failures import count_successes
 from ..tasks.enqueue import prepare_texts, submit
+from ..tasks.run_again import run_again
 from ..tasks.template import template_for
 from ..views.log import sanitize_untrusted
 from ..views.redaction import HIDDEN
@@ -71,7 +72,7 @@ async def _apply_to_failed(
 
 
 async def _run_again(hub: Hub, payload: Payload) -> Payload:
-    job = await hub.run_again(_string_field(payload, "id"))
+    job = await run_again(hub, _string_field(payload, "id"), {}, needs_context=True)
     return {"id": job.id, "existed": job.existed}
 
 
