@@ -105,7 +105,7 @@ def last_in_first_out(push: Any, queue: ReadyQueue, task: str, priority: int, jo
 
 
 def starve_lower_priorities(order: Any, queue: ReadyQueue, pool: str) -> Any:
-    return order(queue, pool)[:1]
+    return sorted(order(queue, pool))
 
 
 def report_running_as_cancelled(cancel: Any, calls: JobCalls, caller: Any, call: Any, now_ms: int) -> None:
