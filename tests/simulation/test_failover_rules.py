@@ -305,6 +305,50 @@ def test_hold_ends_when_the_primary_returns() -> None:
     script.expect(len(script.runs_of(job)) == 1, "P6: a held job did not run once", job)
 
 
+@pytest.mark.parametrize("ending", ["kill", "stop"])
+def test_no_hold_awaits_a_log_that_its_primary_has_never_journaled(ending: str) -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", QUICK, delay_s=30)
+    script.kill("a", "b")
+    script.disk("a").is_full, script.disk("a").reserve = True, 0
+    script.disk("b").is_full = True  # Otherwise a would hand the delayed queue to b.
+    script.start("a")
+    script.start("b")
+    script.wait(seconds=3)
+    script.stop("b")
+    getattr(script, ending)("a")
+
+    script.disk("a").is_full = script.disk("b").is_full = False
+    script.start("b")
+    script.wait(seconds=10)
+    script.start("a")
+    script.finish()
+    script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although all journals have returned", job)
+
+
+@pytest.mark.parametrize("starts", ["ab", "ba"])
+def test_hold_ends_for_a_job_that_its_killed_primary_had_not_journaled(starts: str) -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a", "b")
+    script.disk("a").slowdown = 100_000
+    job = script.new_job("a")
+    script.send("a", Enqueue("quick", [(job, NO_PARAMS)], delay_ms=30_000))
+    script.wait(seconds=0.1)
+    backup = script.node("b")
+    script.send("b", Leave(0))
+    script.wait_until(lambda: backup.has_exited)
+    script.disk("a").is_full, script.disk("a").reserve = True, 0  # The write in progress is lost.
+    script.kill("a")
+    script.disk("a").is_full, script.disk("a").slowdown = False, 1
+
+    for name in starts:
+        script.start(name)
+        script.wait(seconds=12)
+    script.finish()
+    script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although all journals have returned", job)
+
+
 def test_job_that_an_operator_has_released_does_not_run_again_when_the_primary_returns() -> None:
     script, job = start_outdated_backup()
     script.call("b", RetryFailedJob(job))

@@ -12,7 +12,7 @@ from dataclasses import replace
 from enum import Enum
 
 from ..dispatch.occurrences import drop_silently
-from ..jobs.lineage import log_id_of
+from ..jobs.lineage import is_in_lost_tail, log_id_of
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..lazy_dataclass import dataclass
@@ -167,6 +167,19 @@ def release_answered(log: ShardLog, answered: Collection[NodeId]) -> None:
             log.append(Adopted([record.job], [record.attempt], record.former_worker))
     if unassigned := [record.job for record in released if record.former_worker is None]:
         log.append(DoubtCleared(unassigned))
+
+
+def release_unjournaled(log: ShardLog) -> None:
+    """Release the jobs that await a log whose primary has restarted without them. No newer state of them can arrive."""
+    lineage = log.shard.lineage
+    records = [
+        replace(record, awaited_log=0, is_outdated=False)
+        for record in _held_records(log.shard)
+        if is_in_lost_tail(lineage.known, lineage.origins.get(record.job, 0), record.awaited_log)
+    ]
+    _update_held(log, [record for record in records if record.header.once])  # It may have started without a trace.
+    if released := [record.job for record in records if not record.header.once]:
+        log.append(DoubtCleared(released))
 
 
 def _with_primary_hold(local: JobRecord, incoming: JobRecord) -> JobRecord:

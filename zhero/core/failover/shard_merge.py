@@ -19,7 +19,7 @@ from ..schema.entries import Imported
 from ..schema.ids import JobId
 from ..schema.members import ShardId
 from ..schema.records import Chunk
-from .hold import Doubt, Hold
+from .hold import Doubt, Hold, release_unjournaled
 from .reconcile import NOT_STARTED, merge
 
 
@@ -44,9 +44,7 @@ class ShardMerge:
         self._undecided: dict[JobId, None] = {}  # The jobs that one side has, and that the other may have finished.
         self._partly_known: set[int] = set()
         lineage = target.shard.lineage
-        self._is_included = self._known[log_id] > 0 and all(
-            lineage.known.get(key, -1) >= index for key, index in self._known.items()
-        )
+        self._is_included = 0 < self._known[log_id] <= lineage.known.get(log_id, 0)
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
         self._replaced = ReplacedCalls()
         if self.overlaps:
@@ -139,5 +137,6 @@ class ShardMerge:
         self._replaced.reissue(self.target)
         if known:
             self.target.append(Imported(self._source, Chunk(known_logs=list(known.items()))))
+            release_unjournaled(self.target)
             self.target.arriving = {key: index for key, index in self.target.arriving.items() if key not in known}
             self.target.merged_index = self.target.last_index

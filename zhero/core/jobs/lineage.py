@@ -55,6 +55,16 @@ def overflow_mark(log_id: int) -> int:
     return job_mark(NO_JOB, log_id)
 
 
+def lost_tail_mark(log_id: int) -> int:
+    """Return the id under which `Lineage.known` has the first index of a log that its restarted primary lacked."""
+    return job_mark(NO_JOB, -log_id)
+
+
+def is_in_lost_tail(known: Mapping[int, int], origin: int, log_id: int) -> bool:
+    """Return whether `origin` is an entry of this log that the log's primary had not journaled before it restarted."""
+    return origin >> INDEX_BITS == log_id and 0 < known.get(lost_tail_mark(log_id), 0) <= origin & INDEX_MASK
+
+
 def partly_known_logs(known: Mapping[int, int]) -> set[int]:
     """Return the logs of which a shard has had more jobs than `known` shows."""
     return {log_id for log_id, index in known.items() if not index and overflow_mark(log_id) in known}

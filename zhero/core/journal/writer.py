@@ -114,6 +114,7 @@ class JournalWriter:
         self._ticket = 0
         # Unconfirmed writes: the ticket, the start time, and the last index written of each log.
         self._in_flight: deque[tuple[int, int, list[tuple[ShardLog | Replica, int]]]] = deque()
+        self._new_ids: dict[ShardLog, tuple[int, ShardId]] = {}  # The unconfirmed ids, each with its write's ticket.
         self._wait_ms = wait_ms
         self._check_at_ms: int | None = None  # When to check for an overdue write.
         self._is_late = self._is_disk_full = self._is_finishing = False
@@ -168,7 +169,10 @@ class JournalWriter:
         written: list[tuple[ShardLog | Replica, int]] = []
         logs = self._all_logs() if shards_may_differ else self._logs_with_entries()
         for log, name in logs:
-            segment = self._segments.get(id(log)) or self._create_segment(log, name, ops)
+            segment = self._segments.get(id(log))
+            if (segment is None or segment.name != name) and type(log) is ShardLog:
+                self._new_ids[log] = self._ticket + 1, name
+            segment = segment or self._create_segment(log, name, ops)
             if segment.name != name:
                 # Another node may have taken over the shard under its former id. After a restart, this node can detect
                 # that duplicate only if the journal still has the former id.
@@ -217,6 +221,7 @@ class JournalWriter:
         logs = {id(log) for log, _ in self._all_logs()}
         for key in [key for key in self._segments if key not in logs]:
             ops.append(DeleteSegment(self._segments.pop(key).number))
+        self._new_ids = {log: item for log, item in self._new_ids.items() if id(log) in logs}
 
     def _create_segment(self, log: ShardLog | Replica, name: ShardId, ops: list[JournalOp]) -> _Segment:
         segment = self._segments[id(log)] = _Segment(self._next_segment, log, name)
@@ -341,6 +346,8 @@ class JournalWriter:
                     self._replicas.handle_journaled(log, last_index)
                 else:
                     log.journaled_index = last_index
+        for log in [log for log, (needed, _) in self._new_ids.items() if needed <= ticket] if self._new_ids else ():
+            log.journaled_id = self._new_ids.pop(log)[1]
         if self._catch_up_ticket is not None and ticket >= self._catch_up_ticket > NEXT_TICKET:
             self._catch_up_ticket = None
             self._set_late(is_late=False)
@@ -420,6 +427,7 @@ class JournalWriter:
         self.is_enabled = self._is_late = False
         self._check_at_ms = None
         self._in_flight.clear()
+        self._new_ids.clear()
         self._shards.disable_journal()
         self._replicas.disable_journal()
         self._outbox.emit(JournalLost(reason))

@@ -14,7 +14,7 @@ from dataclasses import field
 
 from ...errors import Bug
 from ..jobs.copy_on_write import Snapshot
-from ..jobs.lineage import log_id_of
+from ..jobs.lineage import log_id_of, lost_tail_mark
 from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
@@ -105,6 +105,7 @@ class ShardLog:
         "is_outdated",
         "is_strict",
         "journal_is_late",
+        "journaled_id",
         "journaled_index",
         "merged_index",
         "name",
@@ -138,6 +139,7 @@ class ShardLog:
         self.export_snapshots: list[Snapshot] = []  # the snapshots that `zhero export` is reading
         self.on_append: Callable[[int, Entry], None] | None = None
         self.journaled_index: int | None = None  # index of the last entry in the journal; None without a journal
+        self.journaled_id: ShardId | None = None  # the id under which the journal has stored the shard
         self.unjournaled_entries: list[Entry] = []  # not yet passed to the journal
         self.journal_is_late = False  # if true, commits do not wait for the journal
         self.commit_waiters: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # replica count -> (index, callback)
@@ -184,12 +186,17 @@ class ShardLog:
         shard = self.shard
         return shard.last_index if shard.primary == self.primary else shard.lineage.known.get(self._log_id, 0)
 
+    @property
+    def may_be_replicated(self) -> bool:
+        """Whether a backup may store this log. The holds of its replica can end only if this node remembers the log."""
+        return self.journaled_id == self.id or self.journaled_index is None or self.journal_is_late
+
     def change_incarnation(self, incarnation: Incarnation, *, restarted: bool) -> None:
         """End the log with this id, because this node has restarted or rejoined."""
         # These entries need no verified role, because they decide nothing about any job.
         final_index, role, self.role = self.final_index, self.role, Role.PREPARING
         self.append(PrimaryRejoined(incarnation, restarted))
-        self.record_end(final_index)
+        self.record_end(final_index, is_from_journal=restarted)
         self.role = role
 
     def append_fact(self, entry: Entry) -> None:
@@ -198,10 +205,11 @@ class ShardLog:
         self.append(entry)
         self.role = role
 
-    def record_end(self, final_index: int) -> None:
+    def record_end(self, final_index: int, *, is_from_journal: bool = False) -> None:
         """Record how much of the current log the shard includes, before the shard gets a new id."""
         # Even an empty log counts. A backup may have entries that the journal has lost, and they are not forgotten.
-        self.amend(Chunk(known_logs=[(self._log_id, final_index)]))
+        marks = [(lost_tail_mark(self._log_id), final_index + 1)] if is_from_journal else []
+        self.amend(Chunk(known_logs=[*marks, (self._log_id, final_index)]))
 
     def branch_from(self, source: Shard, *, is_takeover: bool) -> None:
         """Give the next runs fencing tokens that differ from those of any other node that continues `source`."""

@@ -165,7 +165,7 @@ class Replicator:
         choice = self._ranking.choose(log, peers, wanted, now_ms)
         for member in (*choice.silent, *choice.stalled):
             member.is_silent = True
-        for member in choice.members:
+        for member in choice.members if log.may_be_replicated else ():
             if member.incarnation not in backups and len(choice.silent) < wanted + SILENT_EXTRA_MAX_COUNT:
                 self._add_backup(log, member.incarnation, now_ms)
         self._set_commit_rules(log, choice)
