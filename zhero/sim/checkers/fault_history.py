@@ -2,7 +2,7 @@
 
 Two kinds of fault can explain these outcomes:
 
-- A process was killed, stalled or declared dead.
+- A process was killed, stalled or declared dead, or its journal lost writes.
 - Network traffic was blocked.
 
 Joins, graceful shutdowns, slow task code, broken connections and briefly blocked event loops do not count as faults.
@@ -253,11 +253,12 @@ class FaultHistory:
         if self.was_cut(at_us - self._failover_us):
             return "a network partition separated two owners"
         owners = [node for node in self.processes if not node.has_exited and _serves_delayed_queue(node)]
-        if any(not self._have_met(first, second) for first, second in combinations(owners, 2)):
+        if any(not self.have_met(first, second) for first, second in combinations(owners, 2)):
             return "two owners had not found each other yet"
         return ""
 
-    def _have_met(self, first: SimNode, second: SimNode) -> bool:
+    def have_met(self, first: SimNode, second: SimNode) -> bool:
+        """Return whether each of the two processes has had the other in its member list."""
         return all(
             (node, peer.incarnation.node, peer.incarnation.boot) in self._contacts
             for node, peer in ((first, second), (second, first))
@@ -325,6 +326,8 @@ class FaultHistory:
     def _find_fault_of_node(self, node: SimNode, since_us: int) -> str:
         if node.has_exited and node.was_killed and node.exited_at_us >= since_us:
             return "was killed"
+        if node.has_exited_with_full_disk and node.exited_at_us >= since_us:
+            return "could not write its journal before it exited"
         if node.has_lost_disk and (not node.has_exited or node.exited_at_us >= since_us):
             return "has lost its disk"
         if self.was_stalled(node, since_us):

@@ -122,6 +122,7 @@ class JobHistory:
         pending_revivals: The calls to revive the job that have no reply yet.
         revivals_us: The times at which a primary revived the job.
         moved_count: The number of times that the job moved to another primary.
+        importers: The addresses of those primaries.
         replied_us: The last time that a caller received the job's result.
         recorded_us: The last time that the primary's journal stored the job's completion.
         flow: The workflow of which this job is a step.
@@ -154,6 +155,7 @@ class JobHistory:
     pending_revivals: set[PendingCallKey] = field(default_factory=set[PendingCallKey])
     revivals_us: list[int] = field(default_factory=list[int])
     moved_count: int = 0
+    importers: set[str] = field(default_factory=set[str])
     replied_us: int = 0
     recorded_us: int = 0
     flow: JobId = NO_JOB
@@ -290,6 +292,7 @@ class JobHistories:
                 for job in entry.chunk.jobs:
                     if job in self.jobs:
                         self.jobs[job].moved_count += 1
+                        self.jobs[job].importers.add(node.address)
         for effect in step.effects:
             if isinstance(effect, Emit) and isinstance(effect.event, JobFinished):
                 self._on_job_finished(node, effect.event, step.at_us)

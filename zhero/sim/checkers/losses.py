@@ -166,18 +166,19 @@ class LossChecker:
         last_fault_us = max(self._fault_history.two_owners_at_us, self._fault_history.last_death_us())
         return history.revived_us > 0 and last_fault_us >= history.revived_us - REPAIR_US
 
-    def _has_state_of(self, node: SimNode, primary: Incarnation) -> bool:
-        """Return whether `node` is the process `primary`, or a later one that has read its intact journal."""
+    def _has_state_of(self, node: SimNode, primary: Incarnation, job: JobId) -> bool:
+        """Return whether `node` is the process `primary`, or a later one whose intact journal has had the job."""
         if node.incarnation[:2] == primary[:2]:
             return True
-        losses = self._fault_history.disk_history.losses
-        is_intact = node.disk is not None and all(loss.address != node.address for loss in losses)
-        # After a handoff, the state was only on the disks of other nodes.
-        has_handed_off = any(
-            process.incarnation == primary and process.observed.has_left and not process.engine.shards.jobs_count
-            for process in self._fault_history.processes
-        )
-        return is_intact and not (has_handed_off and losses) and node.incarnation.node == primary.node
+        history = self._histories.jobs.get(job)
+        if node.disk is None or node.incarnation.node != primary.node or not (history and history.accepted_us):
+            return False
+        holders = {node.address}
+        for process in self._fault_history.processes:
+            if process.incarnation == primary and process.observed.has_left and not process.engine.shards.jobs_count:
+                # After a handoff, the state was only on the disks of the nodes that have imported the job.
+                holders |= history.importers
+        return all(loss.address not in holders for loss in self._fault_history.disk_history.losses)
 
     def _can_progress(self, live_nodes: list[SimNode], primary: SimNode, job: JobId) -> bool:
         """Return whether the live nodes are able to run the job, or the other jobs that this job is waiting for."""
@@ -190,7 +191,7 @@ class LossChecker:
             children = log.shard.broadcasts[job].pending
             return not children or any(self._can_progress(live_nodes, primary, child) for child in children)
         if info.state is JobState.DOUBTFUL:
-            return info.node is not None and any(self._has_state_of(node, info.node) for node in live_nodes)
+            return info.node is not None and any(self._has_state_of(node, info.node, job) for node in live_nodes)
         wait = None if log.shard.queue.limiter is None else log.shard.queue.limiter.wait_of(job)
         if wait is not None and wait.cause == "in_order" and log.shard.jobs.state(wait.job) is JobState.DOUBTFUL:
             return self._can_progress(live_nodes, primary, wait.job)  # A held job keeps its turn.

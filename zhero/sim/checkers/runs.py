@@ -274,8 +274,20 @@ class RunChecker:
     def _has_finished_apart(self, history: JobHistory) -> bool:
         """Return whether a fault has left two trusted journals, of which only one shows the job as finished."""
         # A backup that has stopped gracefully knows that its replica is outdated. One that was killed does not.
-        has_left_alone = any(self._fault_history.has_left_alone(finish.node) for finish in history.finishes)
-        return has_left_alone and bool(self._fault_history.find_any_fault(history.stored_since_us))
+        fault_history, processes = self._fault_history, self._fault_history.processes
+        holders = [node for node in processes if node.has_exited and _has_copy(node, history.job)]
+        if not fault_history.find_fault(holders, history.stored_since_us):
+            return False
+        # A journal that has returned counts as absent until its node has met the others.
+        live = [node for node in processes if not node.has_exited]
+        present = [
+            node.disk
+            for node in live
+            if all(fault_history.have_met(node, other) for other in live if other is not node)
+        ]
+        return any(
+            fault_history.has_left_alone(finish.node) and finish.node.disk not in present for finish in history.finishes
+        )
 
     # --- content of a run ---------------------------------------------------------------------------------------------
 
@@ -417,6 +429,11 @@ class RunChecker:
         if enqueues[-1].at_us >= since_us - TAKEOVER_MAX_US:
             return True
         return not enqueues[0].call.keyed and any(enqueue.node is not enqueues[0].node for enqueue in enqueues)
+
+
+def _has_copy(node: SimNode, job: JobId) -> bool:
+    engine = node.engine
+    return engine.shards.find_job(job) is not None or any(job in replica.shard for _, replica in engine.replicas)
 
 
 def find_unfinished_run(histories: JobHistories, cleanup: JobHistory) -> ObservedRun | None:

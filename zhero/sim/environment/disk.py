@@ -286,6 +286,7 @@ class SimJournalThread:
         self._batch: list[Persist] = []  # the batch that is being written
         self._busy = self._has_exited = self._full = False
         self.is_broken = False  # true after a permanent failure
+        self.has_refused_writes = False  # true if the disk had no room for the last writes before the exit
 
     def append(self, persist: Persist) -> None:
         self._queue.append(persist)
@@ -309,7 +310,8 @@ class SimJournalThread:
         if not killed:
             batch = batch + self._queue
         torn = killed and bool(batch) and self._rng.random() < 0.5
-        if batch and not torn and not (disk.is_full and not disk.reserve):
+        self.has_refused_writes = bool(batch) and disk.is_full and not disk.reserve
+        if batch and not (torn or self.has_refused_writes):
             disk.write(batch, self._now_us())
         if not killed:
             disk.sync()

@@ -34,8 +34,8 @@ from ...core.schema.effects import (
     SendToEndpoint,
     Start,
 )
-from ...core.schema.entries import Entry
-from ...core.schema.events import DiskFailed, IdentityTaken, TakeoverCompleted
+from ...core.schema.entries import Entry, Imported
+from ...core.schema.events import DiskFailed, IdentityTaken
 from ...core.schema.ids import JobId, NodeId
 from ...core.schema.journal import DiskFault
 from ...core.schema.members import Incarnation, MemberInfo, ProbeResult
@@ -450,6 +450,11 @@ class SimNode:
             self._simulation.observer.on_exit(self)
 
     @property
+    def has_exited_with_full_disk(self) -> bool:
+        """Whether the process has exited, and a full disk has refused its last writes."""
+        return self._journal_thread is not None and self._journal_thread.has_refused_writes
+
+    @property
     def is_paused(self) -> bool:
         """Whether the whole process is suspended, so that even its connections and heartbeats are inactive."""
         return self.loop.is_paused
@@ -520,7 +525,7 @@ class SimNode:
         """Call the engine's `tick` method until the engine has processed all timeouts that are due.
 
         Raises:
-            InvariantViolation: A timeout is still due after three calls that completed no takeover.
+            InvariantViolation: A timeout is still due after three calls that merged no shard.
         """
         deadline_ms: int | None = None
         self._sync_wall_clock()
@@ -533,8 +538,8 @@ class SimNode:
             deadline_ms = self.engine.deadline_ms()
             if deadline_ms is None or deadline_ms > self.clock.now_ms() or self.has_exited:
                 return
-            events = [effect.event for effect in self._simulation.trace[-1].effects if isinstance(effect, Emit)]
-            calls_count += not any(isinstance(event, TakeoverCompleted) for event in events)
+            entries = [entry for _, entry in self._simulation.trace[-1].entries]
+            calls_count += not any(isinstance(entry, Imported) and entry.source.term for entry in entries)
         raise InvariantViolation(
             f"the engine's next deadline ({deadline_ms}) is still in the past after three calls of `tick`"
         )
