@@ -170,21 +170,25 @@ def test_jobs_that_a_large_damaged_journal_may_have_finished_are_held(monkeypatc
         assert {job: jobs.state(job) for job in jobs.live()} == {unlisted: JobState.DOUBTFUL, waiting: JobState.DELAYED}
 
 
-@pytest.mark.parametrize("has_later_job", [False, True])
-def test_job_without_an_origin_is_dropped_only_if_the_target_includes_its_whole_copy(has_later_job: bool) -> None:
+@pytest.mark.parametrize(
+    ("has_later_job", "return_at_ms", "state"),
+    [(False, 10**9, JobState.ABSENT), (True, 10**7, JobState.ABSENT), (True, 10**9, JobState.DOUBTFUL)],
+)
+def test_finished_job_without_an_origin_never_runs_again(has_later_job, return_at_ms, state) -> None:
     old, successor = new_log("old"), new_log("successor")
 
-    def merge_old() -> None:
+    def merge_old(now_ms: int) -> None:
         merge = ShardMerge(successor, old.id, (), old.last_index)
         for chunk in export_all(old.shard):
-            merge.add(chunk, 1_000)
+            merge.add(chunk, now_ms)
         merge.finish()
 
     old.shard.apply(e.Put(HEADER, [(JOB, b"first")], 1_000, DUE_MS))  # Without a log id, as 0.2.0 wrote it.
-    merge_old()
+    merge_old(1_000)
     successor.append(e.Done([JOB], [SUCCEEDED], 1_000))
-    successor.shard.results.expire(10**8)
+    successor.shard.results.expire(return_at_ms)
     if has_later_job:
         old.shard.apply(e.Put(HEADER, [(JobId(2), b"second")], 1_000, DUE_MS))
-    merge_old()
-    assert JobId(2) in successor.shard if has_later_job else not len(successor.shard)
+    merge_old(return_at_ms)
+    assert successor.shard.jobs.state(JOB) is state
+    assert (JobId(2) in successor.shard) is has_later_job

@@ -23,7 +23,7 @@ from zhero.core.schema.requests import (
     Leave,
     RetryFailedJob,
 )
-from zhero.core.schema.values import JobState, Status, TaskSpec
+from zhero.core.schema.values import FailureHandler, JobState, Status, TaskSpec
 from zhero.sim.runner import run_seed
 from zhero.sim.tasks import SimTask
 
@@ -454,6 +454,33 @@ def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script.heal_network()
     script.wait(seconds=3)
     script.expect(script.has_succeeded(job), "P6: a refused job waits for the periodic check", job)
+
+
+@pytest.mark.parametrize("returns_alone", [False, True])
+def test_failure_that_two_primaries_have_recorded_calls_its_handler_once(returns_alone: bool) -> None:
+    spec = TaskSpec("charge", on_failure=FailureHandler("notify", ("job_id",)))
+    charge = SimTask(spec, run_ms=(1_000, 1_000), ends=(("discard", 1),))
+    notify = SimTask(TaskSpec("notify", result_ttl_ms=0), run_ms=(10, 10))
+    script = Script("a", "b", tasks=[charge, notify])
+    script.set_workers("a", 0)
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", charge)
+    script.wait(seconds=0.9)
+    script.cut("a", "b", one_way=True)  # The primary journals the failure, but neither replicates nor acknowledges it.
+    script.wait(seconds=0.2)
+    script.require(job in script.node("a").engine.shards.own.shard.dead, "the primary has recorded the failure")
+    script.kill("a")
+    script.heal_network()
+    script.wait_until(lambda: len(script.runs) == 2)
+    script.wait_until_healthy()
+    script.skip(hours=1)
+
+    if returns_alone:
+        script.stop("b")
+        script.form_cluster("a")
+    script.start("b" if returns_alone else "a")
+    script.wait(seconds=20)
+    script.expect([started.run.header.task for started in script.runs] == ["charge", "notify"], REPEATED, "notify")
 
 
 def test_resent_job_is_not_repeated_when_the_first_owner_returns_after_a_day() -> None:

@@ -10,7 +10,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
+from ..dispatch.duplicate_handlers import DuplicateHandlers
 from ..dispatch.occurrences import drop_silently
 from ..dispatch.replaced_calls import ReplacedCalls
 from ..jobs.lineage import INDEX_BITS, MARKS_MAX_COUNT, has_had, job_mark, log_id_of, overflow_mark, partly_known_logs
@@ -44,9 +46,11 @@ class ShardMerge:
         self._undecided: dict[JobId, None] = {}  # The jobs that one side has, and that the other may have finished.
         self._partly_known: set[int] = set()
         lineage = target.shard.lineage
+        self._is_continued = lineage.known.get(log_id, 0) > 0
         self._is_included = 0 < self._known[log_id] <= lineage.known.get(log_id, 0)
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
         self._replaced = ReplacedCalls()
+        self._handlers = DuplicateHandlers(target.shard, self._known if self.overlaps else {})
         if self.overlaps:
             self._replaced.collect(
                 target.shard.jobs.stored_records.values(), target.shard.unique.finished_calls.values()
@@ -69,9 +73,10 @@ class ShardMerge:
         """Merge one chunk into the target shard, and return the number of unfinished jobs that were added."""
         if self.overlaps:
             self._replaced.collect(chunk.records, chunk.finished_calls)
+            self._handlers.collect(chunk)
             self._track_undecided(chunk)
-        if self._is_included:
-            chunk = self._without_finished(chunk)
+        if len(chunk.origins) < len(chunk.ready) + len(chunk.delayed) + len(chunk.records) + len(chunk.dead):
+            chunk = self._judge_without_origin(chunk, now_ms)
         try:
             return merge(self.target, chunk, self._source, now_ms, had=self._missing, source_logs=self._known)
         finally:
@@ -87,14 +92,20 @@ class ShardMerge:
             elif log_id in self._partly_known:
                 self._undecided[job] = None
 
-    def _without_finished(self, chunk: Chunk) -> Chunk:
-        """Remove the jobs without an origin that the target lacks, although it has had every job of the source."""
-        records = (*chunk.records, *chunk.dead)
-        kept = {job for job, _, _ in chunk.origins} | {record.job for record in records if record.parent}
-        jobs = {*chunk.jobs, *[record.job for record in chunk.dead]} - kept
-        if finished := {job for job in jobs if job not in self.target.shard}:
-            return chunk.filtered(lambda job: job not in finished, [schedule.task for schedule in chunk.schedules])
-        return chunk
+    def _judge_without_origin(self, chunk: Chunk, now_ms: int) -> Chunk:
+        """Handle the jobs that have no origin, such as those from zhero 0.2.0. Only its id identifies such a job."""
+        shard, records = self.target.shard, (*chunk.records, *chunk.dead)
+        others = {job for job, _, _ in chunk.origins} | {record.job for record in records if record.parent}
+        new = {job for job in (*chunk.jobs, *[item.job for item in chunk.dead]) if not (job in others or job in shard)}
+        if self._is_included:  # The target has had every job of the source, so these have finished.
+            return chunk.filtered(lambda job: job not in new, [schedule.task for schedule in chunk.schedules])
+        if self._is_continued:  # The target may have finished the old ones, and have forgotten their ids.
+            items = chunk.with_records(lambda job, _: job in new).records
+            old = [
+                item.job for item in items if item.job in new and item.enqueued_at_ms < now_ms - shard.limits.id_ttl_ms
+            ]
+            self._undecided.update(dict.fromkeys(old))
+        return replace(chunk, keyed=[*chunk.keyed, *sorted(new.difference(chunk.keyed))])
 
     def _mark_unclaimed(self, chunk: Chunk) -> None:
         """Remember the merged jobs that the source's log indexes do not cover, because its journal was damaged."""
@@ -128,6 +139,7 @@ class ShardMerge:
         known, self._known, self._marks = {**self._marks, **self._known}, {}, {}
         # A different origin means that the id was enqueued again during the merge.
         finished = [job for job, origin in missing.items() if shard.lineage.origins.get(job) == origin]
+        finished += [job for job in self._handlers.finished() if job not in missing and shard.jobs.is_live(job)]
         children = [child for job in finished if job in shard.broadcasts for child in shard.broadcasts[job].pending]
         # An assigned job goes too, or it would run again if its worker no longer has it. A run in progress continues.
         drop_silently(self.target, [*children, *finished])
