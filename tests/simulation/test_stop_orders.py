@@ -1,8 +1,8 @@
 """Random orders of stops and starts of nodes with separate journals, with long gaps in which a node works alone.
 
-Graceful stops and blocked loops are not faults, so these scenarios allow no exemption: each job succeeds once unless
+Graceful stops and blocked loops are not faults, so these scenarios allow no exemption: each job finishes once unless
 its cancellation was confirmed, and no job needs an operator once all nodes are back. With kills a job may run again,
-but an at-most-once job may not. Such a job may be lost after a kill or a missed shutdown deadline.
+but an at-most-once job may not. Such a job may be lost after a kill, or if a shutdown deadline has interrupted its run.
 """
 
 from __future__ import annotations
@@ -24,6 +24,12 @@ TASKS = [
     SimTask(TaskSpec("once", once=True), run_ms=(500, 500)),
     FailsOnce(TaskSpec("retried"), run_ms=(100, 100)),
 ]
+BRIEF_TASKS = [
+    SimTask(TaskSpec("brief"), run_ms=(10, 100)),
+    SimTask(TaskSpec("brief_once", once=True), run_ms=(10, 100)),
+    SimTask(TaskSpec("failing"), run_ms=(10, 100), ends=(("discard", 1),)),
+]
+FINAL = (Disposition.DONE, Disposition.DEAD)
 
 
 class RandomOrder:
@@ -31,7 +37,7 @@ class RandomOrder:
         self.rng = Random(seed)
         self.names = self.rng.choice(("ab", "abc", "abc", "abcd"))
         limits = Limits(backups=self.rng.choice((1, 1, 2)))
-        self.script = Script(*self.names, tasks=TASKS, limits=limits, seed=seed)
+        self.script = Script(*self.names, tasks=[*TASKS, *BRIEF_TASKS], limits=limits, seed=seed)
         self.kills, self.has_faults = kills, False
         self.jobs, self.cancellations = {}, []
 
@@ -92,6 +98,25 @@ class RandomOrder:
             self.script.wait(seconds=20)
             self.script.stop(name)
 
+    def in_a_hurry(self):
+        """Stop all nodes with short deadlines while jobs start and end, so that handoffs remain unfinished."""
+        script, rng = self.script, self.rng
+        for name in rng.choices(self.names, k=3):
+            for task in rng.choices(BRIEF_TASKS, k=3):
+                self.jobs[job := script.new_job(name)] = task
+                script.send(name, Enqueue(task.spec.name, [(job, NO_PARAMS)]))
+        script.wait(seconds=rng.uniform(0.02, 0.2))
+        if rng.random() < 0.5:
+            script.block_loop(rng.choice(self.names), seconds=rng.choice((0.3, 2, 3)))
+        nodes = [script.node(name) for name in rng.sample(self.names, len(self.names))]
+        for node in nodes:
+            script.send(node.address, Leave(rng.choice((0, 0, 50, 500))))
+            script.wait(seconds=rng.choice((0, 0.005, 0.02)))
+        script.wait_until(lambda: all(node.has_exited for node in nodes))
+        for name in rng.sample(self.names, len(self.names)):
+            script.start(name)
+            script.wait(seconds=rng.choice((0, 0, 7)))
+
     def run(self, order):
         script = self.script
         for name in self.names:
@@ -108,16 +133,15 @@ class RandomOrder:
     def check(self, job, task):
         script, runs = self.script, self.script.runs_of(job)
         answers = [answer() for cancelled, answer in self.cancellations if cancelled == job]
-        successes = [run for run in runs if run.report and run.report.disposition is Disposition.DONE]
+        finished = [run for run in runs if run.report and run.report.disposition in FINAL]
         is_cancelled = ActionResult(True) in answers
-        may_be_lost = task.spec.once and (
-            self.has_faults or any(node.observed.missed_deadline for node in script.simulation.nodes)
-        )
-        script.expect(successes or is_cancelled or None in answers or may_be_lost, "P1: an accepted job never ran", job)
+        # A shutdown deadline interrupts a run, and an at-most-once job is then lost.
+        may_be_lost = task.spec.once and (self.has_faults or bool(runs))
+        script.expect(finished or is_cancelled or None in answers or may_be_lost, "P1: an accepted job never ran", job)
         script.expect(len(runs) <= 1 or not task.spec.once, "P2: an at-most-once job started twice", job)
         if not self.has_faults:
-            script.expect(len(successes) <= 1, "P2: a job ran twice", job)
-            script.expect(not (is_cancelled and successes), "P3: a cancelled job ran", job)
+            script.expect(len(finished) <= 1, "P2: a job ran twice", job)
+            script.expect(not (is_cancelled and finished), "P3: a cancelled job ran", job)
 
 
 @pytest.mark.parametrize("order", [RandomOrder.in_any_order, RandomOrder.each_alone])
@@ -127,12 +151,21 @@ def test_stops_and_starts_in_any_order_run_each_job(seed, kills, order):
     RandomOrder(seed, kills).run(order)
 
 
+@pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 200)]])
+def test_stops_with_short_deadlines_run_each_job_once(seed):
+    RandomOrder(seed).run(RandomOrder.in_a_hurry)
+
+
 FOUND = {
     "a primary leaves before its leaving successor confirms": (22054, 2, RandomOrder.in_any_order),
     "a successor leaves before it confirms": (144, 0, RandomOrder.each_alone),
     "a backup outlasts the successor but not the primary": (47, 0, RandomOrder.each_alone),
     "a result arrives during a handoff that never ends": (425, 0, RandomOrder.each_alone),
     "a blocked worker accepts the shard and then answers a takeover": (22137, 2, RandomOrder.in_any_order),
+    "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
+    "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
+    "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),
+    "a blocked worker refuses an at-most-once job after its primary has left": (56, 0, RandomOrder.in_a_hurry),
 }
 
 

@@ -30,6 +30,7 @@ from .api.context import Context
 from .api.inspection import Inspection
 from .failover.recovery_query import SLOW_MEMBER_TIMEOUT_MS
 from .limits import FULL_PERCENT
+from .membership.departures import final_report
 from .membership.lifecycle import Stage
 from .membership.member_list import Member
 from .replication.log import ShardLog
@@ -41,6 +42,7 @@ from .schema.members import Incarnation, ShardId
 from .schema.messages import NO_REPLICA, ReplicaAck
 from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResult, Refusal, Refused
 from .schema.timestamps import earliest
+from .schema.values import FinalReport
 
 CLIENTS_MAX_COUNT = 1_000
 """The maximum number of clients that a node notifies when it leaves. Only the latest are notified."""
@@ -290,7 +292,10 @@ class Draining:
         self._calls.resume_deferred(now_ms)
         # A leaving member may have no journal, unless it is durable. It would then run the jobs of its replicas.
         is_last = all(member.is_leaving and member.info.durable_disk for member in self._member_list.peers)
-        self._journal.finish(is_final=is_last and all(log.role is Role.SERVING for log in self._shards))
+        local, assignments = self._member_list.local.incarnation, self._assignments
+        report = final_report(local, assignments.rejected_jobs, assignments.unacked_reports)
+        is_final = is_last and all(log.role is Role.SERVING for log in self._shards)
+        self._journal.finish(self._reports_to_keep(report), is_final=is_final)
         lost = 0 if self._journal.is_current else self._inspection.count_lost_on_leave(has_journal=False)
         if self._has_vanishing_journal and (left_behind := self._inspection.count_lost_on_leave(has_journal=True)):
             self._outbox.emit(JobsLeftBehind(left_behind))
@@ -309,10 +314,22 @@ class Draining:
             # being served may already have a new primary.
             if self._member_list.others or log.role is not Role.SERVING:
                 log.become(Role.RETIRED)
-        self._context.membership.leave(self._assignments.rejected_jobs, self._assignments.unacked_reports)
+        self._context.membership.leave(report)
         for caller in self._callers:
             self._outbox.reply(caller, LeaveResult(lost))
         self._callers = []
+
+    def _reports_to_keep(self, report: FinalReport) -> list[FinalReport]:
+        """Return the final reports for the journal. `report` is that of this process."""
+        departures = self._context.membership.departures
+        unserved = [log for log in self._shards if log.role is not Role.SERVING]
+        if not (unserved or report.reports or all(member.is_leaving for member in self._member_list.peers)):
+            return []  # The cluster continues, and receives all that it needs.
+        # A process that has worked alone has nothing to report. The primaries of the one before may still be absent.
+        is_empty = not (report.reports or report.unstarted or any(report.worker == log.primary for log in unserved))
+        workers = {worker: None for log in unserved for worker in log.shard.jobs.assigned_counts}
+        others = [departures.report_of(worker) for worker in workers if worker.node != report.worker.node]
+        return list(filter(None, [departures.own_report if is_empty else report, *others]))
 
     def _requeue_own_runs(self, log: ShardLog) -> None:
         """Requeue the jobs that are still running on this node because they could not be interrupted.

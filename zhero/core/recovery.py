@@ -112,6 +112,8 @@ class Recovery:
         self._former_peers = self._context.placement.responder.former_peers = contents.metadata.nodes
         self._was_final = contents.metadata.is_final
         self._context.journal.previous_metadata = contents.metadata
+        self._context.journal.final_reports = contents.metadata.final_reports
+        self._context.membership.departures.restored = contents.metadata.final_reports
         self._context.majority.restore_voters(contents.metadata.nodes)
         delayed = contents.metadata.delayed
         owned_here = any(item.shard_id.name == "delayed" and not item.is_replica for item in contents.segments)

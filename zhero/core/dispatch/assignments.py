@@ -685,7 +685,9 @@ class Assignments:
                 for assignment in part
             )
             more = first + count < len(assignments)
-            self._outbox.send_reliable(to, replace(reply, assignments=part, more=more), size)
+            final = None if more else reply.final_report
+            size += 0 if final is None else final.size
+            self._outbox.send_reliable(to, replace(reply, assignments=part, more=more, final_report=final), size)
 
     def fenced_by(self, shard_id: ShardId) -> Incarnation | None:
         """Return the member whose recovery query for a shard this node has answered last, or None."""

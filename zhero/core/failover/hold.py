@@ -86,7 +86,7 @@ class Hold:
         held = replace(record, state=JobState.DOUBTFUL, worker=None, target=self.awaited)
         held.awaited_log, held.awaited_nodes = self.awaited_log, self.awaited_nodes
         held.is_outdated |= self.doubt is Doubt.OUTDATED
-        if record.header.once and record.worker is not None:
+        if record.worker is not None:
             held.former_worker = record.worker
         if record.awaited_nodes:  # The answers of those nodes no longer suffice.
             nodes = tuple(dict.fromkeys((*record.awaited_nodes, *self.awaited_nodes))) if self.awaited_nodes else ()

@@ -43,7 +43,7 @@ from .recovery_query import RecoveryQueries
 from .rejoin import Rejoin
 from .replica_import import ReplicaImports
 from .takeover import Takeover
-from .workers import adopt_late_reply, journal_successes, release_worker
+from .workers import adopt_late_reply, release_worker
 
 ANNOUNCED_MAX_COUNT = 100
 """The maximum number of recent moves of each kind of shard that this node announces to a new member."""
@@ -121,6 +121,7 @@ class Placement:
         """Inform a new member about the owner, and about the recent moves of shards to and from this node."""
         self.ownership.handle_member_added(member)
         self.gate.handle_member_added(member.incarnation)
+        self.responder.announce_final_report(member.incarnation)
         # After a restart or a network partition, the member might still regard a former primary as current.
         local, moves = self._members.local.incarnation, self._moves
         for name in ("own", "delayed"):
@@ -178,8 +179,6 @@ class Placement:
         self.handoffs.flush()
         for log in self._shards:
             log.is_outdated |= self.would_continue_elsewhere(log)
-            if log.role is Role.HANDING_OFF and log.journaled_index is not None:
-                journal_successes(self._context, log, now_ms)
         for shard_id, replica in self._context.replicas:
             # The last node that has a shard never marks it, so some journal can always end the hold.
             holders = {shard_id.primary, (self._moves.successor_of(shard_id) or shard_id).primary}
@@ -193,11 +192,10 @@ class Placement:
             return False
         if log.role is Role.HANDING_OFF or self.offers.owes_confirmation(log):
             return True  # Until a handoff is confirmed, both sides may keep the shard, even if both are leaving.
-        copies = [self._members.get(member) for member in log.backups]
         local = self._members.local.incarnation
-        # A leaving backup takes over only to record the results of the runs that are in progress.
-        has_runs = any(worker != local and worker in self._members for worker in log.shard.jobs.assigned_counts)
-        return any(item is not None and (has_runs or not item.is_leaving) for item in copies)
+        if any(worker != local and worker in self._members for worker in log.shard.jobs.assigned_counts):
+            return True  # The results go to a backup that takes over, or else into the worker's journal.
+        return any(item is not None and not item.is_leaving for item in map(self._members.get, log.backups))
 
     def handle_pause(self, paused_ms: int, now_ms: int) -> bool:
         """Adjust the protocols after this process was stalled. Return whether it must verify that it is the owner."""
@@ -238,6 +236,8 @@ class Placement:
         self.responder.handle_query(sender, message, now_ms)
 
     def _handle_query_reply(self, sender: Incarnation, message: ActiveAssignments, now_ms: int) -> None:
+        if message.final_report is not None:
+            self._context.departures.handle_restored(sender, message.final_report, now_ms)
         timed_out = self._queries.handle_reply(sender, message)
         if timed_out is not None:
             self.imports.finish(now_ms, timed_out.shard_id)

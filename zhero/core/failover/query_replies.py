@@ -77,6 +77,12 @@ class QueryResponder:
             return
         self._reply(sender, query)
 
+    def announce_final_report(self, member: Incarnation) -> None:
+        """Send the final report from the journal to a new member. This node may leave before the member asks."""
+        if (final := self._context.departures.own_report) is not None:
+            message = ActiveAssignments(ANNOUNCEMENT_REF, [], None, False, final_report=final)
+            self._context.outbox.send_reliable(member, message, 100 + final.size)
+
     def _end_recovery_wait(self, other: CopyInfo, logs: list[int], now_ms: int) -> None:
         """Stop waiting for former peers where a member, which has the copy `other`, now waits for this node."""
         for log in self._context.shards:
@@ -101,6 +107,7 @@ class QueryResponder:
         )
         reply.copies = [] if query.copy is None else overlapping_copies(self._context, query.copy, query.logs)
         reply.known_logs, reply.known_jobs = self._context.known_to(query, to.node)
+        reply.final_report = self._context.departures.own_report  # The sender may have waited long for other members.
         self._context.assignments.answer_recovery_query(to, query.shard_id, reply)
 
     def _find_successor(self, query: QueryAssignments) -> ShardId | None:

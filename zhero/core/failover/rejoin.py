@@ -24,7 +24,7 @@ from .hold import Doubt, Hold
 from .owner import Ownership
 from .recovery_query import RecoveryQueries, RecoveryQuery
 from .replica_import import ReplicaImports
-from .workers import adopt_query_result, requeue_orphans
+from .workers import adopt_query_result, apply_final_report, requeue_orphans
 
 
 class Rejoin:
@@ -110,6 +110,8 @@ class Rejoin:
         successor = self._find_successor(log, query)
         is_restarted = log.primary.boot != local.boot
         if is_restarted:
+            for final in self._context.departures.restored:
+                apply_final_report(self._context, log, final, now_ms)
             self._hold_after_restart(log, query, now_ms)
         if successor is None:
             self._resume(log, query, now_ms)

@@ -26,7 +26,7 @@ from ..schema.messages import ActiveAssignment, ShardMoved
 from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_chunk
-from ..schema.values import JobState, Outcome, Status
+from ..schema.values import FinalReport, JobState, Outcome, Status
 from .context import FailoverContext
 from .reconcile import NOT_STARTED, set_step_params
 from .recovery_query import RecoveryQuery
@@ -103,21 +103,11 @@ def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, onl
             release_worker(context, log, worker, now_ms, is_progress_unknown=True)
 
 
-def journal_successes(context: FailoverContext, log: ShardLog, now_ms: int) -> None:
-    """Record the runs that have succeeded during an unfinished handoff. The successor may never learn of them."""
-    local = [(context.members.local.incarnation, report) for report in context.assignments.unacked_reports]
-    outcomes: dict[JobId, Outcome] = {}
-    for worker, report in (*log.buffered_reports.values(), *local):
-        record = None if report is None else log.shard.jobs.record(report.job)
-        if report is None or record is None or (record.worker, record.attempt) != (worker, report.attempt):
-            continue
-        # The end of a workflow step, a broadcast or a scheduled run changes other jobs, which only a primary may do.
-        affects_others = record.header.step is not None or record.parent or record.job in log.shard.occurrences
-        if report.outcome.status is Status.SUCCEEDED and not affects_others:
-            outcomes[report.job] = report.outcome
-    if outcomes:
-        log.append_fact(Done(list(outcomes), list(outcomes.values()), now_ms))
-        log.shard.endings.finished.clear()  # The successor reports the results if it receives them.
+def apply_final_report(context: FailoverContext, log: ShardLog, final: FinalReport, now_ms: int) -> None:
+    """Apply the part of a worker's final report that concerns the jobs of one shard."""
+    context.dispositions.handle_returned(log, final.worker, _first_attempts(log.shard, final.unstarted), now_ms)
+    if reports := [report for report in final.reports if log.shard.jobs.is_assigned(report.job)]:
+        context.dispositions.handle_reports(log, final.worker, reports, now_ms)
 
 
 def release_worker(
@@ -130,10 +120,9 @@ def release_worker(
         return
     final_state, dispatcher = context.members.final_state(worker), context.dispatcher
     dispatcher.return_unsent(log, now_ms, worker)
-    if (message := context.departures.leave_message_of(worker)) is not None:
-        context.dispositions.handle_returned(log, worker, _first_attempts(log.shard, message.unstarted), now_ms)
-        if reports := [report for report in message.reports if log.shard.jobs.is_assigned(report.job)]:
-            context.dispositions.handle_reports(log, worker, reports, now_ms)
+    if (final := context.departures.report_of(worker)) is not None:
+        final_state = MemberState.LEFT
+        apply_final_report(context, log, final, now_ms)
     if log.is_gated and log.role is Role.SERVING:
         return  # Another copy may show that the jobs have finished. The gate calls again when it opens.
     if final_state is MemberState.DEAD and any(

@@ -42,7 +42,7 @@ from ..schema.journal import (
     StoredSegment,
 )
 from ..schema.members import ShardId
-from ..schema.values import Pause
+from ..schema.values import FinalReport, Pause
 from .compaction import Compaction
 
 # A compaction of this size takes about 20 ms. Most of the changed jobs have finished before it starts.
@@ -124,6 +124,7 @@ class JournalWriter:
         # The metadata from before the restart. It is kept until this process knows which members still exist.
         self.previous_metadata: ClusterMetadata | None = None
         self._is_final = False
+        self.final_reports: list[FinalReport] = []
         if is_enabled:
             shards.enable_journal()
             replicas.has_journal = True
@@ -244,7 +245,7 @@ class JournalWriter:
         if self.previous_metadata is not None:
             nodes.update(dict.fromkeys(self.previous_metadata.nodes))
             delayed = delayed or self.previous_metadata.delayed
-        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, self._is_final))
+        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, self._is_final, self.final_reports))
 
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
@@ -412,12 +413,14 @@ class JournalWriter:
             self._catch_up_ticket = NEXT_TICKET
             self._outbox.pending_work.journal = True
 
-    def finish(self, *, is_final: bool) -> None:
+    def finish(self, final_reports: list[FinalReport], *, is_final: bool) -> None:
         """Record how the node is leaving (see `ClusterMetadata`), and bring a late journal up to date.
 
         The runtime completes all writes before it exits. Without this one, the next node would run finished jobs again.
         """
         self._is_final = is_final
+        if final_reports != self.final_reports:
+            self.final_reports, self._written_metadata = final_reports, None
         if self._is_late and not self._is_disk_full:
             self._is_finishing = self._outbox.pending_work.journal = True
             if self._catch_up_ticket is None:

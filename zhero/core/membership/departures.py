@@ -6,9 +6,10 @@ joins while another leaves. The message therefore names its receivers, and they 
 A process can run for some time after its node has left. It admits no node then, because its member list and its shards
 are outdated. It answers every membership request with its leave message.
 
-The primaries also learn which of their assignments the node never started. Those jobs are queued again without using an
-attempt, and an at-most-once job is not reported as lost. They learn the results that no primary had acknowledged too,
-because the shard of such a job may be between two primaries.
+The message carries the node's *final report*. It lists the assignments that the node never started: those jobs are
+queued again without using an attempt, and an at-most-once job is not reported as lost. It also has the results that no
+primary had acknowledged, because the shard of such a job may be between two primaries. If its primaries may all be
+gone, the node keeps the report in its journal, and passes it on after its restart.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState, MemberUpdate
 from ..schema.messages import AssignJobs, Frame
 from ..schema.validation import is_valid_member_update
-from ..schema.values import RunReport
+from ..schema.values import FinalReport, RunReport
 from .link import Link
 from .member_list import MemberList
 from .swim import Swim
@@ -38,7 +39,7 @@ REPORTS_MAX_BYTES = 256 * 1024
 The other jobs run again, unless their results have reached the primary.
 """
 UNSTARTED_KEEP_MS = 10_000
-"""How long a node keeps a leave message that lists jobs. Their shard may be moving to this node."""
+"""How long a node keeps the final report of another node. Their shard may be moving to this node."""
 
 
 def leaver_of(message: MemberUpdates) -> MemberUpdate | None:
@@ -48,7 +49,11 @@ def leaver_of(message: MemberUpdates) -> MemberUpdate | None:
 
 
 class Departures:
-    """Sends this node's leave message, and handles the leave messages of other nodes."""
+    """Sends this node's leave message, and handles the leave messages of other nodes.
+
+    Attributes:
+        restored: The final reports that an earlier process of this node has left in the journal.
+    """
 
     def __init__(self, member_list: MemberList, swim: Swim, link: Link, outbox: Outbox) -> None:
         self._member_list = member_list
@@ -56,15 +61,22 @@ class Departures:
         self._link = link
         self._outbox = outbox
         self._message: MemberUpdates | None = None
-        self._received: dict[Incarnation, tuple[int, MemberUpdates]] = {}  # with the expiry time, oldest first
+        self._received: dict[Incarnation, tuple[int, FinalReport]] = {}  # with the expiry time
+        self.restored: list[FinalReport] = []
 
-    def leave(self, unstarted: list[JobId], reports: list[RunReport]) -> None:
+    @property
+    def own_report(self) -> FinalReport | None:
+        """The final report of an earlier process of this node, or None."""
+        node = self._member_list.local.incarnation.node
+        return next((report for report in self.restored if report.worker.node == node), None)
+
+    def leave(self, report: FinalReport) -> None:
         """Notify all members that this node has left, and what has become of its last assignments."""
         if self._swim.has_left:
             return
         local, others = self._member_list.local, [member.incarnation for member in self._member_list.others]
         self._swim.has_left, local.state = True, MemberState.LEFT
-        self._message = MemberUpdates([local.as_update], others, unstarted[-UNSTARTED_MAX_COUNT:], _bounded(reports))
+        self._message = MemberUpdates([local.as_update], others, report.unstarted, report.reports)
         for incarnation in others:
             self._outbox.send(incarnation, self._message)
 
@@ -85,9 +97,9 @@ class Departures:
             unstarted = message.unstarted[:UNSTARTED_MAX_COUNT]
             if sender == incarnation and self._member_list.local.incarnation in message.notified:
                 unstarted += self._undelivered_jobs(sender)
-            message = replace(message, unstarted=unstarted, reports=_bounded(message.reports))
+            message = replace(message, reports=_bounded(message.reports))
             if unstarted or message.reports:
-                self._received[incarnation] = now_ms + UNSTARTED_KEEP_MS, message
+                self.keep(FinalReport(incarnation, unstarted, message.reports), now_ms)
             if message.notified:  # Empty in a correction, and in the withdrawal of a join request.
                 self._relay(message, incarnation, unstarted[:UNSTARTED_MAX_COUNT])
         self._swim.apply_updates(sender, message.updates, now_ms)
@@ -105,9 +117,21 @@ class Departures:
         for incarnation in missed:
             self._outbox.send(incarnation, replace(message, notified=[*message.notified, *missed], unstarted=unstarted))
 
-    def leave_message_of(self, incarnation: Incarnation) -> MemberUpdates | None:
-        """Return the leave message of a member that has recently left, if that message lists jobs."""
-        return self._received[incarnation][1] if incarnation in self._received else None
+    def keep(self, report: FinalReport, now_ms: int) -> None:
+        """Remember the final report of another node, until a shard with its jobs has had the time to arrive."""
+        self._received[report.worker] = now_ms + UNSTARTED_KEEP_MS, report
+
+    def handle_restored(self, sender: Incarnation, report: FinalReport, now_ms: int) -> None:
+        """Handle the final report that a member has read from its journal. A member can have only one."""
+        if report.worker.node == sender.node:
+            self._received = {worker: item for worker, item in self._received.items() if worker.node != sender.node}
+            self.keep(final_report(report.worker, report.unstarted, report.reports), now_ms)
+
+    def report_of(self, incarnation: Incarnation) -> FinalReport | None:
+        """Return the final report of a process that has left, if this node has it."""
+        if incarnation in self._received:
+            return self._received[incarnation][1]
+        return next((report for report in self.restored if report.worker == incarnation), None)
 
     def tick(self, now_ms: int) -> None:
         if self._received:
@@ -115,6 +139,11 @@ class Departures:
 
     def deadline_ms(self) -> int | None:
         return min(at_ms for at_ms, _ in self._received.values()) if self._received else None
+
+
+def final_report(worker: Incarnation, unstarted: list[JobId], reports: list[RunReport]) -> FinalReport:
+    """Return a final report that fits into a leave message. It keeps the last jobs and the first results."""
+    return FinalReport(worker, unstarted[-UNSTARTED_MAX_COUNT:], _bounded(reports))
 
 
 def _bounded(reports: list[RunReport]) -> list[RunReport]:

@@ -42,7 +42,6 @@ from ..schema.gossip import (
     SyncMembers,
     TaskTable,
 )
-from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ProbeResult
 from ..schema.messages import Frame, Message, Relayed
 from ..schema.requests import AbandonRequest, ClientRequest, Hello, MemberStatus
@@ -57,7 +56,7 @@ from ..schema.validation import (
     is_valid_spec,
     misbehavior_event,
 )
-from ..schema.values import RunReport
+from ..schema.values import FinalReport
 from .departures import Departures, leaver_of
 from .detector import FailureDetector
 from .joining import Joining
@@ -468,14 +467,9 @@ class Membership:
         self._request_tasks_at_ms.clear()
         self._on_rejoined(previous, now_ms)
 
-    def leave(self, unstarted: list[JobId], reports: list[RunReport]) -> None:
-        """Send a leave message to all members, and to the nodes that have not answered this node's join request.
-
-        Args:
-            unstarted: The assigned jobs that this node has returned without starting them.
-            reports: The results of this node's runs that no primary has acknowledged.
-        """
-        self.departures.leave(unstarted, reports)
+    def leave(self, report: FinalReport) -> None:
+        """Send a leave message to all members, and to the nodes that have not answered this node's join request."""
+        self.departures.leave(report)
         self.joining.withdraw()
 
     def statuses(self, owner: Incarnation | None, degraded: int, now_ms: int) -> list[MemberStatus]:

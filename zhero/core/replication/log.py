@@ -199,12 +199,6 @@ class ShardLog:
         self.record_end(final_index, is_from_journal=restarted)
         self.role = role
 
-    def append_fact(self, entry: Entry) -> None:
-        """Append an entry in any role. It must be true whatever another primary has done, so that a merge keeps it."""
-        role, self.role = self.role, Role.PREPARING
-        self.append(entry)
-        self.role = role
-
     def record_end(self, final_index: int, *, is_from_journal: bool = False) -> None:
         """Record how much of the current log the shard includes, before the shard gets a new id."""
         # Even an empty log counts. A backup may have entries that the journal has lost, and they are not forgotten.

@@ -22,7 +22,7 @@ from .entries import Entry
 from .ids import JobId, NodeId
 from .members import Incarnation, ShardId
 from .records import PREFIX_BYTES, Chunk
-from .values import Header, JobState, Pause
+from .values import FinalReport, Header, JobState, Pause
 
 
 class DiskFault(Enum):
@@ -137,6 +137,7 @@ class ClusterMetadata:
         pauses: The rules that pause or resume jobs.
         outdated: The shards and replicas that another node has continued or kept when this node stopped gracefully.
         is_final: Whether this node stopped gracefully, and no member was left that could continue its other shards.
+        final_reports: The reports of stopped workers, including this node, that their primaries may not have applied.
     """
 
     nodes: list[NodeId]
@@ -144,6 +145,7 @@ class ClusterMetadata:
     pauses: list[Pause] = field(default_factory=list[Pause])
     outdated: list[ShardId] = field(default_factory=list[ShardId])
     is_final: bool = False
+    final_reports: list[FinalReport] = field(default_factory=list[FinalReport])
 
 
 JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata

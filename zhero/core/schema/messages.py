@@ -19,7 +19,7 @@ from .ids import JobId
 from .members import Incarnation, ShardId
 from .records import Chunk
 from .requests import RequestMessage
-from .values import Header, Progress, Run, RunReport
+from .values import FinalReport, Header, Progress, Run, RunReport
 
 # --- replication ------------------------------------------------------------------------------------------------------
 
@@ -372,6 +372,7 @@ class ActiveAssignments:
         known_logs: A `(log id, last index)` pair for each queried log that the member includes.
         known_jobs: The queried jobs that the member has, or has finished recently.
         copies: The member's copies that overlap with the queried copy, or None if the member runs zhero 0.3.0.
+        final_report: The report that an earlier process of the member has left in its journal.
     """
 
     ref: int
@@ -384,6 +385,7 @@ class ActiveAssignments:
     known_logs: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
     known_jobs: list[JobId] = field(default_factory=list[JobId])
     copies: list[CopyInfo] | None = None
+    final_report: FinalReport | None = None
 
 
 @dataclass(slots=True)

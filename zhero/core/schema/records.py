@@ -57,7 +57,7 @@ class JobRecord:
         is_outdated: Whether the job is held because its node stopped gracefully while another node kept the job.
         has_turn: Whether the job has come back from a worker, and so keeps its turn in strict FIFO order. False after
             an operator's retry. None before either, and in the records of zhero 0.3.0 and of exports.
-        former_worker: For a held at-most-once job, the worker to which it was assigned when the hold began, or None.
+        former_worker: For a held job, the worker to which it was assigned when the hold began, or None.
     """
 
     job: JobId

@@ -369,6 +369,25 @@ class RunReport:
     pauses_limits: bool = False
 
 
+@dataclass(slots=True)
+class FinalReport:
+    """What had become of a worker's last assignments when it left the cluster.
+
+    Attributes:
+        unstarted: The assigned jobs that the worker never started.
+        reports: The results that no primary had acknowledged.
+    """
+
+    worker: Incarnation
+    unstarted: list[JobId]
+    reports: list[RunReport]
+
+    @property
+    def size(self) -> int:
+        """The approximate size of the encoded report, in bytes."""
+        return 20 * len(self.unstarted) + sum(100 + report.outcome.size for report in self.reports)
+
+
 def expired_report(run: Run) -> RunReport:
     """Return the report for a job whose time to start has run out while it waited on its worker."""
     return RunReport(run.job, run.attempt, Disposition.CANCELLED, EXPIRED)
