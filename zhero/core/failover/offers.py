@@ -241,9 +241,11 @@ class Offers:
         # Every cycle contains a node whose incarnation is higher than its sender's, so every cycle is broken.
         if successor is None or self._members.local.incarnation <= sender:
             return False
-        # In a cycle of more than two nodes, each node sees only its neighbours. It assumes a cycle if both are leaving.
-        neighbours = self._members.get(sender), self._members.get(successor)
-        return successor == sender or all(member is not None and member.is_leaving for member in neighbours)
+        # A node sees only its neighbours, so it must assume a cycle. Only a leaving sender may wait for a successor
+        # that stays: that is common in a deploy, and the sender's deadline ends the wait.
+        source, target = self._members.get(sender), self._members.get(successor)
+        is_deploy = source is None or (source.is_leaving and target is not None and not target.is_leaving)
+        return not is_deploy
 
     def _is_handed_back(self, log: ShardLog, offered: ShardId) -> bool:
         """Return whether the successor of the delayed shard offers it back before it has confirmed the handoff."""

@@ -768,6 +768,22 @@ def test_member_rejoining_three_times_loses_no_jobs() -> None:
     assert live_jobs(cluster) == 0
 
 
+@pytest.mark.parametrize("order", ["abc", "acb"])
+def test_handoffs_in_a_cycle_of_running_nodes_end(order: str) -> None:
+    cluster = form_cluster("a", "b", "c", run_duration_ms=300)
+    peers = [cluster.peers[name] for name in order]
+    jobs = [job for peer in peers for job in peer.put("t", 20)]
+    cluster.run(100)
+    for peer, successor in zip(peers, [*peers[1:], peers[0]], strict=True):
+        handoffs = peer.engine._context.placement.handoffs
+        handoffs.hand_off(peer.engine.shards.own, successor.incarnation, peer.clock_ms)
+        peer.engine._pending_work.cluster = True
+        peer.do(peer.engine.process_pending)
+    cluster.run(20_000)
+    assert peers[0].outcomes(jobs) == {"succeeded": 60}
+    assert not cluster.repeated_jobs(jobs)
+
+
 def test_flapping_link_causes_no_failover() -> None:
     cluster = form_cluster("a", "b", "c", "d", run_duration_ms=300)
     jobs: list[JobId] = []
