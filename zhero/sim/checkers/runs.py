@@ -321,6 +321,9 @@ class RunChecker:
             has_earlier_attempts
             and not self._fault_history.find_any_fault(history.accepted_us - self._fault_window_us)
             and not self._fault_history.has_any_exit
+            and not any(
+                (run.job, run.attempt - 1) in node.executor.never_started for node in self._fault_history.processes
+            )
         ):
             raise InvariantViolation(
                 f"P2: a job's first run has attempt number {run.attempt}, but no fault was injected", run.job
