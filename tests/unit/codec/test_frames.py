@@ -179,6 +179,7 @@ from zhero.core.schema.requests import (
 from zhero.core.schema.values import (
     Disposition,
     Failure,
+    FinalReport,
     Header,
     JobInfo,
     JobState,
@@ -416,7 +417,11 @@ MESSAGES: list[Message] = [
     ReplicaPosition(SHARD_ID, 43),
     QueryAssignments(9, SHARD_ID, 41),
     ActiveAssignments(
-        9, [ActiveAssignment(RUN, True, REPORT), ActiveAssignment(RUN, False)], ShardId("own", ME, 1), True
+        9,
+        [ActiveAssignment(RUN, True, REPORT), ActiveAssignment(RUN, False)],
+        ShardId("own", ME, 1),
+        True,
+        final_report=FinalReport(PEER, [RUN.job], [REPORT]),
     ),
     ShardMoved(SHARD_ID, ShardId("delayed", ME, 8)),
     OwnerAnnouncement(SHARD_ID),

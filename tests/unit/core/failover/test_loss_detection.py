@@ -108,7 +108,7 @@ def test_graceful_stop_whose_leave_message_is_lost_is_not_reported(monkeypatch: 
     cluster = idle_cluster("abc")
     cluster.run(1_000)
     leaver = next(peer for peer in cluster.peers.values() if not peer.is_owner)
-    monkeypatch.setattr(Membership, "leave", lambda membership, unstarted, reports: None)
+    monkeypatch.setattr(Membership, "leave", lambda membership, report: None)
     leaver.ask_and_wait(Leave(5_000))
     cluster.kill(leaver.name)
     cluster.run(30_000)

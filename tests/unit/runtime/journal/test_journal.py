@@ -67,7 +67,7 @@ from zhero.core.schema.journal import (
 from zhero.core.schema.members import Incarnation
 from zhero.core.schema.policies import work_of
 from zhero.core.schema.records import Chunk
-from zhero.core.schema.values import SUCCEEDED, Header, Outcome, Status
+from zhero.core.schema.values import SUCCEEDED, Disposition, FinalReport, Header, Outcome, RunReport, Status
 from zhero.errors import ConfigError, DataDirInvalid
 from zhero.runtime.driver_setup import open_journal_in
 from zhero.runtime.journal.data_dir import DATABASE_FILE, DataDir
@@ -155,6 +155,16 @@ def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
     assert db.execute("SELECT count(*) FROM portions").fetchone() == (0,)
     assert db.execute("SELECT count(*) FROM log").fetchone() == (0,)
     db.close()
+
+
+def test_final_reports_are_restored(tmp_path: Path) -> None:
+    report = RunReport(JobId(1), 2, Disposition.DONE, Outcome(Status.SUCCEEDED, b"result"))
+    metadata = ClusterMetadata([], None, final_reports=[FinalReport(OTHER, [JobId(2)], [report])])
+    with opened(tmp_path) as recorder:
+        recorder.append(Persist(1, [metadata]))
+        recorder.wait(1)
+    with opened(tmp_path) as recorder:
+        assert recorder.journal.contents.metadata == metadata
 
 
 def test_deleted_segment_is_not_restored(tmp_path: Path) -> None:
