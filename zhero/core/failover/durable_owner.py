@@ -84,9 +84,7 @@ class DurableOwner:
         if shard_id is None or not self._members.local.info.durable_disk or not self._is_running:
             return None
         owner = self._members.get(shard_id.primary)
-        if owner is None or owner.info.durable_disk:
-            return None
-        return shard_id
+        return None if owner is None or owner.info.durable_disk else shard_id
 
     # --- the owner ----------------------------------------------------------------------------------------------------
 

@@ -33,7 +33,6 @@ class QueryResponder:
     ) -> None:
         self._context = context
         self._members = context.members
-        self._moves = context.moves
         self._takeover = takeover
         self._imports = imports
         self._rejoin = rejoin
@@ -117,4 +116,4 @@ class QueryResponder:
         is_other = log is not None and log.role is Role.SERVING and log.id != shard_id
         if log is not None and is_other and log.shard.lineage.known.get(log_id_of(shard_id)):
             return log.id
-        return self._moves.successor_of(shard_id)
+        return self._context.moves.successor_of(shard_id)

@@ -116,7 +116,8 @@ def merge(
     def is_new(job: JobId) -> bool:
         return job not in shard and job not in finished_here and (job in replaced or not shard.is_gone(job))
 
-    new_part = chunk.filtered(_accept_all if not known and shard.knows_none(chunk.all_job_ids()) else is_new, ())
+    are_all_new = not known and shard.knows_none(chunk.all_job_ids())
+    new_part = chunk.filtered((lambda _: True) if are_all_new else is_new, ())
     # `ShardMerge` records the absorbed logs after the last chunk.
     new_part.origins, new_part.known_logs = chunk.origins, []
     new_part.results += [
@@ -172,10 +173,6 @@ def set_step_params(log: ShardLog, job: JobId, params: bytes) -> None:
     record = log.shard.jobs.records.get(job)
     if record is not None and record.state is JobState.WAITING:
         log.append(Replaced(job, params, record.due_at_ms))
-
-
-def _accept_all(job: JobId) -> bool:
-    return True
 
 
 def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bool:

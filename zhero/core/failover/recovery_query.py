@@ -31,8 +31,6 @@ SLOW_MEMBER_TIMEOUT_MS = 1_000
 """How long a failover waits for a reply from a member that has a blocked event loop or is suspected to be dead."""
 QUERY_TIMEOUT_MS = 10_000
 """How long a failover waits for a healthy member to report which jobs of the shard it is working on."""
-
-
 RETRY_MS = 100
 """The pause before a survey is repeated, while the copies that it has found are being merged."""
 ANNOUNCEMENT_REF = 0
@@ -211,9 +209,7 @@ class RecoveryQueries:
         query.known_logs.update((log, max(index, query.known_logs.get(log, 0))) for log, index in message.known_logs)
         query.assignments.setdefault(sender, []).extend(message.assignments)
         self._record_move(query, message.into)
-        if (
-            message.into is not None
-        ):  # The member now reports to that shard, so it may have jobs that it has not listed.
+        if message.into is not None:  # The member now reports to that shard, so its list may be incomplete.
             query.expected.pop(sender, None)
         if message.more:
             return None

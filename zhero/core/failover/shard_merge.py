@@ -45,16 +45,14 @@ class ShardMerge:
         self._missing: dict[JobId, int] = {}
         self._undecided: dict[JobId, None] = {}  # The jobs that one side has, and that the other may have finished.
         self._partly_known: set[int] = set()
-        lineage = target.shard.lineage
+        shard, lineage = target.shard, target.shard.lineage
         self._is_continued = lineage.known.get(log_id, 0) > 0
         self._is_included = 0 < self._known[log_id] <= lineage.known.get(log_id, 0)
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
         self._replaced = ReplacedCalls()
-        self._handlers = DuplicateHandlers(target.shard, self._known if self.overlaps else {})
+        self._handlers = DuplicateHandlers(shard, self._known if self.overlaps else {})
         if self.overlaps:
-            self._replaced.collect(
-                target.shard.jobs.stored_records.values(), target.shard.unique.finished_calls.values()
-            )
+            self._replaced.collect(shard.jobs.stored_records.values(), shard.unique.finished_calls.values())
             self._missing = {
                 job: origin for job, origin in lineage.origins.items() if has_had(self._known, job, origin)
             }
@@ -100,11 +98,8 @@ class ShardMerge:
         if self._is_included:  # The target has had every job of the source, so these have finished.
             return chunk.filtered(lambda job: job not in new, [schedule.task for schedule in chunk.schedules])
         if self._is_continued:  # The target may have finished the old ones, and have forgotten their ids.
-            items = chunk.with_records(lambda job, _: job in new).records
-            old = [
-                item.job for item in items if item.job in new and item.enqueued_at_ms < now_ms - shard.limits.id_ttl_ms
-            ]
-            self._undecided.update(dict.fromkeys(old))
+            items, old_ms = chunk.with_records(lambda job, _: job in new).records, now_ms - shard.limits.id_ttl_ms
+            self._undecided.update((it.job, None) for it in items if it.job in new and it.enqueued_at_ms < old_ms)
         return replace(chunk, keyed=[*chunk.keyed, *sorted(new.difference(chunk.keyed))])
 
     def _mark_unclaimed(self, chunk: Chunk) -> None:

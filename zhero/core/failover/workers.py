@@ -94,9 +94,8 @@ def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, onl
     # First apply the results that arrived while the shard was not served, so that finished jobs do not run again.
     buffered, log.buffered_reports = log.buffered_reports, {}
     for worker, report in buffered.values():
-        if worker in context.members:
-            continue  # A live worker includes the job in its reply to the recovery query, or has returned it.
-        if report is not None:
+        # A live worker includes the job in its reply to the recovery query, or has returned it.
+        if report is not None and worker not in context.members:
             context.dispositions.handle_reports(log, worker, [report], now_ms)
     for worker in sorted(_pinned_members(log.shard) | log.shard.jobs.assigned_counts.keys()):
         if worker not in context.members and only_node in (None, worker.node):
@@ -105,7 +104,10 @@ def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, onl
 
 def apply_final_report(context: FailoverContext, log: ShardLog, final: FinalReport, now_ms: int) -> None:
     """Apply the part of a worker's final report that concerns the jobs of one shard."""
-    context.dispositions.handle_returned(log, final.worker, _first_attempts(log.shard, final.unstarted), now_ms)
+    # A later attempt may have started, and a broadcast's child cannot move to another worker.
+    records = filter(None, map(log.shard.jobs.record, dict.fromkeys(final.unstarted)))
+    unstarted = [record.job for record in records if record.attempt == 1 and record.target is None]
+    context.dispositions.handle_returned(log, final.worker, unstarted, now_ms)
     if reports := [report for report in final.reports if log.shard.jobs.is_assigned(report.job)]:
         context.dispositions.handle_reports(log, final.worker, reports, now_ms)
 
@@ -116,7 +118,8 @@ def release_worker(
     """Requeue the jobs of a departed worker. If its process has rejoined, the process keeps them instead."""
     current = context.members.current_incarnation(worker)
     if current is not None:
-        _reassign(log, worker, current)
+        if worker in log.shard.jobs.assigned_counts or worker in _pinned_members(log.shard):
+            log.append(WorkerRejoined(worker, current))
         return
     final_state, dispatcher = context.members.final_state(worker), context.dispatcher
     dispatcher.return_unsent(log, now_ms, worker)
@@ -132,12 +135,6 @@ def release_worker(
     events = requeue_jobs_of(log, worker, now_ms, final_state=final_state, is_progress_unknown=is_progress_unknown)
     for event in events:
         context.outbox.emit(event)
-
-
-def _first_attempts(shard: Shard, jobs: Sequence[JobId]) -> list[JobId]:
-    """Return the jobs that are assigned for the first time, each once. Broadcast children cannot move elsewhere."""
-    records = [shard.jobs.record(job) for job in dict.fromkeys(jobs)]
-    return [record.job for record in records if record is not None and record.attempt == 1 and record.target is None]
 
 
 def adopt_reported(
@@ -277,16 +274,6 @@ def _delay_suspect(log: ShardLog, record: JobRecord, now_ms: int) -> JobRetried:
     log.append(Adopted([job], [record.attempt], log.shard.primary))
     log.append(RetryAt(job, outcome, deadline_after(now_ms, delay_ms), uses_retry=False))
     return JobRetried(job, header.task, header.announce, record.attempt, delay_ms, False, outcome.failure, header.key)
-
-
-def _reassign(log: ShardLog, previous: Incarnation, current: Incarnation) -> None:
-    """Transfer a member's jobs from its `previous` incarnation to its `current` one after the member has rejoined.
-
-    This covers the jobs that are assigned to the member or reserved for it.
-    """
-    shard = log.shard
-    if previous in shard.jobs.assigned_counts or previous in _pinned_members(shard):
-        log.append(WorkerRejoined(previous, current))
 
 
 def _pinned_members(shard: Shard) -> set[Incarnation]:
