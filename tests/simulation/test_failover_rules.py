@@ -483,6 +483,36 @@ def test_failure_that_two_primaries_have_recorded_calls_its_handler_once(returns
     script.expect([started.run.header.task for started in script.runs] == ["charge", "notify"], REPEATED, "notify")
 
 
+def test_outdated_replica_holds_an_assigned_job_that_awaits_an_unreachable_primary() -> None:
+    wire = SimTask(
+        TaskSpec("wire", once=True, on_failure=FailureHandler("quick", ("job_id",))), run_ms=(60_000, 60_000)
+    )
+    script = Script("a", "b", "c", tasks=[wire, QUICK], limits=Limits(backups=2), workers=0)
+    script.set_workers("c", 1)
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("a", wire)
+    script.wait_until(lambda: script.runs_of(job))
+    for name in "bc":
+        script.cut("a", name)
+    script.wait_until(
+        lambda: script.node("b").engine.shards.find_job(job) or script.node("c").engine.shards.find_job(job)
+    )
+    script.require(script.node("b").engine.shards.find_job(job), "b has taken the job over")
+    script.wait(seconds=1)
+    backup = script.node("c")
+    script.send("c", Leave(0))
+    script.wait_until(lambda: backup.has_exited)
+    script.stop("b")
+
+    for name in "cb":  # Each works alone, and only b may report the interrupted job.
+        script.set_workers(name, 1)
+        script.start(name)
+        script.wait(seconds=20)
+        script.stop(name)
+    handlers = [started.node for started in script.runs if started.run.header.task == "quick"]
+    script.expect(handlers == ["b"], "P2: the handler did not run once", job)
+
+
 def test_resent_job_is_not_repeated_when_the_first_owner_returns_after_a_day() -> None:
     script = Script("a", "b", tasks=[QUICK])
     script.form_cluster("a", "b")

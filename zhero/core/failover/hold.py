@@ -83,19 +83,21 @@ class Hold:
         # Another node may have finished the steps for which an at-most-once step waits.
         can_start = record.state in _STARTABLE or (record.state is JobState.WAITING and record.header.once)
         is_tombstone = record.header.task == SCHEDULE_TASK and record.params.startswith(INACTIVE_PREFIX)
-        held = replace(record, state=JobState.DOUBTFUL, worker=None, target=self.awaited)
+        # The target of a broadcast's child is its member. That of an assigned job is the primary that a hold awaits.
+        is_pinned = record.target is not None and record.header.scope == "all"
+        held = replace(record, state=JobState.DOUBTFUL, worker=None, target=record.target or self.awaited)
         held.awaited_log, held.awaited_nodes = self.awaited_log, self.awaited_nodes
         held.is_outdated |= self.doubt is Doubt.OUTDATED
         if record.worker is not None:
             held.former_worker = record.worker
         if record.awaited_nodes:  # The answers of those nodes no longer suffice.
             nodes = tuple(dict.fromkeys((*record.awaited_nodes, *self.awaited_nodes))) if self.awaited_nodes else ()
-            return replace(held, awaited_nodes=nodes)
+            return replace(held, target=self.awaited, awaited_nodes=nodes)
         # A job for one member is lost with that member, and a cancelled job does not start again.
-        if not can_start or is_tombstone or record.target is not None or record.cancel_requested:
+        if not can_start or is_tombstone or is_pinned or record.cancel_requested:
             return record
         if record.header.once and record.worker is not None and self.doubt is not Doubt.OUTDATED:
-            return replace(record, target=self.awaited)  # It is held only if its worker returns it unstarted.
+            return replace(record, target=held.target)  # It is held only if its worker returns it unstarted.
         return held
 
     def apply_to_shard(self, log: ShardLog, now_ms: int) -> int:
