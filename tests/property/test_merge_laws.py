@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import permutations
 from typing import get_args
 
@@ -192,3 +193,22 @@ def test_finished_job_without_an_origin_never_runs_again(has_later_job, return_a
     merge_old(return_at_ms)
     assert successor.shard.jobs.state(JOB) is state
     assert (JobId(2) in successor.shard) is has_later_job
+
+
+@pytest.mark.parametrize("status", [Status.LOST, Status.FAILED])
+def test_success_in_one_copy_replaces_the_failure_in_another(status) -> None:
+    succeeded = new_log("original")
+    succeeded.append(e.Put(replace(HEADER, result_ttl_ms=10**9), [(JOB, b"first")], 1_000))
+    failed = merged("failed", succeeded)
+    for log in (succeeded, failed):
+        log.append(e.Adopted([JOB], [1], WORKER))
+    succeeded.append(e.Done([JOB], [SUCCEEDED], 2_000))
+    failed.append(e.MarkedFailed(JOB, Outcome(status), 3_000))
+    for sources in permutations((succeeded, failed)):
+        target = new_log("both")
+        for source in sources:
+            merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
+            for chunk in export_all(source.shard):
+                merge.add(chunk, 4_000)
+            merge.finish()
+        assert (target.shard.results.outcome(JOB), list(target.shard.dead)) == (SUCCEEDED, [])

@@ -137,8 +137,9 @@ class Found(NamedTuple):
         success = next((row for row in self.rows if row.status == "succeeded"), None)
         succeeded_at_ms = 0 if success is None else (success.position >> records.POSITION_SHIFT) // 1_000
         for row in self.rows:
-            # A success outranks a cancellation on a node that did not know of it. A reused id was enqueued later.
-            if row.status == "cancelled" and records.unpack_details(row.details).enqueued_at_ms < succeeded_at_ms:
+            # A success outranks the ending on a node that did not know of it. A reused id was enqueued later.
+            is_other_ending = success is not None and row.status and row.status != "succeeded"
+            if is_other_ending and records.unpack_details(row.details).enqueued_at_ms < succeeded_at_ms:
                 continue
             if row.status:
                 yield row

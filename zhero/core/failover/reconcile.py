@@ -2,7 +2,7 @@
 
 The rules apply to each job separately:
 
-- A job that has finished in either shard is finished. A success in one outranks a cancellation in the other.
+- A job that has finished in either shard is finished. A success in one outranks any other outcome in the other.
 - A failed job in either shard stays a failed job, unless the job was retried later in the other shard.
 - An assigned job stays with its worker, unless the target has retried or replaced the job since. If two workers have
   the same job, both run it, and the primary accepts only one result.

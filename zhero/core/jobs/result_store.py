@@ -293,9 +293,9 @@ class ResultStore:
                 insort(self._keyed_id_queue, (expires_at_ms, job))
 
     def is_corrected_by(self, result: StoredResult) -> bool:
-        """Return whether a job that was cancelled here has succeeded elsewhere. No other outcome is ever replaced."""
+        """Return whether a job that ended here without success has succeeded elsewhere. Only that replaces a result."""
         group = self._groups.get(result.job)
-        if group is None or (group.outcome.status, result.outcome.status) != (Status.CANCELLED, Status.SUCCEEDED):
+        if group is None or result.outcome.status is not Status.SUCCEEDED or group.outcome.status is Status.SUCCEEDED:
             return False
         # A much earlier success may belong to another job with the same custom id.
         return result.at_ms > group.expires_at_ms - group.ttl_ms - self._limits.id_ttl_ms
