@@ -88,6 +88,8 @@ async def test_client_and_cli_can_pause_and_resume(node: zhero.Node) -> None:
         ("send", None, datetime(2020, 1, 1, tzinfo=UTC), ParamsInvalid, "has already passed"),
         ("send", None, datetime(2040, 1, 1), ParamsInvalid, "no time zone"),
         ("send", None, timedelta(0), ParamsInvalid, "has already passed"),
+        ("send", "customer=7", None, ParamsInvalid, "pass a dict"),
+        ("send", None, 60, ParamsInvalid, "pass a timedelta"),
         ("send", None, "1h", ParamsInvalid, "until='1h'"),
     ],
 )

@@ -48,6 +48,8 @@ async def _convert(channel: Channel, template: JobTemplate, where: Mapping[str, 
 
 def pause_target(name: str | Task | None, where: object, queue: str | None) -> str | Task:
     """Return the task to pause or resume, or the name under which the engine pauses `queue`."""
+    if where and not isinstance(where, Mapping):
+        raise ParamsInvalid(f"where={where!r}: pass a dict from argument names to values, such as {{'customer': 7}}")
     if name is not None and queue is None:
         return name
     if name is not None or where or queue is None:

@@ -139,7 +139,8 @@ def time_left_ms(until: object, now_ms: float) -> int:
     """
     left_ms = duration_ms(until) if isinstance(until, timedelta) else until_ms(timestamp_ms(until), now_ms)
     if not left_ms:
-        raise ValueError("this time has already passed")
+        hint = ". A number is a Unix time; pass a timedelta for a duration" if isinstance(until, int | float) else ""
+        raise ValueError(f"this time has already passed{hint}")
     return left_ms
 
 
