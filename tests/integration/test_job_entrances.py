@@ -272,14 +272,14 @@ async def test_child_passes_on_the_context_that_it_cannot_restore(caplog):
     assert caplog.text.count("does not run in child processes task=work_process middleware=Region:") == 1
 
 
-async def test_job_from_an_old_history_runs_again_without_context_and_with_a_warning(monkeypatch, caplog):
+async def test_job_from_an_old_history_runs_again_in_the_callers_context_with_a_warning(monkeypatch, caplog):
     monkeypatch.setattr(rows, "context_headers", lambda headers: None)
     async with node_for(WORK["async"]) as node:
         job = await finished(WORK["async"], "a")
         assert await (await node.run_again(job.id, headers={"tenant": "acme"})).result(PATIENCE_S) == ["acme", None]
         assert "does not have its headers" not in caplog.text
-        with acting_for("operator"):
-            assert await (await node.run_again(job.id)).result(PATIENCE_S) == ["public", None]
+        with acting_for("acme"):
+            assert await (await node.run_again(job.id)).result(PATIENCE_S) == ["acme", None]
     assert "does not have its headers" in caplog.text
 
 

@@ -35,12 +35,13 @@ async def run_again(hub: HubBase, job_id: str, options: JobKeywords, *, needs_co
     original = {"queue": found.own_queue(), "extra": bool(view.number), "headers": dict(headers or ())}
     prepared = prepare(hub, template.with_options(original).with_options(options), [view.params])
     if headers is None and options.get("headers") is None:
-        # Only the rows of zhero 0.3.0 have no headers. A refusal would stop the programs for that release.
+        # Only the rows of zhero 0.3.0 have no headers. Programs for that release set the context themselves.
         advice = "the history does not have its headers; call `run_again` with `headers`, or `headers={}` for none"
         if needs_context and context_hooks(hub, template):
             raise ParamsInvalid(f"job {job_id} cannot run again: {advice}")
-        LOG.warning("! job runs again without its context id=%r: %s", job_id, advice)
-    prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
+        LOG.warning("! job runs again with the caller's context id=%r: %s", job_id, advice)
+    else:
+        prepared.stored = StoredContext(prepared.template.options.headers, is_complete=True)
     (job,) = await submit(hub, prepared)
     if job.existed:
         LOG.warning("! no new job created id=%r: the call was merged into its duplicate %s", job_id, job.id)
