@@ -176,6 +176,24 @@ def test_old_cluster_keeps_a_job_that_only_a_late_backup_has(
     script.expect(script.has_succeeded(job), "P1: an accepted job never ran", job)
 
 
+def test_gate_opens_beside_a_replica_that_has_only_a_schedule() -> None:
+    hourly = SimTask(TaskSpec("hourly", frequency_ms=3_600_000))
+    script = Script("a", "b", tasks=[QUICK])
+    script.form_cluster("a", "b")
+    synced = script.copy_journal("a")
+    script.node("a").define([QUICK.spec, hourly.spec])
+    script.wait(seconds=1)
+    script.kill("a", "b")
+    script.replace_journal("a", synced)  # A power cut has lost the only entry of the delayed queue.
+
+    script.form_cluster("a")
+    script.start("b")
+    script.wait(seconds=10)
+    job = script.enqueue("a", QUICK, delay_s=1)
+    script.wait(seconds=10)
+    script.expect(script.has_succeeded(job), "P6: the gate never opened", job)
+
+
 def test_runs_after_a_takeover_and_after_a_restart_have_different_tokens() -> None:
     script = Script("a", "b", tasks=[SLOW])
     script.form_cluster("a", "b")

@@ -37,11 +37,12 @@ class Copy:
     def of_replica(cls, shard_id: ShardId, replica: Replica) -> Copy:
         state = CopyState.FROZEN if replica.role is BackupRole.FROZEN else CopyState.FOLLOWING
         info = CopyInfo(shard_id, CopyState.ORPHANED if replica.is_orphaned else state, replica.last_index)
-        info.is_damaged = replica.is_damaged
+        info.is_damaged, info.has_origins = replica.is_damaged, bool(replica.shard.lineage.known)
         return cls(info, {**replica.shard.lineage.known, log_id_of(shard_id): replica.last_index})
 
     def includes(self, other: CopyInfo) -> bool:
-        return not other.is_damaged and self.position.get(log_id_of(other.shard_id), 0) >= other.last_index
+        index = self.position.get(log_id_of(other.shard_id), None if other.last_index else 0)
+        return replace(self.info, included_index=index).includes(other)
 
     def shares_log(self, logs: Collection[int]) -> bool:
         return not self.position.keys().isdisjoint(logs)

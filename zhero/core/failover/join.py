@@ -52,7 +52,8 @@ class FrozenReplicas:
     def _drop_or_keep(self, shard_id: ShardId, replica: Replica, copies: Iterable[CopyInfo]) -> bool:
         """Delete a replica if that is safe. Return False if none of `copies` makes the replica unnecessary."""
         # Any other copy is being served or will be. Two frozen replicas must not wait for each other.
-        states = {copy.state for copy in copies if replica.is_included_in(copy)} - {CopyState.FROZEN}
+        frozen = Copy.of_replica(shard_id, replica).info
+        states = {copy.state for copy in copies if copy.includes(frozen)} - {CopyState.FROZEN}
         if CopyState.SETTLED in states or replica.shard.is_blank:
             self._context.replicas.drop(shard_id)
             return True

@@ -307,8 +307,9 @@ class Takeover:
 
 def _has_better_copy(replica: Replica, query: RecoveryQuery) -> bool:
     """Return whether the returned primary, or a copy of a later shard, has everything that is in the replica."""
+    local = Copy.of_replica(query.shard_id, replica).info
     return any(
-        replica.is_included_in(copy) and (copy.state is CopyState.UNSERVED or copy.shard_id != query.shard_id)
+        copy.includes(local) and (copy.state is CopyState.UNSERVED or copy.shard_id != query.shard_id)
         for _, copy in query.copies
         if copy.state is not CopyState.FROZEN
     )

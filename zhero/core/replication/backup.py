@@ -23,7 +23,6 @@ from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
 from ..limits import Limits
 from ..membership.member_list import MemberList
-from ..schema.copies import CopyInfo
 from ..schema.effects import Outbox
 from ..schema.entries import Entry, Put
 from ..schema.members import Incarnation, ShardId
@@ -110,12 +109,6 @@ class Replica:
     def is_damaged(self) -> bool:
         """Whether the replica comes from a damaged journal, so that it has contents but can claim no log entry."""
         return not (self.last_index or self.shard.is_blank)
-
-    def is_included_in(self, copy: CopyInfo) -> bool:
-        """Return whether a copy that was reported for this replica has all its entries."""
-        # The journals of zhero 0.2.0 have no origins, and record only that a shard was merged.
-        is_merged = copy.included_index == 0 and copy.last_index > 0 and not self.shard.lineage.known
-        return not self.is_damaged and (is_merged or copy.includes(self.last_index))
 
 
 @dataclass(slots=True)

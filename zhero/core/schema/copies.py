@@ -28,6 +28,7 @@ class CopyInfo:
         included_index: In a reply, the last entry that this copy has of the queried copy's log, or None if it does not
             know that log.
         is_damaged: Whether the copy comes from a damaged journal, so that no other copy can be shown to include it.
+        has_origins: Whether the copy lists any log. The journals of zhero 0.2.0 do not.
     """
 
     shard_id: ShardId
@@ -35,11 +36,20 @@ class CopyInfo:
     last_index: int
     included_index: int | None = None
     is_damaged: bool = False
+    has_origins: bool = True
 
     @property
     def is_served(self) -> bool:
         return self.state in (CopyState.SETTLED, CopyState.SERVED)
 
-    def includes(self, last_index: int) -> bool:
-        """Return whether this copy has all entries of the queried copy, which ends at `last_index`."""
-        return self.included_index is not None and self.included_index >= last_index
+    def includes(self, queried: CopyInfo) -> bool:
+        """Return whether this copy has all entries of the queried copy.
+
+        The gate waits for each copy that its shard does not include, and only such a copy is merged. Both rules must
+        therefore use this test.
+        """
+        if queried.is_damaged or self.included_index is None:
+            return False
+        # The journals of zhero 0.2.0 record only that a shard was merged. A damaged copy has the last index 0.
+        is_merged = not queried.has_origins and self.included_index == 0 and self.last_index > 0
+        return is_merged or self.included_index >= queried.last_index
