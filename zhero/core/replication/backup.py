@@ -338,9 +338,11 @@ class Replicas:
         """Record that the journal has stored `replica` up to log entry `index`, and schedule an ack to the primary."""
         replica.journaled_index = index
         for shard_id, candidate in self._replicas.items():
-            if candidate is replica:
+            if candidate is replica and replica.role is BackupRole.OFFERED:
+                # It follows again if the handoff fails, so `process_pending` must not report it as missing.
+                self._outbox.send_reliable(shard_id.primary, ReplicaAck(shard_id, index, self._is_leaving))
+            elif candidate is replica:
                 self._schedule_ack(shard_id)
-                break
 
     def is_acked(self, shard_id: ShardId, index: int) -> bool:
         """Return whether this backup may acknowledge log entry `index` of a shard.

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
+from zhero.core.replication.roles import BackupRole
 from zhero.core.schema.entries import Assigned, Done, Due, Entry, Put, RetryAt, ScheduleStopped, Unassigned
 from zhero.core.schema.events import PeerMisbehaved
 from zhero.core.schema.ids import JobId, NodeId
@@ -105,3 +106,19 @@ def test_backup_resynchronizes_less_often_while_the_primary_sends_invalid_data()
     assert len(cluster.sent(ReplicaAck)) - acks_before < 20
     assert len(a.events_of(PeerMisbehaved)) < 10
     assert a.outcomes(a.put("t", 3)) == {"succeeded": 3}
+
+
+def test_offered_replica_acknowledges_what_its_journal_has_stored() -> None:
+    cluster = form_cluster("a", "b", disks=True)
+    a, b = cluster.peers.values()
+    b.put("t", 1)
+    cluster.run(1_000)
+    log = b.engine.shards.own
+    replica = a.engine.replicas.get(log.id)
+    replica.become(BackupRole.OFFERED)  # A refused handoff lets it follow again, so its primary must not forget it.
+    cluster.frames.clear()
+    a.engine.replicas.handle_journaled(replica, log.last_index)
+    a.do(a.engine.process_pending)
+    cluster.run(100)
+    acks = cluster.sent(ReplicaAck)
+    assert [(ack.shard_id, ack.last_index) for ack in acks] == [(log.id, log.last_index)]
