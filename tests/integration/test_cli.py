@@ -298,6 +298,7 @@ def test_job_is_not_cancelled_while_a_stopped_node_has_its_newest_state(project:
 
     with running(project, "--data-dir", "primary") as primary:
         with running(project, "--data-dir", "backup") as backup:
+            until_sync(lambda: "member joined" in primary.log, "the backup did not join")
             job = zhero("enqueue", "add", "-p", "a=1", "--in", "3600").strip()
             assert backup.stop() == 0
         assert primary.stop() == 0
@@ -316,6 +317,7 @@ def test_success_on_an_absent_node_outranks_a_discard(project: Path, zhero: Shel
 
     with running(project, "--data-dir", "primary") as primary:
         with running(project, "--data-dir", "backup") as backup:
+            until_sync(lambda: "member joined" in primary.log, "the backup did not join")
             zhero("pause", "add")
             job = zhero("enqueue", "add", "-p", "a=1", "--in", "0.1").strip()
             assert backup.stop() == 0
