@@ -39,13 +39,13 @@ class StaleStartChecker:
             elif isinstance(entry, PrimaryRejoined):
                 jobs = [job for log in node.engine.shards if log.name == name for job in log.shard.live()]
                 self._arrived_us.update(((node, job), step.at_us) for job in jobs)
-            elif isinstance(entry, Assigned):
+            elif isinstance(entry, Assigned) and (log := node.engine.shards.of_kind(name)) is not None:
+                # A transfer gives a job a new origin, so an old copy in the node's other shard must not be read.
                 for job in entry.jobs:
-                    self._check(node, job, step.at_us)
+                    self._check(node, job, log.shard.lineage.origins.get(job), step.at_us)
 
-    def _check(self, primary: SimNode, job: JobId, now_us: int) -> None:
-        history, log = self._histories.jobs.get(job), primary.engine.shards.find_job(job)
-        origin = None if log is None else log.shard.lineage.origins.get(job)
+    def _check(self, primary: SimNode, job: JobId, origin: int | None, now_us: int) -> None:
+        history = self._histories.jobs.get(job)
         if history is None or origin is None or not history.finishes:
             return
         # A primary must ask about the jobs that it receives. Any later news needs time to reach it.
