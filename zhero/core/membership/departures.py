@@ -23,7 +23,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation, MemberState, MemberUpdate
 from ..schema.messages import AssignJobs, Frame
 from ..schema.validation import is_valid_member_update
-from ..schema.values import FinalReport, RunReport
+from ..schema.values import SUMMARY_MAX_BYTES, FinalReport, RunReport
 from .link import Link
 from .member_list import MemberList
 from .swim import Swim
@@ -33,11 +33,10 @@ UNSTARTED_MAX_COUNT = 1_000
 
 Only the latest are listed. The others count as started unless their return has reached the primary.
 """
-REPORTS_MAX_BYTES = 256 * 1024
-"""The maximum size of the results in a leave message.
-
-The other jobs run again, unless their results have reached the primary.
-"""
+RESULTS_MAX_BYTES = 256 * 1024
+"""The size of a leave message after which it reports further runs without their results and tracebacks."""
+REPORTS_MAX_BYTES = 1024 * 1024
+"""The maximum size of all reports in a leave message, which is enough for about 20,000 runs without results."""
 UNSTARTED_KEEP_MS = 10_000
 """How long a node keeps the final report of another node. Their shard may be moving to this node."""
 
@@ -148,9 +147,14 @@ def final_report(worker: Incarnation, unstarted: list[JobId], reports: list[RunR
 
 def _bounded(reports: list[RunReport]) -> list[RunReport]:
     """Return the reports that fit into a leave message."""
-    kept, free_bytes = list[RunReport](), REPORTS_MAX_BYTES
+    kept, used_bytes = list[RunReport](), 0
     for report in reports:
-        if (size := 100 + report.outcome.size) <= free_bytes:
-            kept.append(report)
-            free_bytes -= size
+        size = report.outcome.size
+        # Without any report, the job would run again.
+        fits = size <= SUMMARY_MAX_BYTES or used_bytes + size <= RESULTS_MAX_BYTES
+        item = report if fits else report.summarized("its node stopped before it could be sent")
+        used_bytes += 50 + item.outcome.size
+        if used_bytes > REPORTS_MAX_BYTES:
+            break
+        kept.append(item)
     return kept

@@ -7,6 +7,7 @@ arguments.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from enum import Enum
 from operator import attrgetter
 from typing import Literal, NamedTuple
@@ -263,6 +264,8 @@ class Outcome:
         return "expired" if self.is_expired else self.status.value
 
 
+SUMMARY_MAX_BYTES = 100
+"""The approximate size of the error text in a report that had to be shortened."""
 JOB_EXPIRED = "JobExpired"
 """The `Failure.kind` of an expired job. Its status is SKIPPED, because the format has no status for expiry."""
 EXPIRED = Outcome(Status.SKIPPED, failure=Failure(JOB_EXPIRED, "the job did not start in time (expires)"))
@@ -367,6 +370,15 @@ class RunReport:
     outcome: Outcome
     delay_ms: int = 0
     pauses_limits: bool = False
+
+    def summarized(self, reason: str) -> RunReport:
+        """Return this report without its result or traceback. `reason` explains to the user why a result is missing."""
+        outcome = self.outcome
+        if outcome.failure is not None:
+            summary = Failure(outcome.failure.kind[:SUMMARY_MAX_BYTES], outcome.failure.message[:SUMMARY_MAX_BYTES])
+        else:
+            summary = Failure("ResultTooLarge", f"the result has {len(outcome.result)} bytes, and {reason}")
+        return replace(self, outcome=Outcome(outcome.status, outcome.result and ENCODED_NONE, summary))
 
 
 @dataclass(slots=True)

@@ -10,9 +10,8 @@ from dataclasses import replace
 from ...core.limits import INLINE_MAX_BYTES, LARGE_BYTES
 from ...core.schema.members import ShardName
 from ...core.schema.messages import ActiveAssignments, Message, RunsFinished
-from ...core.schema.payloads import ENCODED_NONE
 from ...core.schema.requests import ClientResponse, Enqueue, PeerResponse, Refusal, Refused
-from ...core.schema.values import Failure, Outcome, RunReport
+from ...core.schema.values import RunReport
 
 
 def substitute_for(message: Message) -> Message:
@@ -33,11 +32,8 @@ def substitute_for(message: Message) -> Message:
 
 
 def _without_large_result(report: RunReport) -> RunReport:
-    size = len(report.outcome.result)
-    if size <= INLINE_MAX_BYTES:
-        return report
-    failure = Failure("ResultTooLarge", f"the result has {size} bytes, and too many large results were sent at once")
-    return replace(report, outcome=Outcome(report.outcome.status, ENCODED_NONE, failure))
+    is_large = len(report.outcome.result) > INLINE_MAX_BYTES
+    return report.summarized("too many large results were sent at once") if is_large else report
 
 
 def large_params(call: Enqueue) -> list[bytes]:

@@ -2,9 +2,15 @@
 
 from functools import partial
 
+import pytest
+
 from tests.support.engine_cluster import ALL, ONCE, T, form_cluster
+from zhero.core.membership.departures import RESULTS_MAX_BYTES, final_report
 from zhero.core.schema.events import PeerDied, PeerLeft
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.members import NO_PRIMARY
 from zhero.core.schema.requests import Leave
+from zhero.core.schema.values import Disposition, Failure, Outcome, RunReport, Status
 
 
 def test_node_that_has_left_admits_no_node():
@@ -65,3 +71,20 @@ def test_at_most_once_job_runs_if_its_worker_leaves_before_the_assignment_arrive
     other.do(partial(other.engine.set_capacity, 1))
     assert primary.outcomes(jobs) == {"succeeded": 1}
     assert [(item.peer, item.run.attempt) for item in cluster.runs_of(jobs)] == [("c", 1)]
+
+
+@pytest.mark.parametrize(
+    "outcome",
+    [
+        Outcome(Status.SUCCEEDED, b"\xc4" + bytes(99_999)),
+        Outcome(Status.FAILED, failure=Failure("ValueError", "x" * 50_000, "y" * 50_000)),
+    ],
+)
+def test_final_report_lists_runs_whose_outcomes_do_not_fit(outcome):
+    reports = [RunReport(JobId(number), 1, Disposition.DONE, outcome) for number in range(1_000)]
+    kept = final_report(NO_PRIMARY, [], reports).reports
+    assert [(item.job, item.outcome.status) for item in kept] == [(item.job, outcome.status) for item in reports]
+    assert kept[:2] == reports[:2]
+    assert kept[-1].outcome.failure.kind == ("ValueError" if outcome.failure else "ResultTooLarge")
+    assert sum(item.outcome.size for item in kept) < 2 * RESULTS_MAX_BYTES
+    assert final_report(NO_PRIMARY, [], kept).reports == kept  # The receiver applies the same bounds.
