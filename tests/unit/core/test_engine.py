@@ -614,4 +614,4 @@ def test_entries_are_appended_with_consecutive_indexes() -> None:
     for job in (*node.enqueue("mail"), *node.enqueue("mail", delay_ms=5)):
         node.tick(6)
         node.finished(job)
-    assert indexes == {"own": [1, 2, 3], "delayed": [1, 2, 3, 4]}
+    assert indexes == {"own": [1, 2, 3], "delayed": [2, 3, 4, 5]}  # Its first entry sets the epoch.

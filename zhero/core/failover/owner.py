@@ -265,8 +265,9 @@ class Ownership:
                 self.resume(now_ms)  # The other owner died before the handoff.
         elif self._may_claim(now_ms) and not has_replica:
             log = self.become_owner(None)
-            if log.term > 1:  # The lost shard may return. Its changes are older, and each term had one generation.
-                log.start_generation(log.term * GENERATION, is_takeover=True)
+            # Another cluster may run the same jobs. A lost shard may return, and had one generation in each term.
+            log.start_generation(log.term * GENERATION, is_takeover=True)
+            log.shard.queue.first_epoch = log.shard.epoch if log.term == 1 else 0
             log.close_gate()
             self.announce_if_new(now_ms)
         elif now_ms < self._claim_at_ms() and self._member_list.lifecycle.stage in SERVING_STAGES:

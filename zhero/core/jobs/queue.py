@@ -107,6 +107,7 @@ class JobQueue:
         self.misplaced: OrderedDict[JobId, None] = OrderedDict()  # oldest first; may include stale ids
         self._keeps_jobs = shard.name == "delayed"  # whether the jobs of `coordinated_tasks` are dispatched here
         self.expects_older_jobs = False  # whether jobs that must run in FIFO order are on their way to this shard
+        self.first_epoch = 1  # with a higher epoch, the shard continues the work of an earlier primary
         self.served_since_ms = 0  # when this node first dispatched from the shard
         self._granted: list[JobId] = []  # permit requests that have acquired their permits
         self.can_dispatch = can_dispatch
@@ -228,7 +229,7 @@ class JobQueue:
         limiter.process_pending(
             read_param,
             self._jobs.recorded_jobs,
-            taken_over_at_ms=(self.served_since_ms or now_ms) if self._shard.epoch > 1 else 0,
+            taken_over_at_ms=(self.served_since_ms or now_ms) if self._shard.epoch > self.first_epoch else 0,
             expects_older_jobs=self.expects_older_jobs or self._has_uncommitted_older_jobs(),
         )
         has_admitted = len(self.ready_queues) > size_before

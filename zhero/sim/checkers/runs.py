@@ -78,7 +78,7 @@ class RunChecker:
             self._check_cleanup(history, [node, *primaries])
         if history.enqueues and not history.pending_count and not history.accepted_us:
             raise InvariantViolation("P3: a job started although its enqueue call was refused", run.job)
-        self._check_token(history, run)
+        self._check_token(history, run, primaries)
         reason = self._find_objection(history, run, node, at_us)
         violation = reason.partition(",")[0]
         if reason.startswith("P2") and self._is_id_forgotten(history, history.runs[-1].ended_us, at_us):
@@ -111,11 +111,13 @@ class RunChecker:
         is_lost = history.cancelled_us and len(disks) > self._histories.backups(history)
         return "every disk that had the cancellation lost it" if is_lost else ""
 
-    def _check_token(self, history: JobHistory, run: Run) -> None:
-        # A second enqueue call, or a schedule in a second cluster, creates a new job that has only its id in common.
+    def _check_token(self, history: JobHistory, run: Run, primaries: list[SimNode]) -> None:
+        # A primary that has forgotten an id creates a new job, which has only that id in common with the earlier one.
         is_one_job = len(self._get_enqueues(history)) == 1
-        if is_one_job and any(earlier.fence == (run.epoch, run.attempt) for earlier in history.runs):
-            raise InvariantViolation("P2: two runs have the same fencing token", run.job)
+        for earlier in history.runs:
+            is_from_rival = bool(primaries and earlier.primaries) and set(primaries).isdisjoint(earlier.primaries)
+            if (is_one_job or is_from_rival) and earlier.fence == (run.epoch, run.attempt):
+                raise InvariantViolation("P2: two runs have the same fencing token", run.job)
 
     def _check_cleanup(self, history: JobHistory, nodes: list[SimNode]) -> None:
         unfinished = find_unfinished_run(self._histories, history)
