@@ -17,6 +17,7 @@ from zhero.core.failover.shard_merge import ShardMerge
 from zhero.core.failover.workers import requeue_jobs_of
 from zhero.core.jobs.snapshot import export_all, export_schedules
 from zhero.core.jobs.transitions import TRANSITIONS
+from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema import entries as e
 from zhero.core.schema.ids import JobId, NodeId
@@ -51,7 +52,7 @@ def merged(name: str, *sources: ShardLog) -> ShardLog:
         merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
         for chunk in (*export_all(source.shard), export_schedules(source.shard)):
             merge.add(chunk, 1_000)
-        merge.finish()
+        merge.finish(1_000)
         requeue_jobs_of(target, WORKER, 1_000, final_state=None)
         for now_ms in (10**8, 2 * 10**8):  # Only origins and versions may decide, and no result or tombstone.
             target.shard.results.expire(now_ms)
@@ -148,7 +149,7 @@ def test_job_from_a_damaged_journal_that_has_finished_does_not_return_with_an_in
     merge = ShardMerge(successor, intact.id, ())  # A damaged replica claims no entry.
     for chunk in damaged_chunks:
         merge.add(chunk, 1_000)
-    merge.finish()
+    merge.finish(1_000)
     successor.append(e.Done([JOB], [SUCCEEDED], 1_000))
     successor.shard.results.expire(10**8)
     for sources in permutations((successor, intact)):
@@ -163,7 +164,7 @@ def test_jobs_that_a_large_damaged_journal_may_have_finished_are_held(monkeypatc
     merge = ShardMerge(successor, intact.id, ())
     for chunk in export_all(intact.shard):
         merge.add(chunk, 1_000)
-    merge.finish()
+    merge.finish(1_000)
     successor.append(e.Done([JOB, unlisted], [SUCCEEDED] * 2, 1_000))
     successor.shard.results.expire(10**8)
     for sources in permutations((successor, intact)):
@@ -182,7 +183,7 @@ def test_finished_job_without_an_origin_never_runs_again(has_later_job, return_a
         merge = ShardMerge(successor, old.id, (), old.last_index)
         for chunk in export_all(old.shard):
             merge.add(chunk, now_ms)
-        merge.finish()
+        merge.finish(now_ms)
 
     old.shard.apply(e.Put(HEADER, [(JOB, b"first")], 1_000, DUE_MS))  # Without a log id, as 0.2.0 wrote it.
     merge_old(1_000)
@@ -193,6 +194,36 @@ def test_finished_job_without_an_origin_never_runs_again(has_later_job, return_a
     merge_old(return_at_ms)
     assert successor.shard.jobs.state(JOB) is state
     assert (JobId(2) in successor.shard) is has_later_job
+
+
+@pytest.mark.parametrize("is_old_copy_target", [False, True])
+@pytest.mark.parametrize(
+    ("return_at_ms", "later_id_count", "state"),
+    [(10**7, 0, JobState.ABSENT), (10**9, 0, JobState.DOUBTFUL), (10**7, 3, JobState.DOUBTFUL)],
+)
+def test_job_without_an_origin_is_held_if_its_id_may_be_forgotten(
+    is_old_copy_target, return_at_ms, later_id_count, state
+) -> None:
+    def merge_into(target: ShardLog, source: ShardLog, now_ms: int) -> None:
+        merge = ShardMerge(target, source.id, source.shard.lineage.known.items(), source.last_index)
+        for chunk in export_all(source.shard):
+            merge.add(chunk, now_ms)
+        merge.finish(now_ms)
+
+    old, successor = (new_log(name, Limits(backups=0, ids_max_count=3)) for name in ("old", "successor"))
+    old.shard.apply(e.Put(HEADER, [(JOB, b"first")], 1_000, DUE_MS))  # Without a log id, as 0.2.0 wrote it.
+    merge_into(successor, old, 1_000)
+    old.append(e.Put(HEADER, [(JobId(2), b"second")], 1_000, DUE_MS))
+    successor.append(e.Done([JOB], [SUCCEEDED], 1_000))
+    for job in map(JobId, range(10, 10 + later_id_count)):
+        successor.append(e.Put(HEADER, [(job, b"later")], 2_000, keyed=True))
+        successor.append(e.Done([job], [SUCCEEDED], 2_000))
+    successor.shard.results.expire(return_at_ms)
+
+    target, source = (old, successor) if is_old_copy_target else (successor, old)
+    merge_into(target, source, return_at_ms)
+    assert target.shard.jobs.state(JOB) is state
+    assert target.shard.jobs.state(JobId(2)) is JobState.DELAYED
 
 
 @pytest.mark.parametrize("status", [Status.LOST, Status.FAILED])
@@ -210,5 +241,5 @@ def test_success_in_one_copy_replaces_the_failure_in_another(status) -> None:
             merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
             for chunk in export_all(source.shard):
                 merge.add(chunk, 4_000)
-            merge.finish()
+            merge.finish(1_000)
         assert (target.shard.results.outcome(JOB), list(target.shard.dead)) == (SUCCEEDED, [])

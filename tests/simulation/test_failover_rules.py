@@ -23,7 +23,7 @@ from zhero.core.schema.requests import (
     Leave,
     RetryFailedJob,
 )
-from zhero.core.schema.values import FailureHandler, JobState, Status, TaskSpec
+from zhero.core.schema.values import FailureHandler, JobState, Outcome, Status, TaskSpec
 from zhero.sim.runner import run_seed
 from zhero.sim.tasks import SimTask
 
@@ -208,6 +208,19 @@ def test_runs_after_a_takeover_and_after_a_restart_have_different_tokens() -> No
     script.expect(len(set(tokens)) == len(tokens), "P2: two runs have the same fencing token", job)
 
 
+def test_clusters_that_have_never_met_run_one_custom_id_with_different_tokens() -> None:
+    script = Script("a", "b", tasks=[QUICK])
+    job = JobId(1)
+    for name in "ab":
+        script.form_cluster(name)
+        script.call(name, Enqueue("quick", [(job, NO_PARAMS)], keyed=True))
+        script.wait(seconds=1)
+        script.kill(name)
+
+    first, second = script.runs_of(job)
+    script.expect(first.run.epoch != second.run.epoch, "P2: two runs have the same fencing token", job)
+
+
 def test_scheduled_run_is_not_repeated_when_a_journal_returns_after_the_result_has_expired() -> None:
     """Seeds 8310016 and 276787681."""
     script = Script("a", "b", tasks=[FailsOnce(TICK.spec)], limits=NO_BACKUPS)
@@ -345,26 +358,46 @@ def test_no_hold_awaits_a_log_that_its_primary_has_never_journaled(ending: str) 
     script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although all journals have returned", job)
 
 
-@pytest.mark.parametrize("starts", ["ab", "ba"])
-def test_hold_ends_for_a_job_that_its_killed_primary_had_not_journaled(starts: str) -> None:
-    script = Script("a", "b", tasks=[QUICK])
+def restart_after_losing_a_write(
+    task: SimTask, starts: str, *, delay_ms: int, stops_backup: bool
+) -> tuple[Script, JobId]:
+    """Kill the primary a when only its backup b has journaled a new job. Then start both nodes again."""
+    script = Script("a", "b", tasks=[task], workers=0)
     script.form_cluster("a", "b")
     script.disk("a").slowdown = 100_000
     job = script.new_job("a")
-    script.send("a", Enqueue("quick", [(job, NO_PARAMS)], delay_ms=30_000))
+    script.send("a", Enqueue(task.spec.name, [(job, NO_PARAMS)], delay_ms=delay_ms))
     script.wait(seconds=0.1)
     backup = script.node("b")
-    script.send("b", Leave(0))
-    script.wait_until(lambda: backup.has_exited)
+    if stops_backup:
+        script.send("b", Leave(0))
+        script.wait_until(lambda: backup.has_exited)
     script.disk("a").is_full, script.disk("a").reserve = True, 0  # The write in progress is lost.
-    script.kill("a")
+    script.kill(*("a" if stops_backup else "ab"))
     script.disk("a").is_full, script.disk("a").slowdown = False, 1
 
     for name in starts:
+        script.set_workers(name, 1)
         script.start(name)
         script.wait(seconds=12)
     script.finish()
+    return script, job
+
+
+@pytest.mark.parametrize("starts", ["ab", "ba"])
+def test_hold_ends_for_a_job_that_its_killed_primary_had_not_journaled(starts: str) -> None:
+    script, job = restart_after_losing_a_write(QUICK, starts, delay_ms=30_000, stops_backup=True)
     script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although all journals have returned", job)
+
+
+@pytest.mark.parametrize("stops_backup", [False, True])
+@pytest.mark.parametrize("delay_ms", [0, 30_000])
+@pytest.mark.parametrize("starts", ["ab", "ba"])
+def test_at_most_once_job_that_its_killed_primary_had_not_journaled_is_lost(starts, delay_ms, stops_backup) -> None:
+    script, job = restart_after_losing_a_write(ONCE, starts, delay_ms=delay_ms, stops_backup=stops_backup)
+    failed = [log.shard.dead[job] for name in "ab" for log in script.node(name).engine.shards if job in log.shard.dead]
+    assert [record.outcome.status for record in failed] == [Status.LOST]
+    assert not script.runs_of(job)
 
 
 def test_job_that_an_operator_has_released_does_not_run_again_when_the_primary_returns() -> None:
@@ -442,8 +475,17 @@ def test_result_survives_when_worker_and_primary_stop_while_the_successor_is_blo
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
-def test_result_is_journaled_when_a_run_outlasts_the_shutdown_of_its_primary() -> None:
-    task = SimTask(TaskSpec("task"), run_ms=(2_000, 2_000))
+class LargeResult(SimTask):
+    """A task whose result does not fit into a final report."""
+
+    def draw_run(self, run, rng):
+        duration_ms, report = SimTask.draw_run(self, run, rng)
+        return duration_ms, replace(report, outcome=Outcome(Status.SUCCEEDED, encode("x" * 300_000, "result")))
+
+
+@pytest.mark.parametrize("task_class", [SimTask, LargeResult])
+def test_result_is_journaled_when_a_run_outlasts_the_shutdown_of_its_primary(task_class) -> None:
+    task = task_class(TaskSpec("task"), run_ms=(2_000, 2_000))
     script = Script("a", "b", tasks=[task])
     script.set_workers("a", 0)
     script.form_cluster("a", "b")

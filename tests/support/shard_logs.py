@@ -16,8 +16,9 @@ HEADER = Header("t", "any", 0, result_ttl_ms=0)
 DUE_MS = 10**9
 
 
-def new_log(name: str) -> ShardLog:
-    return ShardLog(Shard("delayed", Incarnation(NodeId(name.encode().ljust(16)), 1, 0), 1, Limits(backups=0)))
+def new_log(name: str, limits: Limits | None = None) -> ShardLog:
+    primary = Incarnation(NodeId(name.encode().ljust(16)), 1, 0)
+    return ShardLog(Shard("delayed", primary, 1, limits or Limits(backups=0)))
 
 
 def merged(name: str, *sources: ShardLog) -> ShardLog:
@@ -27,6 +28,6 @@ def merged(name: str, *sources: ShardLog) -> ShardLog:
         merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
         for chunk in (*export_all(source.shard), export_schedules(source.shard)):
             merge.add(chunk, 1_000)
-        merge.finish()
+        merge.finish(1_000)
         target.shard.check()
     return target

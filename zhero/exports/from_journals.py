@@ -148,7 +148,7 @@ def _merge(kind: ShardName, copies: list[_Copy], now_ms: int, progress: Progress
         merge = ShardMerge(target, copy.segment.shard_id, known.items(), last_index)
         for chunk in chain(export_all(shard), (export_schedules(shard),)):
             merge.add(_without(chunk, dropped), now_ms)
-        merge.finish()
+        merge.finish(now_ms)
         progress("merging", number, len(chosen))
     return target.shard
 

@@ -11,13 +11,14 @@ from collections.abc import Collection, Container, Sequence
 from dataclasses import replace
 from enum import Enum
 
+from ..dispatch.failure_handlers import append_final
 from ..dispatch.occurrences import drop_silently
 from ..jobs.lineage import is_in_lost_tail, log_id_of
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
-from ..schema.entries import Adopted, DoubtCleared, Moved, ScheduleSet
+from ..schema.entries import Adopted, Done, DoubtCleared, Moved, ScheduleSet
 from ..schema.events import AtMostOnceJobsHeld, JobsHeld, JobsInDoubt
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, NodeId
@@ -25,7 +26,7 @@ from ..schema.members import NO_PRIMARY, Incarnation
 from ..schema.records import Chunk, JobRecord
 from ..schema.schedule_records import INACTIVE_PREFIX
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import Header, JobState
+from ..schema.values import Header, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION
 
 _NOT_RUNNING = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED)
@@ -48,7 +49,7 @@ class Hold:
 
     Attributes:
         awaited: The unreachable primary, whose shard will show whether it has started the jobs.
-        awaited_log: The log of an outdated replica. A copy that has never had this log is older still.
+        awaited_log: The log of a replica that may be outdated. A copy that has never had this log is older still.
         awaited_nodes: The absent former peers of a restarted primary, any of which may have continued its shard.
     """
 
@@ -171,17 +172,15 @@ def release_answered(log: ShardLog, answered: Collection[NodeId]) -> None:
         log.append(DoubtCleared(unassigned))
 
 
-def release_unjournaled(log: ShardLog) -> None:
-    """Release the jobs that await a log whose primary has restarted without them. No newer state of them can arrive."""
-    lineage = log.shard.lineage
-    records = [
-        replace(record, awaited_log=0, is_outdated=False)
-        for record in _held_records(log.shard)
-        if is_in_lost_tail(lineage.known, lineage.origins.get(record.job, 0), record.awaited_log)
-    ]
-    _update_held(log, [record for record in records if record.header.once])  # It may have started without a trace.
+def release_unjournaled(log: ShardLog, now_ms: int) -> None:
+    """End the holds that await a log whose primary has restarted without the job. No newer state can arrive."""
+    known, origins = log.shard.lineage.known, log.shard.lineage.origins
+    records = [it for it in _held_records(log.shard) if is_in_lost_tail(known, origins.get(it.job, 0), it.awaited_log)]
     if released := [record.job for record in records if not record.header.once]:
         log.append(DoubtCleared(released))
+    # The primary cannot tell a kill from a power cut, after which such a job may have started without a trace.
+    if lost := [record.job for record in records if record.header.once]:
+        append_final(log, Done(lost, [Outcome(Status.LOST)] * len(lost), now_ms))
 
 
 def _with_primary_hold(local: JobRecord, incoming: JobRecord) -> JobRecord:

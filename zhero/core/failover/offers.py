@@ -305,7 +305,7 @@ class Offers:
             assert offer.merge is not None
             if not self._merge(shard_id, offer, offer.remaining_chunks, now_ms):
                 return
-            offer.merge.finish()
+            offer.merge.finish(now_ms)
         self._discard(shard_id)
         if offer.sender in self._members:
             self._unconfirmed[shard_id] = offer.sender

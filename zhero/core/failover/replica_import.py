@@ -146,24 +146,25 @@ class ReplicaImports:
         return item
 
     def _choose_hold(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery) -> Hold | None:
-        primary = shard_id.primary
+        primary, log_id = shard_id.primary, log_id_of(shard_id)
         if replica.is_damaged:
             return Hold(Doubt.DAMAGED)
         if query.is_forgotten:
             return Hold(Doubt.FORGOTTEN)
         if replica.is_outdated:
-            return Hold(Doubt.OUTDATED, awaited_log=log_id_of(shard_id))
-        if replica.role is BackupRole.FROZEN:  # A primary that has returned without a job cannot report on it.
-            return Hold(Doubt.MAY_HAVE_STARTED, NO_PRIMARY if self._members.get_by_node(primary.node) else primary)
+            return Hold(Doubt.OUTDATED, awaited_log=log_id)
+        if replica.role is BackupRole.FROZEN:
+            awaited = NO_PRIMARY if self._members.get_by_node(primary.node) else primary
+            return Hold(Doubt.MAY_HAVE_STARTED, awaited, log_id)
         # A primary that only became unreachable may still start its at-most-once jobs, and one that continued without
         # this backup may have started them.
         is_current = self._members.has_stopped_for_certain(primary) and not replica.may_be_outdated
-        return None if is_current else Hold(Doubt.MAY_HAVE_STARTED, primary)
+        return None if is_current else Hold(Doubt.MAY_HAVE_STARTED, primary, log_id)
 
     def _merge_all(self, item: Import, now_ms: int) -> None:
         for chunk in chain(export_all(item.shard), (export_schedules(item.shard),)):
             self._merge_chunk(item, chunk, now_ms)
-        item.merge.finish()
+        item.merge.finish(now_ms)
 
     def start_handoff(self, item: Import, now_ms: int) -> bool:
         """Start to merge an offered shard in parts. Return False, and do nothing, if it must be merged in one step."""
@@ -221,7 +222,7 @@ class ReplicaImports:
         """Merge one more chunk, and return False if there was none."""
         chunk = next(item.chunks, None)
         if chunk is None:
-            item.merge.finish()
+            item.merge.finish(now_ms)
             item.next_at_ms = None
             return False
         if chunk != Chunk(epoch=chunk.epoch):

@@ -10,7 +10,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import replace
 
 from ..dispatch.duplicate_handlers import DuplicateHandlers
 from ..dispatch.occurrences import drop_silently
@@ -23,6 +22,7 @@ from ..schema.members import ShardId
 from ..schema.records import Chunk
 from .hold import Doubt, Hold, release_unjournaled
 from .reconcile import NOT_STARTED, merge
+from .without_origin import JobsWithoutOrigin
 
 
 class ShardMerge:
@@ -46,8 +46,9 @@ class ShardMerge:
         self._undecided: dict[JobId, None] = {}  # The jobs that one side has, and that the other may have finished.
         self._partly_known: set[int] = set()
         shard, lineage = target.shard, target.shard.lineage
-        self._is_continued = lineage.known.get(log_id, 0) > 0
-        self._is_included = 0 < self._known[log_id] <= lineage.known.get(log_id, 0)
+        is_included = 0 < self._known[log_id] <= lineage.known.get(log_id, 0)
+        has_diverged = not is_included and any(index and lineage.known.get(key) for key, index in self._known.items())
+        self._without_origin = JobsWithoutOrigin(shard, is_included=is_included, has_diverged=has_diverged)
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
         self._replaced = ReplacedCalls()
         self._handlers = DuplicateHandlers(shard, self._known if self.overlaps else {})
@@ -73,8 +74,7 @@ class ShardMerge:
             self._replaced.collect(chunk.records, chunk.finished_calls)
             self._handlers.collect(chunk)
             self._track_undecided(chunk)
-        if len(chunk.origins) < len(chunk.ready) + len(chunk.delayed) + len(chunk.records) + len(chunk.dead):
-            chunk = self._judge_without_origin(chunk, now_ms)
+        chunk = self._without_origin.prepare(chunk)
         try:
             return merge(self.target, chunk, self._source, now_ms, had=self._missing, source_logs=self._known)
         finally:
@@ -89,18 +89,6 @@ class ShardMerge:
                 self._undecided.pop(job, None)
             elif log_id in self._partly_known:
                 self._undecided[job] = None
-
-    def _judge_without_origin(self, chunk: Chunk, now_ms: int) -> Chunk:
-        """Handle the jobs that have no origin, such as those from zhero 0.2.0. Only its id identifies such a job."""
-        shard, records = self.target.shard, (*chunk.records, *chunk.dead)
-        others = {job for job, _, _ in chunk.origins} | {record.job for record in records if record.parent}
-        new = {job for job in (*chunk.jobs, *[item.job for item in chunk.dead]) if not (job in others or job in shard)}
-        if self._is_included:  # The target has had every job of the source, so these have finished.
-            return chunk.filtered(lambda job: job not in new, [schedule.task for schedule in chunk.schedules])
-        if self._is_continued:  # The target may have finished the old ones, and have forgotten their ids.
-            items, old_ms = chunk.with_records(lambda job, _: job in new).records, now_ms - shard.limits.id_ttl_ms
-            self._undecided.update((it.job, None) for it in items if it.job in new and it.enqueued_at_ms < old_ms)
-        return replace(chunk, keyed=[*chunk.keyed, *sorted(new.difference(chunk.keyed))])
 
     def _mark_unclaimed(self, chunk: Chunk) -> None:
         """Remember the merged jobs that the source's log indexes do not cover, because its journal was damaged."""
@@ -123,27 +111,23 @@ class ShardMerge:
                 if job not in present and job not in finished and not shard.is_gone(job) and log_id in self._known:
                     self._known[log_id] = min(self._known[log_id], max(0, index - 1))
 
-    def finish(self) -> None:
-        """Complete the merge after the last chunk. Calling this method again does nothing.
-
-        Remove the local jobs that have already finished in the source shard. Then record in the target shard which log
-        entries of other shards it now includes.
-        """
-        shard = self.target.shard
-        missing, self._missing = self._missing, {}
-        known, self._known, self._marks = {**self._marks, **self._known}, {}, {}
+    def finish(self, now_ms: int) -> None:
+        """Complete the merge after the last chunk. Calling this method again does nothing."""
+        if not self._known:
+            return
+        shard, missing = self.target.shard, self._missing
+        known, self._known = {**self._marks, **self._known}, {}
         # A different origin means that the id was enqueued again during the merge.
         finished = [job for job, origin in missing.items() if shard.lineage.origins.get(job) == origin]
         finished += [job for job in self._handlers.finished() if job not in missing and shard.jobs.is_live(job)]
         children = [child for job in finished if job in shard.broadcasts for child in shard.broadcasts[job].pending]
         # An assigned job goes too, or it would run again if its worker no longer has it. A run in progress continues.
         drop_silently(self.target, [*children, *finished])
-        undecided, self._undecided = [job for job in self._undecided if shard.jobs.state(job) in NOT_STARTED], {}
-        if undecided:
+        self._undecided.update(dict.fromkeys(self._without_origin.undecided(now_ms)))
+        if undecided := [job for job in self._undecided if shard.jobs.state(job) in NOT_STARTED]:
             Hold(Doubt.DAMAGED).apply_to_jobs(self.target, undecided)
         self._replaced.reissue(self.target)
-        if known:
-            self.target.append(Imported(self._source, Chunk(known_logs=list(known.items()))))
-            release_unjournaled(self.target)
-            self.target.arriving = {key: index for key, index in self.target.arriving.items() if key not in known}
-            self.target.merged_index = self.target.last_index
+        self.target.append(Imported(self._source, Chunk(known_logs=list(known.items()))))
+        release_unjournaled(self.target, now_ms)
+        self.target.arriving = {key: index for key, index in self.target.arriving.items() if key not in known}
+        self.target.merged_index = self.target.last_index

@@ -14,8 +14,7 @@ A shard from a damaged journal may lack any job, so it claims no entry of its lo
 If they are too many, it records that the list is incomplete, and a later merge holds the jobs that it cannot judge.
 
 The child jobs of a broadcast have no origin, and move with their parent. Jobs enqueued by zhero 0.2.0 or earlier have
-none either. Such a job has finished if a shard lacks it although it includes a whole copy that has it. A merge also
-makes the target remember its id like a custom id, and holds the job if the target may have forgotten that id.
+none either (see `failover/without_origin.py`).
 """
 
 from __future__ import annotations

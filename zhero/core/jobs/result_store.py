@@ -388,6 +388,11 @@ class ResultStore:
         if self._tombstones.get(job) == expires_at_ms:
             del self._tombstones[job]
 
+    @property
+    def keyed_id_count(self) -> int:
+        """The number of remembered ids. At `Limits.ids_max_count`, each new id evicts the oldest."""
+        return len(self._keyed_ids)
+
     def add_keyed_id(self, job: JobId, at_ms: int) -> None:
         """Remember the custom id of a job that finished at `at_ms`. The id is kept for `id_ttl` from that time."""
         expires_at_ms = self._keyed_ids[job] = at_ms + self._limits.id_ttl_ms

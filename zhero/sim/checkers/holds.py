@@ -52,5 +52,4 @@ def _is_undecidable(record: JobRecord, shard: Shard, now_ms: int) -> bool:
     """Return whether no journal can show what became of a held job."""
     if record.target != NO_PRIMARY or record.awaited_log or record.awaited_nodes:
         return False
-    # An at-most-once job may have started without a trace, and a resent job may have run under a forgotten id.
-    return record.header.once or record.enqueued_at_ms < now_ms - shard.limits.id_ttl_ms
+    return record.enqueued_at_ms < now_ms - shard.limits.id_ttl_ms  # It may have run under a forgotten id.

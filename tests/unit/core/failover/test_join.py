@@ -13,10 +13,11 @@ from tests.support.restarts import restart
 from zhero.core.limits import Limits
 from zhero.core.recovery import rebuild_shard
 from zhero.core.schema.entries import Put
-from zhero.core.schema.events import AtMostOnceJobsHeld, JobFinished
+from zhero.core.schema.events import JobFinished
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.messages import Frame, ShardMoved
 from zhero.core.schema.requests import ActionResult, Leave, RetryFailedJob, StopTask
+from zhero.core.schema.values import Status
 
 
 @pytest.mark.parametrize("delay_ms", [0, 2_000], ids=["local queue", "delayed queue"])
@@ -66,7 +67,7 @@ def test_returning_backup_does_not_report_a_finished_broadcast_as_lost() -> None
     assert {event.job for event in backup.events_of(JobFinished)} <= set(only_replicated)
 
 
-def test_at_most_once_jobs_that_only_a_returning_backup_has_are_held() -> None:
+def test_at_most_once_jobs_that_only_a_returning_backup_has_run_only_when_retried() -> None:
     cluster = form_cluster("a", "b", disks=True, slots=0, specs=(ONCE,))
     owner = cluster.peers["a"]
     owner.put("once", 1, 600_000)
@@ -82,7 +83,8 @@ def test_at_most_once_jobs_that_only_a_returning_backup_has_are_held() -> None:
         peer.define(ONCE)
         cluster.run(10_000)
     cluster.run(100_000)
-    assert peer.events_of(AtMostOnceJobsHeld) == [AtMostOnceJobsHeld(3)]
+    endings = [event for member in cluster.peers.values() for event in member.events_of(JobFinished)]
+    assert sorted((event.job, event.status) for event in endings) == [(job, Status.LOST) for job in jobs]
     assert not cluster.runs_of(jobs)
     for job in jobs:
         assert peer.ask_and_wait(RetryFailedJob(job)) == ActionResult(True)
