@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import inspect
 import re
+import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -63,6 +64,13 @@ API_SECTIONS = {
     "Events": ("views.events",),
     "Job and cluster information": ("views", "queries", "history", "core"),
     "Dashboard and integrations": ("",),
+}
+# These sections list their names without summaries, which would only repeat another page or the name itself.
+API_INTRODUCTIONS = {
+    "Exceptions": "[Errors](errors.md) explains when these are raised, and "
+    "[Retries](../guides/retries.md#choosing-which-errors-to-retry) explains those that a task raises.",
+    "Events": "[Events](events.md) lists the kinds and attributes of these classes.",
+    "Job and cluster information": "Queries such as `node.job`, `node.history` and `node.status` return these objects.",
 }
 
 
@@ -160,34 +168,24 @@ def commands() -> str:
     arguments = {name: list(arguments_of(parser)) for name, parser in parsers.items()}
     counts = Counter(row for rows in arguments.values() for row in rows)
     common = [row for row, count in counts.items() if count > len(parsers) / 2]
-    shared = [row for row, count in counts.items() if count > 2 and row[0].startswith("`--") and row not in common]
-    headings = ("argument", "meaning")
-    parts = [
-        "The commands that connect to a cluster share these options:",
-        table(headings, common),
-        "Several commands also accept these options:",
-        table(
-            (*headings, "commands"),
-            [(*row, code(*(name for name in parsers if row in arguments[name]))) for row in shared],
-        ),
-    ]
+    rows = []
     for name, parser in parsers.items():
-        example = (parser.epilog or "").removeprefix("example:").strip()
-        example_text = "" if example == f"zhero {name}" else f" Example: `{example}`"
-        parts += [f"### `zhero {name}`", f"{parser.description}{example_text}"]
-        if own := [row for row in arguments[name] if row not in (*common, *shared)]:
-            parts.append(table(headings, own))
-    return "\n\n".join(parts)
+        own = [spelling for spelling, text in arguments[name] if (spelling, text) not in common]
+        flags = [spelling for spelling in own if spelling.startswith("-")]
+        usage = " ".join([name, *(spelling for spelling in own if spelling not in flags)])
+        rows.append((code(usage), parser.description or "", code(*flags)))
+    shared = f"The commands that connect to a cluster also accept {code(*(spelling for spelling, _ in common))}."
+    return f"{table(('command', 'purpose', 'options'), rows)}\n\n{shared}"
 
 
 def arguments_of(parser: argparse.ArgumentParser) -> Iterator[tuple[str, str]]:
-    """Yield the spelling and the help text of each argument. The layout of `--help` depends on the Python version."""
+    """Yield the spelling and the help text of each argument."""
     for action in parser._actions:
         if action.dest == "help" or action.help == argparse.SUPPRESS:
             continue
-        choices = "{" + ",".join(action.choices) + "}" if action.choices else ""
-        value = "" if action.nargs == 0 else action.metavar or choices or action.dest.upper()
-        yield code(f"{', '.join(action.option_strings)} {value}".strip()), action.help or ""
+        name = str(action.metavar or action.dest.upper())
+        positional = name if action.required else f"[{name}]"
+        yield action.option_strings[-1] if action.option_strings else positional, action.help or ""
 
 
 def public_names() -> str:
@@ -199,7 +197,14 @@ def public_names() -> str:
             heading = next(key for key in API_SECTIONS if origin.removeprefix("zhero.").startswith(API_SECTIONS[key]))
             first_sentence = re.split(r"(?<=\.) (?=[A-Z`])", docstring.partition("\n")[0])[0]
             rows[heading].append((code(f"{module}.{name}"), first_sentence))
-    return "\n\n".join(f"## {heading}\n\n{table(('name', 'summary'), rows[heading])}" for heading in rows)
+    parts: list[str] = []
+    for heading, names in rows.items():
+        if heading in API_INTRODUCTIONS:
+            listed = textwrap.fill(", ".join(name for name, _ in names), 120)
+            parts += [f"## {heading}", API_INTRODUCTIONS[heading], listed]
+        else:
+            parts += [f"## {heading}", table(("name", "summary"), names)]
+    return "\n\n".join(parts)
 
 
 def docstrings() -> str:
