@@ -1,6 +1,6 @@
 """Check the documentation against the code.
 
-In the manual, the generated tables, routes and profiles must match the code, and every link must resolve. In
+In the manual, the generated tables, commands, routes and profiles must match the code, and every link must resolve. In
 `docs/internals/`, every test that a page names must exist, and every limit in `bounds.md` must have its value.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,12 +16,14 @@ import pytest
 
 from tests.reference_tables import descriptions_in, outdated_pages
 from tests.support.docstrings import definition_of
+from zhero.cli.parser import build_parser, commands_of, options_of
 from zhero.core.limits import PROFILES, Limits
 from zhero.web.actions import ACTIONS
 from zhero.web.screens import SCREENS
 
 TESTS = Path(__file__).parent
 DOCS = TESTS.parent / "docs"
+README = DOCS.parent / "README.md"
 REQUIREMENTS = DOCS / "internals" / "requirements.md"
 FAULTS = DOCS / "internals" / "faults.md"
 THREAT_MODEL = DOCS / "internals" / "threat-model.md"
@@ -122,6 +125,40 @@ def test_every_link_resolves() -> None:
 
 def test_generated_tables_match_the_code() -> None:
     assert [page.name for page, _ in outdated_pages()] == [], "run `python -m tests.reference_tables`"
+
+
+def commands_in_blocks(text: str) -> Iterator[list[str]]:
+    """Yield the arguments of each `zhero` command in the `sh` and `console` blocks, without comments or redirection."""
+    for block in re.findall(r"^```(?:sh|console)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE):
+        for line in re.findall(r"^(?:\$ )?(?:\w+=\S+ )*zhero (.*)", block.replace("\\\n", ""), re.MULTILINE):
+            yield shlex.split(re.split(r" [>|&]", line)[0], comments=True)
+
+
+def test_parser_accepts_every_command_in_a_code_block() -> None:
+    """`integration/test_manual.py` also runs the `sh` blocks, but it is slow and skips the `console` blocks."""
+    parser = build_parser("")
+    texts = {page: page.read_text(encoding="utf-8") for page in (*PAGES, README)}
+    commands = [(page, argv) for page, text in texts.items() for argv in commands_in_blocks(text)]
+    assert commands
+    refused: list[str] = []
+    for page, argv in commands:
+        try:
+            parser.parse_command(argv)
+        except SystemExit:
+            refused.append(f"{page.name}: zhero {shlex.join(argv)}")
+    assert refused == []
+
+
+def test_every_command_and_option_that_a_sentence_names_exists() -> None:
+    """A sentence may leave out required arguments, as in `zhero retry`, so these commands are not parsed."""
+    options = {name: options_of(parser) for name, parser in commands_of(build_parser("")).items()}
+    unknown = [
+        f"{page.name}: zhero {name}{rest}"
+        for page in (*PAGES, README)
+        for name, rest in re.findall(r"`zhero ([a-z][\w-]*)([^`]*)`", page.read_text(encoding="utf-8"))
+        if name not in options or not set(re.findall(r"(?<=\s)--[\w-]+", rest)) <= set(options[name])
+    ]
+    assert unknown == []
 
 
 def test_reference_lists_every_api_route_of_the_dashboard() -> None:
