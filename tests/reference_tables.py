@@ -67,7 +67,7 @@ API_SECTIONS = {
 }
 # These sections list their names without summaries, which would only repeat another page or the name itself.
 API_INTRODUCTIONS = {
-    "Exceptions": "[Errors](errors.md) explains when these are raised, and "
+    "Exceptions": "[Errors](errors.md) explains the exceptions of calls and of startup.\n"
     "[Retries](../guides/retries.md#choosing-which-errors-to-retry) explains those that a task raises.",
     "Events": "[Events](events.md) lists the kinds and attributes of these classes.",
     "Job and cluster information": "Queries such as `node.job`, `node.history` and `node.status` return these objects.",
