@@ -162,6 +162,7 @@ FOUND = {
     "a backup outlasts the successor but not the primary": (47, 0, RandomOrder.each_alone),
     "a result arrives during a handoff that never ends": (425, 0, RandomOrder.each_alone),
     "a blocked worker accepts the shard and then answers a takeover": (22137, 2, RandomOrder.in_any_order),
+    "a killed backup returns alone after the last two nodes have left together": (3117, 2, RandomOrder.in_any_order),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

@@ -49,6 +49,7 @@ class ObservedExit:
         unrepaired_count: The number of dead nodes, including this one, whose jobs were not yet replicated again.
         established_peers_count: The number of peers that had been in the process's member list for long enough to hold
             replicas of its jobs.
+        had_successor: Whether one of those peers had not left the cluster itself.
         had_other_fault: Whether another fault was active at the time of the exit.
         was_alone: Whether no other process was running just before the exit.
     """
@@ -58,6 +59,7 @@ class ObservedExit:
     known_us: int
     unrepaired_count: int = 1
     established_peers_count: int = 0
+    had_successor: bool = False
     had_other_fault: bool = False
     was_alone: bool = False
 
@@ -143,7 +145,7 @@ class FaultHistory:
                 if not item.has_exited or item.exited_at_us == at_us
             ]
             self._deaths[node.incarnation] = ObservedExit(
-                node, at_us, at_us, established_peers_count=1, was_alone=victims in ([], [node])
+                node, at_us, at_us, established_peers_count=1, had_successor=True, was_alone=victims in ([], [node])
             )
             return
         others = [other for other in self.processes if not other.has_exited]
@@ -157,10 +159,13 @@ class FaultHistory:
         )
         # The count can be 0 in a cluster: a node without seed endpoints, or whose event loop was blocked at startup,
         # works alone until its peers find it.
-        death.established_peers_count = sum(
-            other.engine.has_joined and at_us - max(other.started_at_us, self.met_at_us(node, other)) > REPAIR_US
+        established = [
+            other
             for other in others
-        )
+            if other.engine.has_joined and at_us - max(other.started_at_us, self.met_at_us(node, other)) > REPAIR_US
+        ]
+        death.established_peers_count = len(established)
+        death.had_successor = not all(other.observed.has_left for other in established)
         death.had_other_fault = (
             has_duplicate_id
             or bool(self._routes.cuts)
@@ -394,10 +399,10 @@ class FaultHistory:
         )
 
     def has_left_alone(self, node: SimNode) -> bool:
-        """Return whether the process shut down with its journal while no peer could hold replicas of its shards."""
+        """Return whether the process shut down with its journal while no peer remained to continue its shards."""
         death = self._deaths.get(node.incarnation)
         has_left = node.observed.has_left and node.disk is not None
-        return has_left and death is not None and not death.established_peers_count
+        return has_left and death is not None and not death.had_successor
 
     def last_death_us(self) -> int:
         """Return the last time that a process exited or was declared dead."""
