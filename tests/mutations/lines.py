@@ -313,7 +313,7 @@ LINES: dict[str, LineMutation] = {
         "absent",
     ),
     "a takeover is not remembered": LineMutation(
-        "P9", "failover.shard_merge", "        if known:", "        if False:", "absent"
+        "P9", "failover.shard_merge", "Chunk(known_logs=list(known.items()))", "Chunk()", "absent"
     ),
     "the older copy of a job wins": LineMutation(
         "P9", "failover.job_merge", "_rank(record) <= _rank(local)", "_rank(record) >= _rank(local)", "absent"

@@ -29,6 +29,7 @@ from ..schema.schedules import SCHEDULE_TASK
 from ..schema.values import Header, JobState, Outcome, Status
 from ..schema.versions import NO_VERSION
 
+_LOST = Outcome(Status.LOST)
 _NOT_RUNNING = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED)
 _STARTABLE = (*_NOT_RUNNING, JobState.RUNNING)
 
@@ -176,11 +177,17 @@ def release_unjournaled(log: ShardLog, now_ms: int) -> None:
     """End the holds that await a log whose primary has restarted without the job. No newer state can arrive."""
     known, origins = log.shard.lineage.known, log.shard.lineage.origins
     records = [it for it in _held_records(log.shard) if is_in_lost_tail(known, origins.get(it.job, 0), it.awaited_log)]
-    if released := [record.job for record in records if not record.header.once]:
+    # The primary cannot tell a kill from a power cut, after which a job may have started without a trace.
+    lost = {record.job: _LOST for record in records if record.header.once and _may_have_been_due(record, now_ms)}
+    if released := [record.job for record in records if record.job not in lost]:
         log.append(DoubtCleared(released))
-    # The primary cannot tell a kill from a power cut, after which such a job may have started without a trace.
-    if lost := [record.job for record in records if record.header.once]:
-        append_final(log, Done(lost, [Outcome(Status.LOST)] * len(lost), now_ms))
+    if lost:
+        append_final(log, Done([*lost], [*lost.values()], now_ms))
+
+
+def _may_have_been_due(record: JobRecord, now_ms: int) -> bool:
+    # Only a replacement or a workflow can start a job before the time that this copy shows.
+    return record.due_at_ms <= now_ms or record.header.unique is not None or record.header.step is not None
 
 
 def _with_primary_hold(local: JobRecord, incoming: JobRecord) -> JobRecord:

@@ -73,7 +73,7 @@ def test_at_most_once_jobs_that_only_a_returning_backup_has_run_only_when_retrie
     owner.put("once", 1, 600_000)
     cluster.run(100)
     incomplete_disk = deepcopy(owner.disk)
-    jobs = owner.put("once", 3, 60_000)
+    jobs = owner.put("once", 3, 1_000)
     cluster.run(100)
     owner.running = cluster.peers["b"].running = False
     owner.disk = incomplete_disk
