@@ -82,7 +82,7 @@ class Handoffs:
         self._unsent[log] = self._messages(log, now_ms)
         self._next_at_ms = now_ms + 1
         if len(log.shard) + len(log.shard.results) <= self._context.limits.at_once_count:
-            self._send_rest(log)
+            self.flush(log.id)
 
     def _messages(self, log: ShardLog, at_ms: int) -> Iterator[HandoffChunk]:
         for chunk in export_all(log.shard, self._chunk_bytes):
@@ -101,12 +101,8 @@ class Handoffs:
     def flush(self, shard_id: ShardId | None = None) -> None:
         """Send all remaining chunks of a shard, or else of all shards, ahead of the messages that follow."""
         for log in list(self._unsent):
-            if shard_id in (None, log.id):
-                self._send_rest(log)
-
-    def _send_rest(self, log: ShardLog) -> None:
-        while log in self._unsent:
-            self._send_next(log)
+            while log in self._unsent and shard_id in (None, log.id):
+                self._send_next(log)
 
     def _send_next(self, log: ShardLog) -> None:
         successor = self.successor_of(log)  # None after a rejoin, which also resets the link.
@@ -145,7 +141,7 @@ class Handoffs:
         log = self._context.shards.get(message.shard_id)
         if log is None or self.successor_of(log) != sender:
             return
-        self._send_rest(log)  # Otherwise the successor would add the chunks of the next offer to those of this one.
+        self.flush(log.id)  # Otherwise the successor would add the chunks of the next offer to those of this one.
         if message.lacks_replica:
             self._start_sending(log, now_ms)
             return

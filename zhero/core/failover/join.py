@@ -42,7 +42,7 @@ class FrozenReplicas:
         context = self._context
         self._retry_at_ms = {shard_id: at_ms for shard_id, at_ms in self._retry_at_ms.items() if at_ms > now_ms}
         for shard_id, replica in context.replicas.frozen():
-            if shard_id in self._retry_at_ms or self._queries.is_surveying(Survey.JOIN, shard_id):
+            if shard_id in self._retry_at_ms or self._queries.is_in_progress(Survey.JOIN.key(shard_id)):
                 continue
             copy = Copy.of_replica(shard_id, replica)
             local = [item for item in overlapping_copies(context, copy.info, copy.position) if item.is_served]

@@ -217,7 +217,7 @@ class Offers:
         def on_done(query: RecoveryQuery, at_ms: int) -> None:
             offer.fresh_until_ms, offer.is_checked = at_ms + FRESH_MS, True
 
-        if not self._queries.is_surveying(Survey.OFFER, shard_id):
+        if not self._queries.is_in_progress(Survey.OFFER.key(shard_id)):
             self._queries.survey(Survey.OFFER, shard_id, on_done, now_ms, without=offer.sender)
 
     def _is_outdated(self, shard_id: ShardId, offer: _Offer) -> bool:
@@ -342,7 +342,7 @@ class Offers:
             replica.become(BackupRole.IMPORTING)
         return is_started
 
-    def _handle_imported(self, item: Import, now_ms: int) -> None:
+    def _handle_imported(self, item: Import) -> None:
         """Reply to the source after the last part of its shard has been merged."""
         shard_id, target = item.shard_id, item.merge.target
         if not item.has_failed:

@@ -16,20 +16,18 @@ these cases:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from ..jobs.shard import Shard
-from ..limits import Limits
 from ..membership.lifecycle import SERVING_STAGES
-from ..membership.majority import Majority
-from ..membership.member_list import Member, MemberList
-from ..replication.log import LocalShards, ShardLog
+from ..membership.member_list import Member
+from ..replication.log import ShardLog
 from ..replication.roles import Role
-from ..schema.effects import Outbox
 from ..schema.events import OwnerChanged
 from ..schema.members import Incarnation, ShardId
 from ..schema.messages import OwnerAnnouncement
 from ..schema.versions import GENERATION
+from .context import FailoverContext
 
 CLAIM_DELAY_MS = 3_000
 """How long the cluster must be without an owner before the oldest member makes itself the owner.
@@ -51,26 +49,13 @@ class Ownership:
     """The component that elects the owner, which manages the delayed shard.
 
     Args:
-        moved: For each shard that has been merged into another shard, the id of that other shard.
         on_owner_changed: Called when this node or another member has become the owner.
     """
 
-    def __init__(
-        self,
-        member_list: MemberList,
-        shards: LocalShards,
-        majority: Majority,
-        limits: Limits,
-        outbox: Outbox,
-        moved: Mapping[ShardId, ShardId],
-        on_owner_changed: Callable[[int], None],
-    ) -> None:
-        self._member_list = member_list
-        self._shards = shards
-        self._majority = majority
-        self._limits = limits
-        self._outbox = outbox
-        self._moved = moved
+    def __init__(self, context: FailoverContext, on_owner_changed: Callable[[int], None]) -> None:
+        self._context = context
+        self._members = context.members
+        self._shards = context.shards
         self._on_owner_changed = on_owner_changed
         self._delayed_shard_id: ShardId | None = None
         # The last announcement of each member. A losing owner may die before it learns of the winner, so when the known
@@ -95,7 +80,7 @@ class Ownership:
     def rival(self) -> Incarnation | None:
         """The other member to which this node must hand off a delayed shard that it serves, or None."""
         owner = self.owner
-        is_other = owner is not None and owner in self._member_list and owner != self._member_list.local.incarnation
+        is_other = owner is not None and owner in self._members and owner != self._members.local.incarnation
         return owner if is_other and not self._needs_announcement else None
 
     @property
@@ -109,7 +94,7 @@ class Ownership:
         if current is None or self._needs_announcement:
             return False
         return (
-            current.primary != self._member_list.local.incarnation
+            current.primary != self._members.local.incarnation
             if log is None
             else current == log.id and log.role is Role.SERVING
         )
@@ -121,7 +106,8 @@ class Ownership:
 
         Other nodes do not see the shard yet.
         """
-        log = ShardLog(Shard("delayed", self._member_list.local.incarnation, term, self._limits), term, Role.PREPARING)
+        shard = Shard("delayed", self._members.local.incarnation, term, self._context.limits)
+        log = ShardLog(shard, term, Role.PREPARING)
         self._shards.prepare(log)
         return log
 
@@ -144,10 +130,10 @@ class Ownership:
         log = log or self.prepare_shard(term)
         log.term = term
         log.shard.epoch = max(log.shard.epoch, log.term)
-        log.peer_count = len(self._member_list.peers)  # so that even the first imported job waits for replication
+        log.peer_count = len(self._members.peers)  # so that even the first imported job waits for replication
         log.become(Role.SERVING)
         current = self._delayed_shard_id
-        self._needs_announcement = current is None or current == source or current.primary not in self._member_list
+        self._needs_announcement = current is None or current == source or current.primary not in self._members
         return self._shards.activate(log)
 
     def announce_if_new(self, now_ms: int) -> None:
@@ -158,18 +144,12 @@ class Ownership:
             self.announce()
         self._needs_announcement = False
 
-    def announce(self) -> None:
-        """If this node is the owner, announce that to all members."""
+    def announce(self, *receivers: Member) -> None:
+        """If this node is the owner, announce that to these members, or else to all members."""
         log = self._shards.delayed
-        if log is not None and log.primary == self._member_list.local.incarnation:
-            for member in self._member_list.others:
-                self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
-
-    def handle_member_added(self, member: Member) -> None:
-        """Notify a new member that this node owns the delayed shard. Do nothing if this node does not own it."""
-        log = self._shards.delayed
-        if log is not None and log.primary == self._member_list.local.incarnation:
-            self._outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
+        if log is not None and log.primary == self._members.local.incarnation:
+            for member in receivers or self._members.others:
+                self._context.outbox.send_reliable(member.incarnation, OwnerAnnouncement(log.id))
 
     def handle_announcement(self, sender: Incarnation, message: OwnerAnnouncement, now_ms: int) -> None:
         shard_id = message.shard_id
@@ -180,30 +160,30 @@ class Ownership:
             local_log.is_gated = True
         is_outranked = (
             local_log is not None
-            and local_log.primary == self._member_list.local.incarnation
+            and local_log.primary == self._members.local.incarnation
             and self._outranks(local_log.id, shard_id)
         )
         if local_log is not None and is_outranked:
-            self._outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
+            self._context.outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
         self._announced[sender] = shard_id
         self._max_term = max(self._max_term, shard_id.term)
         if not is_outranked and (
             self._delayed_shard_id is None
-            or self._delayed_shard_id.primary not in self._member_list
+            or self._delayed_shard_id.primary not in self._members
             or not self._outranks(self._delayed_shard_id, shard_id)
         ):
             self._set_delayed_shard(shard_id, now_ms)
 
     def handle_shard_moved(self, shard_id: ShardId, into: ShardId, now_ms: int) -> None:
         """If the delayed shard has moved to the shard `into`, record the primary of that shard as the new owner."""
-        if shard_id == self._delayed_shard_id and into.primary in self._member_list:
+        if shard_id == self._delayed_shard_id and into.primary in self._members:
             self._set_delayed_shard(into, now_ms)
 
     def _outranks(self, shard_id: ShardId, other: ShardId) -> bool:
         return self._rank(shard_id) < self._rank(other)
 
     def _rank(self, shard_id: ShardId) -> tuple[int, int, Incarnation]:
-        member = self._member_list.get(shard_id.primary)
+        member = self._members.get(shard_id.primary)
         join_number = member.join_number if member is not None else 1 << 62
         return -shard_id.term, join_number, shard_id.primary
 
@@ -212,9 +192,9 @@ class Ownership:
         if shard_id == self._delayed_shard_id:
             return
         self._delayed_shard_id = shard_id
-        member = self._member_list.get(shard_id.primary)
+        member = self._members.get(shard_id.primary)
         if member is not None:
-            self._outbox.emit(OwnerChanged(member.info, shard_id.term, member is self._member_list.local))
+            self._context.outbox.emit(OwnerChanged(member.info, shard_id.term, member is self._members.local))
         self._on_owner_changed(now_ms)
 
     def resume(self, now_ms: int) -> None:
@@ -237,15 +217,14 @@ class Ownership:
     def _forget_owner(self, now_ms: int) -> None:
         """Fall back on the best remaining announcement, if there is one."""
         self._delayed_shard_id, self._ownerless_since_ms = None, now_ms
-        owned = [
-            item for item in self._announced.values() if item not in self._moved and item.primary in self._member_list
-        ]
+        moved = self._context.moves.destinations
+        owned = [item for item in self._announced.values() if item not in moved and item.primary in self._members]
         if owned and not self.is_local:
             self._set_delayed_shard(min(owned, key=self._rank), now_ms)
 
     def relinquish(self, now_ms: int) -> None:
         """Record that this node is no longer the owner, because it has handed the delayed shard to another member."""
-        if self.owner is None or self.owner.node == self._member_list.local.incarnation.node:
+        if self.owner is None or self.owner.node == self._members.local.incarnation.node:
             self._forget_owner(now_ms)
 
     # --- election -----------------------------------------------------------------------------------------------------
@@ -270,25 +249,23 @@ class Ownership:
             log.shard.queue.first_epoch = log.shard.epoch if log.term == 1 else 0
             log.close_gate()
             self.announce_if_new(now_ms)
-        elif now_ms < self._claim_at_ms() and self._member_list.lifecycle.stage in SERVING_STAGES:
+        elif now_ms < self._claim_at_ms() and self._members.lifecycle.stage in SERVING_STAGES:
             self._pending_claim_at_ms = self._claim_at_ms()
 
     def _claim_at_ms(self) -> int:
-        peers = self._member_list.peers
+        peers = self._members.peers
         # The backup need not be the oldest member, and with `partition="majority"` its takeover lasts several seconds.
         delay_ms = TAKEOVER_WAIT_MS if any(member.is_taking_over for member in peers) else CLAIM_DELAY_MS
         return self._ownerless_since_ms + delay_ms if peers else 0
 
-    def _is_oldest(self) -> bool:
-        return all(map(self._member_list.local.is_older_than, self._member_list.peers))
-
     def _may_claim(self, now_ms: int) -> bool:
         is_allowed = (
-            self._majority.has_lease
-            and self._member_list.lifecycle.stage in SERVING_STAGES
+            self._context.majority.has_lease
+            and self._members.lifecycle.stage in SERVING_STAGES
             and not self.awaits_previous_owner
         )
-        return is_allowed and self._is_oldest() and now_ms >= self._claim_at_ms()
+        is_oldest = all(map(self._members.local.is_older_than, self._members.peers))
+        return is_allowed and is_oldest and now_ms >= self._claim_at_ms()
 
     def deadline_ms(self) -> int | None:
         """Return the time at which this node can make itself the owner because the cluster has none, or None."""

@@ -76,11 +76,7 @@ class Placement:
         self._moves = context.moves
         self.skips_graceful_leavers = False
         self.fencing = Fencing(context)
-        self.ownership = Ownership(
-            *(context.members, context.shards, context.majority, context.limits, context.outbox),
-            context.moves.destinations,
-            on_owner_changed,
-        )
+        self.ownership = Ownership(context, on_owner_changed)
         queries = self._queries = RecoveryQueries(context)
         imports = self.imports = ReplicaImports(context, self.ownership)
         self.takeover = Takeover(context, queries, imports)
@@ -119,7 +115,7 @@ class Placement:
 
     def handle_member_added(self, member: Member, now_ms: int) -> None:
         """Inform a new member about the owner, and about the recent moves of shards to and from this node."""
-        self.ownership.handle_member_added(member)
+        self.ownership.announce(member)
         self.gate.handle_member_added(member.incarnation)
         self.responder.announce_final_report(member.incarnation)
         # After a restart or a network partition, the member might still regard a former primary as current.

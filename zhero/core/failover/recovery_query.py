@@ -105,10 +105,7 @@ OnDone = Callable[[RecoveryQuery, int], None]
 
 
 class RecoveryQueries:
-    """The component that asks every member which jobs of a shard it is working on, and collects the replies.
-
-    A node sends such a query before it becomes the primary of the shard.
-    """
+    """The component that sends the recovery queries and surveys of this node, and collects the replies."""
 
     def __init__(self, context: FailoverContext) -> None:
         self._context = context
@@ -196,9 +193,6 @@ class RecoveryQueries:
     def is_in_progress(self, shard_id: ShardId) -> bool:
         return any(query.shard_id == shard_id and not query.is_done for query in self._queries.values())
 
-    def is_surveying(self, purpose: Survey, shard_id: ShardId) -> bool:
-        return self.is_in_progress(purpose.key(shard_id))
-
     def handle_reply(self, sender: Incarnation, message: ActiveAssignments) -> RecoveryQuery | None:
         """Record a reply. If it completes a member's answer to a query that has timed out, return that query."""
         query = self._queries.get(message.ref)
@@ -272,10 +266,7 @@ class RecoveryQueries:
         return True
 
     def extend_after_pause(self, paused_ms: int, now_ms: int) -> None:
-        """Extend the timeouts of the running queries after this process was stalled for `paused_ms`.
-
-        If the stall lasted at least `SLOW_MEMBER_TIMEOUT_MS`, each query gets its full timeout again.
-        """
+        """Extend the timeouts by a stall of this process. After a long stall, they start again."""
         for query in self._queries.values():
             query.started_at_ms = now_ms if paused_ms >= SLOW_MEMBER_TIMEOUT_MS else query.started_at_ms + paused_ms
 

@@ -66,7 +66,7 @@ class Import:
     clock_offset_ms: int
     next_at_ms: int | None
     replica_count: int
-    on_complete: Callable[[Import, int], None]
+    on_complete: Callable[[Import], None]
     query: RecoveryQuery | None = None
     chunks: Iterator[Chunk] = iter(())
     awaited_index: int = 0
@@ -113,7 +113,7 @@ class ReplicaImports:
         is_done = is_small and self._is_replicated_soon(target)
         adopt_query_result(context, target, query, now_ms, more=not is_done)
         if is_done:
-            self._complete(item, now_ms)
+            self._complete(item)
         elif is_small:
             shard.remove_jobs([*shard.jobs.live(), *shard.dead])
 
@@ -126,7 +126,7 @@ class ReplicaImports:
         states = [shard.jobs.state(job) for job, origin in origins.items() if not covers(query.known_logs, origin)]
         item.job_count = min(item.job_count, len(states))
         item.held_count = min(item.held_count, states.count(JobState.DOUBTFUL))
-        self._complete(item, now_ms)
+        self._complete(item)
 
     def _begin(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery, now_ms: int) -> Import:
         context, shard = self._context, replica.shard
@@ -244,7 +244,7 @@ class ReplicaImports:
             )
             if is_due and not self._merge_next_chunk(item, now_ms):
                 # The other backups drop their replicas on the announcement, so it must wait for the new replicas.
-                target.when_committed(backups, partial(self._announce_committed, item))
+                target.when_committed(backups, partial(self._announce, item))
 
     def finish(self, now_ms: int, shard_id: ShardId | None = None, *, into: ShardLog | None = None) -> None:
         """Merge all remaining chunks now: those of the shard `shard_id`, those for the shard `into`, or else all."""
@@ -252,7 +252,7 @@ class ReplicaImports:
             if shard_id in (None, source_id) and into in (None, item.merge.target):
                 while self._merge_next_chunk(item, now_ms):
                     pass
-                self._announce(item, now_ms)
+                self._announce(item)
 
     def handle_member_removed(self, incarnation: Incarnation, now_ms: int) -> None:
         """Finish the imports from a departed source if this node has no replica, and so no copy in its journal."""
@@ -264,23 +264,20 @@ class ReplicaImports:
         replica = self._context.replicas.get(item.shard_id)
         return replica is not None and replica.shard is item.shard
 
-    def _announce_committed(self, item: Import) -> None:
-        self._announce(item, self._context.dispatcher.now_ms)
-
-    def _announce(self, item: Import, now_ms: int) -> None:
+    def _announce(self, item: Import) -> None:
         if self._imports.get(item.shard_id) is item:
             moved = ShardMoved(item.shard_id, item.merge.target.id)
             self._context.broadcast(moved)
             self._context.assignments.handle_shard_moved(moved)
-            self._complete(item, now_ms)
+            self._complete(item)
 
-    def _complete(self, item: Import, now_ms: int) -> None:
+    def _complete(self, item: Import) -> None:
         del self._imports[item.shard_id]
         if item.query is not None or self._is_from_replica(item):
             self._context.replicas.drop(item.shard_id)  # The replica has become a part of the local shard.
-        item.on_complete(item, now_ms)
+        item.on_complete(item)
 
-    def _report(self, item: Import, now_ms: int) -> None:
+    def _report(self, item: Import) -> None:
         """Emit the events for a complete takeover."""
         name, outbox = self._members.name_of(item.shard_id.primary), self._context.outbox
         if item.job_count:

@@ -21,7 +21,7 @@ from ..replication.roles import Role
 from ..schema.entries import Adopted, Done, Imported, MarkedFailed, Orphaned, RetryAt, Unassigned, WorkerRejoined
 from ..schema.events import JobRetried
 from ..schema.ids import JobId, NodeId
-from ..schema.members import Incarnation, MemberState, ShardId
+from ..schema.members import Incarnation, MemberState
 from ..schema.messages import ActiveAssignment, ShardMoved
 from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import deadline_after
@@ -57,7 +57,7 @@ def adopt_query_result(
             latest[assignment.run.job] = max(assignment.run.attempt, latest.get(assignment.run.job, 0))
     for worker, assignments in query.assignments.items():
         newest = [assignment for assignment in assignments if assignment.run.attempt == latest[assignment.run.job]]
-        adopt_reported(target, worker, newest, query.expected.get(worker, []), shard_id, now_ms)
+        adopt_reported(target, query, worker, newest, now_ms)
     requeue_orphans(context, target, now_ms)
     if target.id == shard_id:
         context.assignments.resume_shard(shard_id)
@@ -71,9 +71,7 @@ def adopt_late_reply(context: FailoverContext, query: RecoveryQuery, worker: Inc
     """Apply a worker's reply that has arrived after the recovery query timed out."""
     target = context.shards.get_active(context.moves.resolve(query.shard_id))
     if target is not None:
-        adopt_reported(
-            target, worker, query.assignments[worker], query.expected.get(worker, []), query.shard_id, now_ms
-        )
+        adopt_reported(target, query, worker, query.assignments[worker], now_ms)
         _apply_reports(context, target, query, worker, now_ms)
 
 
@@ -138,24 +136,12 @@ def release_worker(
 
 
 def adopt_reported(
-    log: ShardLog,
-    worker: Incarnation,
-    assignments: Sequence[ActiveAssignment],
-    expected_jobs: Sequence[JobId],
-    source: ShardId,
-    now_ms: int,
+    log: ShardLog, query: RecoveryQuery, worker: Incarnation, assignments: Sequence[ActiveAssignment], now_ms: int
 ) -> None:
-    """Update a shard after a failover, so that the shard matches the jobs that `worker` has reported.
-
-    `assignments` is the worker's complete list of the jobs that it received from the old shard `source`.
-
-    Args:
-        expected_jobs: The jobs that are assigned to the worker according to `source`. If the worker does not list such
-            a job, the job never reached the worker, and is requeued.
-    """
+    """Make a shard match `assignments`, which is the worker's complete list of the jobs of the queried shard."""
     shard = log.shard
     reported = {assignment.run.job: assignment for assignment in assignments}
-    for job in expected_jobs:
+    for job in query.expected.get(worker, ()):  # An assignment that the worker does not list never reached it.
         record = shard.jobs.records.get(job)
         if job not in reported and record is not None and record.worker == worker and shard.allows(job, Unassigned):
             if record.cancel_requested:
@@ -177,7 +163,7 @@ def adopt_reported(
             and not shard.is_gone(job)
             and is_valid_chunk(chunk := _chunk_of(assignment, worker))
         ):
-            log.append(Imported(source, chunk))
+            log.append(Imported(query.shard_id, chunk))
 
 
 def _chunk_of(assignment: ActiveAssignment, worker: Incarnation) -> Chunk:

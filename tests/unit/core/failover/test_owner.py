@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from tests.support.engine_cluster import TICK, Cluster, Peer, T, form_cluster
+from zhero.core.dispatch.shard_moves import ShardMoves
 from zhero.core.failover.owner import Ownership
 from zhero.core.jobs.shard import Shard
-from zhero.core.limits import PROFILES, Limits
-from zhero.core.membership.majority import Majority
+from zhero.core.limits import Limits
 from zhero.core.membership.member_list import MemberList
 from zhero.core.replication.log import LocalShards, ShardLog
 from zhero.core.schema.effects import Outbox
@@ -202,11 +203,10 @@ def ownership_with(*others: MemberInfo) -> tuple[MemberList, dict[ShardId, Shard
     member_list = MemberList(member(1))
     for info in others:
         member_list.add(MemberUpdate(info, MemberState.ALIVE, 1, 1), 0)
-    moved: dict[ShardId, ShardId] = {}
     shards = LocalShards(ShardLog(Shard("own", member_list.local.incarnation, 1, Limits())))
     member_list.local.join_number = 9
-    majority = Majority(member_list, PROFILES["lan"], Limits(), Outbox())
-    return member_list, moved, Ownership(member_list, shards, majority, Limits(), Outbox(), moved, lambda now_ms: None)
+    context = SimpleNamespace(members=member_list, shards=shards, moves=ShardMoves(), outbox=Outbox())
+    return member_list, context.moves.destinations, Ownership(context, lambda now_ms: None)
 
 
 def member(n: int) -> MemberInfo:

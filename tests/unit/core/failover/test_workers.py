@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from zhero.core.failover.recovery_query import RecoveryQuery
 from zhero.core.failover.workers import adopt_reported, requeue_jobs_of
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import Limits
@@ -63,6 +64,7 @@ def test_job_that_only_its_worker_knows_raises_the_epoch_of_the_new_shard() -> N
     log = ShardLog(Shard("own", PRIMARY, 1, Limits()))
     run = Run(JOB, TaskSpec("t").header(), NO_PARAMS, attempt=1, tries=1, epoch=7, enqueued_at_ms=1_000)
     source = ShardId("own", Incarnation(NodeId((3).to_bytes(16)), 1, 0), 1)
-    adopt_reported(log, WORKER, [ActiveAssignment(run, started=True)], [], source, 2_000)
+    query = RecoveryQuery(source, 0, lambda *_: None, {})
+    adopt_reported(log, query, WORKER, [ActiveAssignment(run, started=True)], 2_000)
     assert log.shard.jobs.state(JOB) is JobState.ASSIGNED
     assert log.shard.epoch > run.epoch

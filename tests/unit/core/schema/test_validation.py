@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import ALL, ONCE, TICK, T, form_cluster
 from zhero.codec import frames as wire
+from zhero.core.failover.recovery_query import RecoveryQuery
 from zhero.core.failover.workers import adopt_reported
 from zhero.core.jobs.shard import Shard
 from zhero.core.limits import (
@@ -102,5 +103,6 @@ def test_primary_validates_an_unknown_job_reported_by_a_worker(priority: int, co
     primary, worker = (Incarnation(NodeId(bytes([number] * 16)), 1, 0) for number in (1, 2))
     log = ShardLog(Shard("own", primary, 1, Limits()))
     run = Run(JobId(7), replace(HEADER, priority=priority), NO_PARAMS, 1, 1, 1, 0)
-    adopt_reported(log, worker, [ActiveAssignment(run, started=True)], [], ShardId("own", worker, 1), 0)
+    query = RecoveryQuery(ShardId("own", worker, 1), 0, lambda *_: None, {})
+    adopt_reported(log, query, worker, [ActiveAssignment(run, started=True)], 0)
     assert len(log.shard) == count
