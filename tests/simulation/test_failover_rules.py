@@ -502,6 +502,24 @@ def test_result_is_journaled_when_a_run_outlasts_the_shutdown_of_its_primary(tas
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+def test_result_that_arrives_while_its_job_is_held_ends_the_hold() -> None:
+    task = SimTask(TaskSpec("task"), run_ms=(1_000, 1_000))
+    script = Script("b", "a", "c", tasks=[task], workers=0)
+    script.set_workers("c", 1)
+    script.form_cluster("b", "a", "c")
+    job = script.enqueue("a", task)
+    script.wait_until(lambda: script.runs_of(job))
+    primary = script.node("a")
+    script.require(primary.engine.backups_of("own") == [script.node("b").incarnation], "b is the backup")
+    script.block_loop("b", seconds=6)
+    script.send("a", Leave(0))
+    script.wait_until(lambda: primary.has_exited)
+
+    script.start("a")  # It holds the job, because b may have continued the shard.
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
 def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], workers=0)
     script.set_workers("c", 1)

@@ -18,7 +18,7 @@ from ..limits import DURATION_MAX_MS
 from ..membership.member_list import MemberList
 from ..replication.log import ShardLog
 from ..schema.effects import Outbox
-from ..schema.entries import Done, MarkedFailed, Orphaned, RetryAt, Unassigned
+from ..schema.entries import Adopted, Done, MarkedFailed, Orphaned, RetryAt, Unassigned
 from ..schema.events import JobRetried, JobStarted, ReportIgnored
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -92,6 +92,9 @@ class Dispositions:
                 by_task[in_flight.header.task]["started"] += 1  # fast path: no record is created
                 continue
             record = shard.jobs.record(job)
+            if record is not None and record.former_worker == worker and record.attempt == report.attempt:
+                # No primary has acknowledged this result, so it is the newest state of the held job.
+                log.append(Adopted([job], [record.attempt], worker))
             if (
                 record is None
                 or (record.worker is not worker and record.worker != worker)
