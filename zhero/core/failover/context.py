@@ -11,12 +11,13 @@ from ..limits import Limits
 from ..membership.departures import Departures
 from ..membership.majority import Majority
 from ..membership.member_list import MemberList
-from ..replication.backup import Replicas
+from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards
 from ..replication.primary import Replicator
 from ..replication.roles import BackupRole
 from ..schema.effects import Outbox
 from ..schema.ids import JobId, NodeId
+from ..schema.members import MemberState, ShardId
 from ..schema.messages import Message, QueryAssignments
 
 
@@ -41,6 +42,13 @@ class FailoverContext:
         """Send a message reliably to all other members."""
         for member in self.members.others:
             self.outbox.send_reliable(member.incarnation, message)
+
+    def is_outdated(self, shard_id: ShardId, replica: Replica) -> bool:
+        """Return whether a replica is marked as outdated, or its shard has moved on into a stopped node's journal."""
+        successor = self.moves.successor_of(shard_id)
+        holder = None if successor is None else self.members.departed.get(successor.primary)
+        has_stopped = holder is not None and holder.state is MemberState.LEFT and holder.info.durable_disk
+        return replica.is_outdated or has_stopped
 
     def known_to(
         self, query: QueryAssignments, asker: NodeId | None = None

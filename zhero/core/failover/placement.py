@@ -180,7 +180,8 @@ class Placement:
             holders = {shard_id.primary, (self._moves.successor_of(shard_id) or shard_id).primary}
             if replica.is_orphaned:  # The other backups can complete the takeover.
                 holders |= {*replica.backups} - {self._members.local.incarnation}
-            replica.is_outdated |= any(holder in self._members for holder in holders)
+            is_continued = any(holder in self._members for holder in holders)
+            replica.is_outdated = is_continued or self._context.is_outdated(shard_id, replica)
 
     def would_continue_elsewhere(self, log: ShardLog) -> bool:
         """Return whether a member would continue a local shard if this node left now."""

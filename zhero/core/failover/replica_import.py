@@ -151,7 +151,7 @@ class ReplicaImports:
             return Hold(Doubt.DAMAGED)
         if query.is_forgotten:
             return Hold(Doubt.FORGOTTEN)
-        if replica.is_outdated:
+        if self._context.is_outdated(shard_id, replica):
             return Hold(Doubt.OUTDATED, awaited_log=log_id)
         if replica.role is BackupRole.FROZEN:
             awaited = NO_PRIMARY if self._members.get_by_node(primary.node) else primary
