@@ -520,6 +520,27 @@ def test_result_that_arrives_while_its_job_is_held_ends_the_hold() -> None:
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+def test_founder_starts_no_job_before_a_node_that_started_with_it_has_joined() -> None:
+    script = Script("a", "b", "c", tasks=[QUICK])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", QUICK, delay_s=30)
+    script.kill("b")
+    script.wait(seconds=3)
+    script.stop("a")  # Its journal lists no peer.
+    script.form_cluster("b")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait(seconds=1)
+    script.stop("b")
+
+    script.start("a")
+    script.wait(seconds=0.01)
+    script.start("b")
+    script.wait(seconds=1)
+    script.start("c")  # The oldest node founds the cluster with c, between two requests of b.
+    script.finish()
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
 def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], workers=0)
     script.set_workers("c", 1)

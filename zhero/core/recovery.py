@@ -141,11 +141,9 @@ class Recovery:
         if nodes and self._met_member_at_ms is None:
             self._met_member_at_ms = now_ms
         has_timed_out = now_ms >= self._wait_end_ms(self._joined_at_ms)
-        if (
-            has_timed_out
-            or self._context.placement.responder.is_awaited
-            or all(node in nodes for node in self._former_peers)
-        ):
+        # The gate asks only members, but a node that is about to join may have newer state too.
+        have_joined = nodes.issuperset([*self._former_peers, *self._founding.starting_nodes.values()])
+        if has_timed_out or have_joined or self._context.placement.responder.is_awaited:
             self._context.placement.gate.absent.update(node for node in self._former_peers if node not in nodes)
             # In a minority, wait: the majority may have taken the shards over.
             if self._shards.has_role(Role.RECOVERED) and self._context.majority.has_lease:

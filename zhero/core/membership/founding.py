@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from ..limits import Limits
+from ..schema.ids import NodeId
 
 BOOTSTRAP_DELAY_MS = 400
 """The minimum time for which a starting node searches for an existing cluster.
@@ -47,12 +48,14 @@ class Founding:
     Attributes:
         needs_every_seed: Whether the node has the `join` setting.
         timeout_at_ms: When the node stops waiting for silent seeds.
+        starting_nodes: The nodes that were searching for a cluster together with this one, and are about to join it.
     """
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self.needs_every_seed = limits.join_timeout_ms is not None
         self.timeout_at_ms = 0
+        self.starting_nodes: dict[str, NodeId] = {}  # by endpoint
         self._silent_seeds: dict[str, None] = {}
         self._starting_seeds: set[str] = set()  # seeds that have answered and are not members either
         self._not_before_ms = 0

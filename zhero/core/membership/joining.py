@@ -89,7 +89,6 @@ class Joining:
         self.founding = Founding(limits)
         self._seeds: dict[str, None] = {}
         self._contacted_seeds: dict[str, None] = {}  # seeds that were sent a join request
-        self._starting_nodes: dict[str, None] = {}  # the endpoints of other nodes that are searching for a cluster
         self._is_searching = False
         self._has_given_up = False
         self._notice_at_ms: int | None = None
@@ -160,9 +159,8 @@ class Joining:
         if self._member_list.others or self._seeds:
             self._outbox.emit(Joined(join_number, len(self._member_list.others)))
         # These nodes would otherwise learn of the cluster only from their next request, perhaps after their timeout.
-        for endpoint in self._starting_nodes:
+        for endpoint in self.founding.starting_nodes if self.founding.needs_every_seed else ():
             self._send_to_endpoint(endpoint, self._make_sync(wants_reply=True))
-        self._starting_nodes.clear()
         self._on_joined(now_ms)
 
     def _next_retry_ms(self, now_ms: int, *, has_targets: bool) -> int:
@@ -376,8 +374,8 @@ class Joining:
         # A seed address can differ from the endpoint of the node that listens there, so an answer names the address.
         # A request does not name it.
         self.founding.record_starting_seed(message.answered_seed or other.endpoint)
-        if self.founding.needs_every_seed and len(self._starting_nodes) < MEMBERS_MAX_COUNT:
-            self._starting_nodes[other.endpoint] = None
+        if len(self.founding.starting_nodes) < MEMBERS_MAX_COUNT:
+            self.founding.starting_nodes[other.endpoint] = other.incarnation.node
         is_older = not self._is_founder(other.incarnation)
         if is_older:
             self.founding.defer_to_older_node(now_ms)
