@@ -35,8 +35,8 @@ Only the latest are listed. The others count as started unless their return has 
 """
 RESULTS_MAX_BYTES = 256 * 1024
 """The size of a leave message after which it reports further runs without their results and tracebacks."""
-REPORTS_MAX_BYTES = 1024 * 1024
-"""The maximum size of all reports in a leave message, which is enough for about 20,000 runs without results."""
+REPORTS_MAX_BYTES = 768 * 1024
+"""The maximum size of all reports: about 15,000 runs without results. They can share a frame with 1 MiB of jobs."""
 UNSTARTED_KEEP_MS = 10_000
 """How long a node keeps the final report of another node. Their shard may be moving to this node."""
 
