@@ -541,6 +541,30 @@ def test_founder_starts_no_job_before_a_node_that_started_with_it_has_joined() -
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
 
 
+def test_outdated_replica_and_killed_primary_together_do_not_repeat_an_at_most_once_job() -> None:
+    script = Script("a", "b", "c", tasks=[ONCE])
+    script.form_cluster("a", "b", "c")
+    job = script.enqueue("a", ONCE, delay_s=10)
+    backup = script.node("b")
+    script.require(script.node("a").engine.backups_of("delayed") == [backup.incarnation], "b is the backup")
+    script.cut("a", "b", one_way=True)  # b misses the release of its replica.
+    script.send("b", Leave(0))
+    script.wait_until(lambda: backup.has_exited)
+    script.heal_network()
+    script.wait_until_healthy()
+    script.kill("a")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait(seconds=1)
+    script.stop("c")
+
+    for name in "ba":  # The first takes over its replica, and so seems to be the successor of the second.
+        script.start(name)
+        script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, "P2: an at-most-once job started twice", job)
+    script.start("c")
+    script.finish()
+
+
 def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], workers=0)
     script.set_workers("c", 1)

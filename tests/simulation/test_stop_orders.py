@@ -165,6 +165,7 @@ FOUND = {
     "a killed backup returns alone after the last two nodes have left together": (3117, 2, RandomOrder.in_any_order),
     "a shard moves on from a frozen replica to a node that leaves first": (3347, 2, RandomOrder.each_alone),
     "a worker reports a job that its restarted primary holds": (3397, 2, RandomOrder.in_any_order),
+    "an outdated primary returns to a node with an outdated replica": (20372, 0, RandomOrder.in_a_hurry),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

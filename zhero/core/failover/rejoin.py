@@ -137,16 +137,17 @@ class Rejoin:
         # Membership is not enough, because a member can stop before it has answered.
         answered = {member.node for member in query.assignments}
         absent = tuple(node for node in self._former_peers if node not in answered)
-        jobs = None
+        hold, count = Hold(Doubt.FORGOTTEN if query.is_forgotten else Doubt.UNCONFIRMED), 0
         if query.is_forgotten:
-            hold = Hold(Doubt.FORGOTTEN)
+            count = hold.apply_to_shard(log, now_ms)
         elif query.moved_into is not None:
-            hold, jobs = Hold(Doubt.UNCONFIRMED), self._old_unconfirmed_jobs(log, query, now_ms)
-        elif absent and (log.is_outdated or not self._was_final):
-            hold = Hold(Doubt.OUTDATED if log.is_outdated else Doubt.MAY_HAVE_STARTED, awaited_nodes=absent)
-        else:
-            return
-        if count := hold.apply_to_shard(log, now_ms) if jobs is None else hold.apply_to_jobs(log, jobs):
+            count = hold.apply_to_jobs(log, self._old_unconfirmed_jobs(log, query, now_ms))
+        # A successor does not answer for the absent peers, because it may have taken over an outdated replica.
+        if absent and (log.is_outdated or not self._was_final) and not query.is_forgotten:
+            waiting = Hold(Doubt.OUTDATED if log.is_outdated else Doubt.MAY_HAVE_STARTED, awaited_nodes=absent)
+            if (waiting_count := waiting.apply_to_shard(log, now_ms)) and query.moved_into is None:
+                hold, count = waiting, waiting_count  # The merge with a reliable successor ends this hold at once.
+        if count:
             self._context.outbox.emit(hold.event(self._members.local.info.name, count))
 
     def _old_unconfirmed_jobs(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> list[JobId]:
