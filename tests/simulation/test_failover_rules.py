@@ -565,6 +565,37 @@ def test_outdated_replica_and_killed_primary_together_do_not_repeat_an_at_most_o
     script.finish()
 
 
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("gap_s", [0, 20])
+def test_answer_of_a_peer_that_has_handed_the_shard_on_ends_no_hold(gap_s: int, is_killed: bool) -> None:
+    script = Script("a", "b", "c", "d", tasks=[QUICK, ONCE])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", ONCE if is_killed else QUICK, delay_s=30)
+    primary = script.node("a")
+    if is_killed:
+        script.kill("a")
+    else:
+        script.block_loop("b", seconds=3)
+        script.send("a", Leave(0))
+    script.wait(seconds=8)
+    script.require(primary.has_exited and script.owners() == ["b"], "b has continued the shard")
+    script.form_cluster("c", "d")
+    script.stop("b")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait(seconds=1)
+    script.stop("c")
+    script.stop("d")
+
+    script.start("a")
+    script.wait(seconds=gap_s)
+    script.start("b")
+    script.wait(seconds=30)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+    for name in "cd":
+        script.start(name)
+    script.finish()
+
+
 def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], workers=0)
     script.set_workers("c", 1)

@@ -11,6 +11,7 @@ from .api.exports import Exports
 from .api.inspection import Inspection, NamedQueues
 from .api.tasks import TaskTables
 from .draining import Draining
+from .jobs.lineage import log_id_of
 from .jobs.shard import Shard
 from .membership.member_list import DepartedMember, Member
 from .recovery import Recovery
@@ -114,6 +115,7 @@ class Components:
         Calls that were waiting for the shard's jobs are forwarded to the new primary.
         """
         waiters = self.context.waiters.take_waiters(log)
+        self.context.shards.handed_off.record(log_id_of(log.id), log.shard.lineage.known)
         if log.name == "own":
             self.admission.handle_shard_moved(log.shard, now_ms)
             local = self.context.members.local.incarnation

@@ -422,6 +422,7 @@ MESSAGES: list[Message] = [
         ShardId("own", ME, 1),
         True,
         final_report=FinalReport(PEER, [RUN.job], [REPORT]),
+        has_handed_off=True,
     ),
     ShardMoved(SHARD_ID, ShardId("delayed", ME, 8)),
     OwnerAnnouncement(SHARD_ID),

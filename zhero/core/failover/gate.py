@@ -151,9 +151,8 @@ class Gate:
         elif current.is_stale or current.merged_index != log.merged_index or log.role is not Role.SERVING:
             current.due_at_ms = now_ms
         else:
-            answered = {self._members.local.incarnation.node, *[member.node for member in query.assignments]}
-            self.absent -= answered
-            release_answered(log, answered)
+            self.absent -= query.answered
+            release_answered(log, {self._members.local.incarnation.node, *query.answered})
             self._open(log, now_ms)
 
     def _open(self, log: ShardLog, now_ms: int) -> None:

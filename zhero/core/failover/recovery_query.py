@@ -63,6 +63,7 @@ class RecoveryQuery:
         copies: The copies that overlap with `copy`, each with its node.
         earlier_members: The members that run zhero 0.3.0, and so cannot describe their copies.
         undescribed: Those of `earlier_members` that have an overlapping copy.
+        answered: The nodes that have described all that they know. One that has handed newer state off has not.
         required: The members whose reply is needed however slow they are, each with the time when it was last slow.
         expected: For each worker, the jobs that the local copy of the shard shows as assigned to it.
         has_forgotten: Whether a member has forgotten some of the logs that were merged into its shards.
@@ -82,6 +83,7 @@ class RecoveryQuery:
     copies: list[tuple[Incarnation, CopyInfo]] = field(default_factory=list[tuple[Incarnation, CopyInfo]])
     earlier_members: list[Incarnation] = field(default_factory=list[Incarnation])
     undescribed: list[Incarnation] = field(default_factory=list[Incarnation])
+    answered: set[NodeId] = field(default_factory=set[NodeId])
     is_done: bool = False
     required: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
     expected: dict[Incarnation, list[JobId]] = field(default_factory=dict[Incarnation, list[JobId]])
@@ -211,6 +213,8 @@ class RecoveryQueries:
         if message.copies is None:
             query.earlier_members.append(sender)
             query.undescribed += [sender] if message.known_logs else []
+        if not message.has_handed_off:
+            query.answered.add(sender.node)
         del query.awaiting[sender]
         return query if query.is_done else None
 

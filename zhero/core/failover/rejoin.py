@@ -135,8 +135,7 @@ class Rejoin:
 
     def _hold_after_restart(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
         # Membership is not enough, because a member can stop before it has answered.
-        answered = {member.node for member in query.assignments}
-        absent = tuple(node for node in self._former_peers if node not in answered)
+        absent = tuple(node for node in self._former_peers if node not in query.answered)
         hold, count = Hold(Doubt.FORGOTTEN if query.is_forgotten else Doubt.UNCONFIRMED), 0
         if query.is_forgotten:
             count = hold.apply_to_shard(log, now_ms)

@@ -42,7 +42,7 @@ from ..schema.journal import (
     StoredSegment,
 )
 from ..schema.members import ShardId
-from ..schema.values import FinalReport, Pause
+from ..schema.values import FinalReport
 from .compaction import Compaction
 
 # A compaction of this size takes about 20 ms. Most of the changed jobs have finished before it starts.
@@ -120,7 +120,7 @@ class JournalWriter:
         self._is_late = self._is_disk_full = self._is_finishing = False
         self._deferred_ops: list[JournalOp] = []  # Segment operations deferred while the journal is late.
         self._catch_up_ticket: int | None = None  # The ticket of the write that brings a late journal up to date.
-        self._written_metadata: tuple[int, ShardId | None, bool, list[Pause], list[ShardId], bool] | None = None
+        self._written_metadata: tuple[object, ...] | None = None
         # The metadata from before the restart. It is kept until this process knows which members still exist.
         self.previous_metadata: ClusterMetadata | None = None
         self._is_final = False
@@ -235,9 +235,10 @@ class JournalWriter:
 
     def _write_metadata(self, delayed: ShardId | None, ops: list[JournalOp]) -> None:
         """Write the cluster metadata if it has changed."""
-        pauses = self._member_list.pauses.known
+        pauses, handed_off, is_final = self._member_list.pauses.known, self._shards.handed_off.pairs, self._is_final
         outdated = [name for log, name in self._all_logs() if log.is_outdated]
-        known = (self._member_list.view_hash, delayed, self.previous_metadata is None, pauses, outdated, self._is_final)
+        is_recovered = self.previous_metadata is None
+        known = (self._member_list.view_hash, delayed, is_recovered, pauses, outdated, is_final, handed_off)
         if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
@@ -245,7 +246,7 @@ class JournalWriter:
         if self.previous_metadata is not None:
             nodes.update(dict.fromkeys(self.previous_metadata.nodes))
             delayed = delayed or self.previous_metadata.delayed
-        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, self._is_final, self.final_reports))
+        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, is_final, self.final_reports, handed_off))
 
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int

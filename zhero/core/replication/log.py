@@ -27,6 +27,7 @@ from ..schema.policies import Policies
 from ..schema.records import Chunk
 from ..schema.values import RunReport
 from ..schema.versions import next_generation
+from .handed_off import HandedOffLogs
 from .roles import Role, checked_transition
 
 
@@ -357,15 +358,27 @@ class LocalShards:
 
     Attributes:
         logs: The logs of these shards.
+        handed_off: What this node remembers of its former shards.
     """
 
-    __slots__ = ("_has_journal", "_journal_is_late", "_pause", "delayed", "logs", "on_new", "own", "policies")
+    __slots__ = (
+        "_has_journal",
+        "_journal_is_late",
+        "_pause",
+        "delayed",
+        "handed_off",
+        "logs",
+        "on_new",
+        "own",
+        "policies",
+    )
 
     def __init__(self, own: ShardLog) -> None:
         self.own = own
         self.delayed: ShardLog | None = None
         # A tuple is fast to iterate, and the logs are iterated many times per job.
         self.logs: tuple[ShardLog, ...] = (own,)
+        self.handed_off = HandedOffLogs()
         self.on_new: Callable[[ShardLog], None] | None = None
         self._has_journal = self._journal_is_late = False
         self._pause: tuple[IsPaused | None, Collection[str]] = (None, ())

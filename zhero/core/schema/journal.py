@@ -138,6 +138,7 @@ class ClusterMetadata:
         outdated: The shards and replicas that another node has continued or kept when this node stopped gracefully.
         is_final: Whether this node stopped gracefully, and no member was left that could continue its other shards.
         final_reports: The reports of stopped workers, including this node, that their primaries may not have applied.
+        handed_off: See `HandedOffLogs.pairs`.
     """
 
     nodes: list[NodeId]
@@ -146,6 +147,7 @@ class ClusterMetadata:
     outdated: list[ShardId] = field(default_factory=list[ShardId])
     is_final: bool = False
     final_reports: list[FinalReport] = field(default_factory=list[FinalReport])
+    handed_off: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
 
 
 JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata

@@ -373,6 +373,7 @@ class ActiveAssignments:
         known_jobs: The queried jobs that the member has, or has finished recently.
         copies: The member's copies that overlap with the queried copy, or None if the member runs zhero 0.3.0.
         final_report: The report that an earlier process of the member has left in its journal.
+        has_handed_off: Whether the member has handed newer state than that of the queried copy to another node.
     """
 
     ref: int
@@ -386,6 +387,7 @@ class ActiveAssignments:
     known_jobs: list[JobId] = field(default_factory=list[JobId])
     copies: list[CopyInfo] | None = None
     final_report: FinalReport | None = None
+    has_handed_off: bool = False
 
 
 @dataclass(slots=True)

@@ -157,9 +157,10 @@ def test_compaction_removes_rows_of_finished_jobs(tmp_path: Path) -> None:
     db.close()
 
 
-def test_final_reports_are_restored(tmp_path: Path) -> None:
+def test_final_reports_and_handed_off_logs_are_restored(tmp_path: Path) -> None:
     report = RunReport(JobId(1), 2, Disposition.DONE, Outcome(Status.SUCCEEDED, b"result"))
     metadata = ClusterMetadata([], None, final_reports=[FinalReport(OTHER, [JobId(2)], [report])])
+    metadata.handed_off = [(2**62, 7)]
     with opened(tmp_path) as recorder:
         recorder.append(Persist(1, [metadata]))
         recorder.wait(1)

@@ -1,0 +1,36 @@
+"""What a node remembers of the shards that it has handed off.
+
+A restarted primary holds its jobs until its former peers have answered that they have nothing newer. A peer that has
+continued the shard and then handed it off has no copy any more, but it must not give that answer. It therefore keeps
+the ids of the logs that the shard had absorbed, also in its journal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+ABSORBED_MAX_COUNT = 64
+"""How many of the newest logs of one shard a node remembers after the handoff."""
+HANDED_OFF_MAX_COUNT = 256
+"""How many logs a node remembers of all its handoffs. The oldest is forgotten first."""
+
+
+class HandedOffLogs:
+    """The logs that this node has continued, and whose newer state is now on other nodes.
+
+    Attributes:
+        pairs: For each of these logs, its id and the id of the log that continued it here, oldest first.
+    """
+
+    def __init__(self) -> None:
+        self.pairs: list[tuple[int, int]] = []
+
+    def record(self, log_id: int, absorbed: Collection[int]) -> None:
+        """Record that the shard with the log `log_id` has moved to another node. It included the logs `absorbed`."""
+        if added := [(other, log_id) for other in list(absorbed)[-ABSORBED_MAX_COUNT:] if other != log_id]:
+            self.pairs = [*self.pairs, *added][-HANDED_OFF_MAX_COUNT:]
+
+    def has_newer_than(self, logs: Collection[int]) -> bool:
+        """Return whether this node has handed off newer state than a copy with the logs `logs` can have."""
+        known = set(logs)
+        return any(absorbed in known and continued not in known for absorbed, continued in self.pairs)
