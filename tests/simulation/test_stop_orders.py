@@ -98,6 +98,23 @@ class RandomOrder:
             self.script.wait(seconds=20)
             self.script.stop(name)
 
+    def in_relays(self):
+        """Replace the members one by one while jobs become due, and then let them return in another order."""
+        script, rng = self.script, self.rng
+        for name in rng.sample(self.names, len(self.names) - 2):
+            script.stop(name)
+        self.enqueue()
+        for _ in range(rng.randint(2, 5)):
+            self.stop([rng.choice(self.running)])
+            script.wait(seconds=rng.choice((0, 3, 8)))
+            self.start()
+            script.wait(seconds=rng.choice((0.1, 3, 12)))
+        for name in rng.sample(self.running, len(self.running)):
+            self.stop([name])
+        for name in rng.sample(self.names, len(self.names) - 1):
+            script.start(name)
+            script.wait(seconds=rng.choice((0, 12, 20)))
+
     def in_a_hurry(self):
         """Stop all nodes with short deadlines while jobs start and end, so that handoffs remain unfinished."""
         script, rng = self.script, self.rng
@@ -144,7 +161,7 @@ class RandomOrder:
             script.expect(not (is_cancelled and finished), "P3: a cancelled job ran", job)
 
 
-@pytest.mark.parametrize("order", [RandomOrder.in_any_order, RandomOrder.each_alone])
+@pytest.mark.parametrize("order", [RandomOrder.in_any_order, RandomOrder.each_alone, RandomOrder.in_relays])
 @pytest.mark.parametrize("kills", [0, 2])
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 100)]])
 def test_stops_and_starts_in_any_order_run_each_job(seed, kills, order):
