@@ -39,10 +39,11 @@ class StaleStartChecker:
             elif isinstance(entry, PrimaryRejoined):
                 jobs = [job for log in node.engine.shards if log.name == name for job in log.shard.live()]
                 self._arrived_us.update(((node, job), step.at_us) for job in jobs)
-            elif isinstance(entry, Assigned) and (log := node.engine.shards.of_kind(name)) is not None:
+            elif isinstance(entry, Assigned):
                 # A transfer gives a job a new origin, so an old copy in the node's other shard must not be read.
+                origins = next((log.shard.lineage.origins for log in node.engine.shards if log.name == name), None)
                 for job in entry.jobs:
-                    self._check(node, job, log.shard.lineage.origins.get(job), step.at_us)
+                    self._check(node, job, None if origins is None else origins.get(job), step.at_us)
 
     def _check(self, primary: SimNode, job: JobId, origin: int | None, now_us: int) -> None:
         history = self._histories.jobs.get(job)
