@@ -66,10 +66,10 @@ class RandomOrder:
             self.script.wait(seconds=self.rng.choice((0, 0.005, 0.02, 0.5)))
         self.script.wait_until(lambda: all(node.has_exited for node in nodes))
 
-    def enqueue(self):
+    def enqueue(self, delays_s=(0, 0, 3, 10, 30), count=3):
         name = self.rng.choice(self.running)
         self.script.wait_until(lambda: self.script.node(name).engine.is_stable)
-        for delay_s in self.rng.choices((0, 0, 3, 10, 30), k=3):
+        for delay_s in self.rng.choices(delays_s, k=count):
             task, job = self.rng.choice(TASKS), self.script.new_job(name)
             if self.script.call(name, Enqueue(task.spec.name, [(job, NO_PARAMS)], delay_ms=delay_s * 1000)) == Accepted(
                 [job]
@@ -99,19 +99,27 @@ class RandomOrder:
             self.script.stop(name)
 
     def in_relays(self):
-        """Replace the members one by one while jobs become due, and then let them return in another order."""
+        """Replace the members one by one while jobs become due, and then let the earliest ones return first."""
         script, rng = self.script, self.rng
         for name in rng.sample(self.names, len(self.names) - 2):
             script.stop(name)
-        self.enqueue()
-        for _ in range(rng.randint(2, 5)):
-            self.stop([rng.choice(self.running)])
-            script.wait(seconds=rng.choice((0, 3, 8)))
-            self.start()
+        self.enqueue(delays_s=(15, 30), count=6)
+        stopped = []
+        while self.running:
+            node = script.node(rng.choice(self.running) if rng.random() < 0.3 else self.running[0])
+            stopped.append(node.address)
+            if len(self.running) > 1 and not self.kills and rng.random() < 0.6:  # Leave the handoff unconfirmed.
+                script.block_loop(self.running[1], seconds=3)
+                script.send(node.address, Leave(0))
+                script.wait_until(lambda node=node: node.has_exited)
+            else:
+                self.stop([node.address])
+            script.wait(seconds=rng.choice((0, 4, 8)))
+            for name in self.names if self.running else ():
+                if name not in stopped and name not in self.running and rng.random() < 0.8:
+                    script.start(name)
             script.wait(seconds=rng.choice((0.1, 3, 12)))
-        for name in rng.sample(self.running, len(self.running)):
-            self.stop([name])
-        for name in rng.sample(self.names, len(self.names) - 1):
+        for name in rng.sample(stopped[:2], 2) + stopped[2:-1]:
             script.start(name)
             script.wait(seconds=rng.choice((0, 12, 20)))
 
