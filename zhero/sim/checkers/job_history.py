@@ -115,6 +115,7 @@ class JobHistory:
         cancel_requested_us: The time of the first cancel call.
         was_discard_requested: Whether a call has tried to discard the job.
         was_in_doubt: Whether the job has been in doubt. Discarding such a job cancels it.
+        start_exemption: The fault that has allowed the latest repeated start, until that run has finished the job.
         cancelled_us: The last time that a caller received confirmation of a cancellation.
         revived_us: The time of the last successful call to revive the job.
         revival_requested_us: The time of the last call to revive the job. If a primary revives the job while the call
@@ -149,6 +150,7 @@ class JobHistory:
     cancel_requested_us: int = 0
     was_discard_requested: bool = False
     was_in_doubt: bool = False
+    start_exemption: str = ""
     cancelled_us: int = 0
     revived_us: int = 0
     revival_requested_us: int = 0

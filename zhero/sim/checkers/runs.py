@@ -101,6 +101,7 @@ class RunChecker:
                 )
             self._coverage[violation] += 1
             count_exemption(self._coverage, violation, exemption)
+            history.start_exemption = exemption
         if not history.runs and history.acceptor is not None and history.acceptor is not node:
             self._coverage["job ran elsewhere"] += 1
 
@@ -200,7 +201,8 @@ class RunChecker:
         since_us = min([before.at_us, *(run.at_us for run in history.runs[-2:])])
         if may_repeat:
             return
-        exemption = self.find_exemption(history, [last.node, before.node], since_us)
+        exemption = self.find_exemption(history, [last.node, before.node], since_us) or history.start_exemption
+        history.start_exemption = ""
         # Such a node cannot know the cluster. While that cluster elects a new owner, there are not two owners yet.
         if not exemption and is_occurrence and self._fault_history.has_founded_apart(last.node, before.at_us):
             exemption = "a node without seeds had started a cluster of its own"
@@ -270,7 +272,7 @@ class RunChecker:
         fault_history = self._fault_history
         exemption = fault_history.find_fault(involved, since_us) or fault_history.find_partitioned_owners(since_us)
         if not exemption and self._has_finished_apart(history):
-            return "the job had finished on a node that then left alone with its journal"
+            return "the job had finished, and the last node had then left with its journal"
         return exemption
 
     def _has_finished_apart(self, history: JobHistory) -> bool:
@@ -287,8 +289,10 @@ class RunChecker:
             for node in live
             if all(fault_history.have_met(node, other) for other in live if other is not node)
         ]
-        return any(
-            fault_history.has_left_alone(finish.node) and finish.node.disk not in present for finish in history.finishes
+        finished_us = min((finish.at_us for finish in history.finishes), default=None)
+        return finished_us is not None and any(
+            fault_history.has_left_alone(node) and node.exited_at_us >= finished_us and node.disk not in present
+            for node in processes
         )
 
     # --- content of a run ---------------------------------------------------------------------------------------------
