@@ -596,6 +596,35 @@ def test_answer_of_a_peer_that_has_handed_the_shard_on_ends_no_hold(gap_s: int, 
     script.finish()
 
 
+@pytest.mark.parametrize("delay_s", [0, 30], ids=["own", "delayed"])
+@pytest.mark.parametrize("gap_s", [0, 20])
+@pytest.mark.parametrize("starts", ["ab", "ba"])
+def test_two_killed_primaries_of_one_shard_do_not_end_the_hold_for_the_third(starts, gap_s, delay_s) -> None:
+    script = Script("a", "b", "c", tasks=[ONCE], workers=0)
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", ONCE, delay_s=delay_s)
+    script.kill("a")
+    script.wait_until_healthy()
+    script.form_cluster("c")
+    script.kill("b")
+    script.wait_until_healthy()
+    script.stop("c")
+    for name in "abc":
+        script.set_workers(name, 1)
+    script.start("c")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.wait(seconds=1)
+    script.stop("c")
+
+    for name in starts:
+        script.start(name)
+        script.wait(seconds=gap_s)
+    script.wait(seconds=30)
+    script.expect(len(script.runs_of(job)) == 1, "P2: an at-most-once job started twice", job)
+    script.start("c")
+    script.finish()
+
+
 def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], workers=0)
     script.set_workers("c", 1)

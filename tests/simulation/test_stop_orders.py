@@ -191,6 +191,8 @@ FOUND = {
     "a shard moves on from a frozen replica to a node that leaves first": (3347, 2, RandomOrder.each_alone),
     "a worker reports a job that its restarted primary holds": (3397, 2, RandomOrder.in_any_order),
     "an outdated primary returns to a node with an outdated replica": (20372, 0, RandomOrder.in_a_hurry),
+    "an older primary hands its copy to a newer one that holds its jobs": (226, 0, RandomOrder.in_relays),
+    "a primary has an early replica of the log that continued its shard": (144, 0, RandomOrder.in_relays),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

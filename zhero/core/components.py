@@ -115,7 +115,8 @@ class Components:
         Calls that were waiting for the shard's jobs are forwarded to the new primary.
         """
         waiters = self.context.waiters.take_waiters(log)
-        self.context.shards.handed_off.record(log_id_of(log.id), log.shard.lineage.known)
+        absorbed = [log_id for log_id in log.shard.lineage.known if log_id != log_id_of(log.id)]
+        self.context.shards.handed_off.record(absorbed, log_id_of(self.context.assignments.moves.resolve(log.id)))
         if log.name == "own":
             self.admission.handle_shard_moved(log.shard, now_ms)
             local = self.context.members.local.incarnation

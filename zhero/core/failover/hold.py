@@ -50,7 +50,7 @@ class Hold:
 
     Attributes:
         awaited: The unreachable primary, whose shard will show whether it has started the jobs.
-        awaited_log: The log of a replica that may be outdated. A copy that has never had this log is older still.
+        awaited_log: The log of a copy that may be outdated. A copy that has never had this log is older still.
         awaited_nodes: The absent former peers of a restarted primary, any of which may have continued its shard.
     """
 
@@ -190,41 +190,44 @@ def _may_have_been_due(record: JobRecord, now_ms: int) -> bool:
     return record.due_at_ms <= now_ms or record.header.unique is not None or record.header.step is not None
 
 
-def _with_primary_hold(local: JobRecord, incoming: JobRecord) -> JobRecord:
-    """Combine the hold of a local job with the hold that a restarted primary has on the same job."""
-    worker, attempt = incoming.former_worker, max(local.attempt, incoming.attempt)
-    if local.awaited_nodes:
-        return replace(local, former_worker=local.former_worker or worker, attempt=attempt)
-    # The copy of a restarted primary is reliable but for its absent peers, so its hold replaces any other.
-    nodes = incoming.awaited_nodes
-    return replace(local, target=NO_PRIMARY, awaited_log=0, awaited_nodes=nodes, former_worker=worker, attempt=attempt)
+def _combined(local: JobRecord, incoming: JobRecord, *, is_newer: bool, is_older: bool) -> JobRecord:
+    """Return a held local job with the hold that applies after a merge. Diverged copies are both newer and older."""
+    # Of two copies of one log, that of the restarted primary is reliable but for its absent peers.
+    if not is_newer and (is_older or not incoming.awaited_nodes):
+        return local
+    hold = incoming if is_newer or not local.awaited_nodes else local
+    held = replace(local, target=hold.target, awaited_log=hold.awaited_log, awaited_nodes=hold.awaited_nodes)
+    held.former_worker = hold.former_worker or incoming.former_worker
+    held.attempt = max(local.attempt, incoming.attempt)
+    if incoming.awaited_nodes and (is_older or not is_newer):  # The peers of either copy may have continued it.
+        held.awaited_nodes = tuple(dict.fromkeys((*local.awaited_nodes, *incoming.awaited_nodes)))
+    return held
 
 
 def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int]) -> set[JobId]:
-    """Decide which of the jobs that a local shard and a merged chunk both have are held.
+    """Decide which of the jobs that a local shard and a merged chunk both have are held. The newer copy decides.
 
     Returns:
         The jobs that stay held because the chunk, whose shard has the logs `source_logs`, is too old to decide.
     """
-    shard, outdated = log.shard, dict[int, list[JobId]]()
-    for record in chunk.records:
-        if record.awaited_log and record.awaited_log not in shard.lineage.known:
-            local = shard.jobs.peek_record(record.job)
-            # A run that is known to be in progress continues, so that its result counts.
-            if shard.jobs.state(record.job) in _NOT_RUNNING or (local is not None and local.awaited_nodes):
-                outdated.setdefault(record.awaited_log, []).append(record.job)
-    for log_id, jobs in outdated.items():
-        if log_id != log_id_of(log.id):
-            Hold(Doubt.OUTDATED, awaited_log=log_id).apply_to_jobs(log, jobs)
+    shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.DOUBTFUL}
+    local_logs = {0, log_id_of(log.id), *shard.lineage.known} if incoming else ()
+    newer = {job: None for job, item in incoming.items() if item.awaited_log not in local_logs}
+    # A run that is known to be in progress continues, so that its result counts.
+    Hold(Doubt.OUTDATED).apply_to_jobs(log, [job for job in newer if shard.jobs.state(job) in _NOT_RUNNING])
     if not shard.jobs.count(JobState.DOUBTFUL):
         return set()
     held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.DOUBTFUL]
     undecided = {record.job for record in held if record.awaited_log and record.awaited_log not in source_logs}
-    incoming = {item.job: item for item in chunk.records if item.awaited_nodes and item.job not in undecided}
-    _update_held(log, [_with_primary_hold(record, incoming[record.job]) for record in held if record.job in incoming])
+    combined = [
+        _combined(item, incoming[item.job], is_newer=item.job in newer, is_older=item.job in undecided)
+        for item in held
+        if item.job in incoming
+    ]
+    _update_held(log, [item for item in combined if item != shard.jobs.record_of(item.job)])
     # An assigned at-most-once job goes straight to its worker, and is never ready in between.
-    kept = {item.job for item in chunk.records if item.state is JobState.DOUBTFUL or (item.worker and item.header.once)}
-    if cleared := [record.job for record in held if record.job not in kept and record.job not in undecided]:
+    kept = {*incoming, *undecided, *[item.job for item in chunk.records if item.worker and item.header.once]}
+    if cleared := [record.job for record in held if record.job not in kept]:
         log.append(DoubtCleared(cleared))
     return undecided
 

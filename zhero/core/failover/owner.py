@@ -102,10 +102,7 @@ class Ownership:
     # --- changes of owner ---------------------------------------------------------------------------------------------
 
     def prepare_shard(self, term: int) -> ShardLog:
-        """Create an empty delayed shard, so that this node can fill it before becoming the owner.
-
-        Other nodes do not see the shard yet.
-        """
+        """Create an empty delayed shard, which this node can fill before other nodes see it."""
         shard = Shard("delayed", self._members.local.incarnation, term, self._context.limits)
         log = ShardLog(shard, term, Role.PREPARING)
         self._shards.prepare(log)
@@ -198,10 +195,7 @@ class Ownership:
         self._on_owner_changed(now_ms)
 
     def resume(self, now_ms: int) -> None:
-        """Announce again that this node is the owner.
-
-        Call this when the node resumes serving the queue after an interruption, or when the queue's shard has a new id.
-        """
+        """Announce again that this node is the owner, after an interruption or with a new id for the shard."""
         log = self._shards.delayed
         if log is not None:
             if log.id == self._delayed_shard_id:

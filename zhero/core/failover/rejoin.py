@@ -143,7 +143,8 @@ class Rejoin:
             count = hold.apply_to_jobs(log, self._old_unconfirmed_jobs(log, query, now_ms))
         # A successor does not answer for the absent peers, because it may have taken over an outdated replica.
         if absent and (log.is_outdated or not self._was_final) and not query.is_forgotten:
-            waiting = Hold(Doubt.OUTDATED if log.is_outdated else Doubt.MAY_HAVE_STARTED, awaited_nodes=absent)
+            doubt = Doubt.OUTDATED if log.is_outdated else Doubt.MAY_HAVE_STARTED
+            waiting = Hold(doubt, awaited_log=log_id_of(log.id), awaited_nodes=absent)
             if (waiting_count := waiting.apply_to_shard(log, now_ms)) and query.moved_into is None:
                 hold, count = waiting, waiting_count  # The merge with a reliable successor ends this hold at once.
         if count:

@@ -7,7 +7,7 @@ the ids of the logs that the shard had absorbed, also in its journal.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 ABSORBED_MAX_COUNT = 64
 """How many of the newest logs of one shard a node remembers after the handoff."""
@@ -19,18 +19,18 @@ class HandedOffLogs:
     """The logs that this node has continued, and whose newer state is now on other nodes.
 
     Attributes:
-        pairs: For each of these logs, its id and the id of the log that continued it here, oldest first.
+        pairs: For each of these logs, its id and the id of the log into which it has moved, oldest first.
     """
 
     def __init__(self) -> None:
         self.pairs: list[tuple[int, int]] = []
 
-    def record(self, log_id: int, absorbed: Collection[int]) -> None:
-        """Record that the shard with the log `log_id` has moved to another node. It included the logs `absorbed`."""
-        if added := [(other, log_id) for other in list(absorbed)[-ABSORBED_MAX_COUNT:] if other != log_id]:
+    def record(self, absorbed: Sequence[int], destination: int) -> None:
+        """Record that a shard which had absorbed these logs has moved into the log `destination` of another node."""
+        if added := [(log_id, destination) for log_id in absorbed[-ABSORBED_MAX_COUNT:]]:
             self.pairs = [*self.pairs, *added][-HANDED_OFF_MAX_COUNT:]
 
     def has_newer_than(self, logs: Collection[int]) -> bool:
         """Return whether this node has handed off newer state than a copy with the logs `logs` can have."""
         known = set(logs)
-        return any(absorbed in known and continued not in known for absorbed, continued in self.pairs)
+        return any(absorbed in known and destination not in known for absorbed, destination in self.pairs)
