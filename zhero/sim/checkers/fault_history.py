@@ -398,11 +398,10 @@ class FaultHistory:
             )
         )
 
-    def has_left_alone(self, node: SimNode) -> bool:
-        """Return whether the process shut down with its journal while no peer remained to continue its shards."""
+    def was_last(self, node: SimNode) -> bool:
+        """Return whether the process has exited with a journal, while no peer remained to continue its shards."""
         death = self._deaths.get(node.incarnation)
-        has_left = node.observed.has_left and node.disk is not None
-        return has_left and death is not None and not death.had_successor
+        return node.disk is not None and death is not None and not death.had_successor
 
     def last_death_us(self) -> int:
         """Return the last time that a process exited or was declared dead."""

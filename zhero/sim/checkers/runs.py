@@ -95,7 +95,7 @@ class RunChecker:
                 raise InvariantViolation(
                     f"{reason} on {node.address}, although the job's previous worker is healthy", run.job
                 )
-            if reason.startswith("P2") and self._is_recorded(history) and not self._has_finished_apart(history):
+            if reason.startswith("P2") and self._is_recorded(history) and not self._has_continued_apart(history):
                 raise InvariantViolation(
                     f"{reason} on {node.address}, although a journal had recorded the job's completion", run.job
                 )
@@ -271,12 +271,12 @@ class RunChecker:
         since_us = min(since_us, min_us) - self._fault_window_us
         fault_history = self._fault_history
         exemption = fault_history.find_fault(involved, since_us) or fault_history.find_partitioned_owners(since_us)
-        if not exemption and self._has_finished_apart(history):
-            return "the job had finished, and the last node had then left with its journal"
+        if not exemption and self._has_continued_apart(history):
+            return "the last node had exited with the newer state in its journal"
         return exemption
 
-    def _has_finished_apart(self, history: JobHistory) -> bool:
-        """Return whether a fault has left two trusted journals, of which only one shows the job as finished."""
+    def _has_continued_apart(self, history: JobHistory) -> bool:
+        """Return whether a fault has left two trusted journals, of which only one shows the job's last run or end."""
         # A backup that has stopped gracefully knows that its replica is outdated. One that was killed does not.
         fault_history, processes = self._fault_history, self._fault_history.processes
         holders = [node for node in processes if node.has_exited and _has_copy(node, history.job)]
@@ -289,9 +289,9 @@ class RunChecker:
             for node in live
             if all(fault_history.have_met(node, other) for other in live if other is not node)
         ]
-        finished_us = min((finish.at_us for finish in history.finishes), default=None)
-        return finished_us is not None and any(
-            fault_history.has_left_alone(node) and node.exited_at_us >= finished_us and node.disk not in present
+        changed_us = max((item.at_us for item in (*history.runs[-1:], *history.finishes[:1])), default=None)
+        return changed_us is not None and any(
+            fault_history.was_last(node) and node.exited_at_us >= changed_us and node.disk not in present
             for node in processes
         )
 
