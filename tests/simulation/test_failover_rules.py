@@ -567,7 +567,8 @@ def test_outdated_replica_and_killed_primary_together_do_not_repeat_an_at_most_o
 
 @pytest.mark.parametrize("is_killed", [False, True])
 @pytest.mark.parametrize("gap_s", [0, 20])
-def test_answer_of_a_peer_that_has_handed_the_shard_on_ends_no_hold(gap_s: int, is_killed: bool) -> None:
+@pytest.mark.parametrize("starts", ["ab", "ba"])
+def test_answer_of_a_peer_that_has_handed_the_shard_on_ends_no_hold(starts: str, gap_s: int, is_killed: bool) -> None:
     script = Script("a", "b", "c", "d", tasks=[QUICK, ONCE])
     script.form_cluster("a", "b")
     job = script.enqueue("a", ONCE if is_killed else QUICK, delay_s=30)
@@ -586,9 +587,9 @@ def test_answer_of_a_peer_that_has_handed_the_shard_on_ends_no_hold(gap_s: int, 
     script.stop("c")
     script.stop("d")
 
-    script.start("a")
-    script.wait(seconds=gap_s)
-    script.start("b")
+    for name in starts:
+        script.start(name)
+        script.wait(seconds=gap_s)
     script.wait(seconds=30)
     script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
     for name in "cd":

@@ -152,7 +152,7 @@ class Gate:
             current.due_at_ms = now_ms
         else:
             self.absent -= query.answered
-            release_answered(log, {self._members.local.incarnation.node, *query.answered})
+            release_answered(log, query.answered)
             self._open(log, now_ms)
 
     def _open(self, log: ShardLog, now_ms: int) -> None:

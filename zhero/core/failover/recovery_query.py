@@ -240,10 +240,12 @@ class RecoveryQueries:
                 self._queries.pop(ref, None)
 
     def _complete_copies(self, query: RecoveryQuery) -> None:
-        """Add this node's copies, and leave out the replicas whose primary has answered for itself."""
+        """Add this node's own answer, and leave out the replicas whose primary has answered for itself."""
         if query.copy is not None:
             local = overlapping_copies(self._context, query.copy.info, query.copy.position)
             query.copies += [(self._member_list.local.incarnation, copy) for copy in local]
+            if not self._context.shards.handed_off.has_newer_than(query.copy.position):
+                query.answered.add(self._member_list.local.incarnation.node)
         answered = self._member_list.members.keys() - query.awaiting.keys()
         query.copies = [
             (member, copy)
