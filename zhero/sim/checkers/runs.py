@@ -113,11 +113,12 @@ class RunChecker:
         return "every disk that had the cancellation lost it" if is_lost else ""
 
     def _check_token(self, history: JobHistory, run: Run, primaries: list[SimNode]) -> None:
-        # A primary that has forgotten an id creates a new job, which has only that id in common with the earlier one.
+        # A second enqueue call creates a new job. Only a custom id or a schedule makes two such jobs the same one.
         is_one_job = len(self._get_enqueues(history)) == 1
+        is_shared_id = bool(run.number) or any(item.call.keyed for item in history.enqueues)
         for earlier in history.runs:
             is_from_rival = bool(primaries and earlier.primaries) and set(primaries).isdisjoint(earlier.primaries)
-            if (is_one_job or is_from_rival) and earlier.fence == (run.epoch, run.attempt):
+            if (is_one_job or (is_shared_id and is_from_rival)) and earlier.fence == (run.epoch, run.attempt):
                 raise InvariantViolation("P2: two runs have the same fencing token", run.job)
 
     def _check_cleanup(self, history: JobHistory, nodes: list[SimNode]) -> None:
