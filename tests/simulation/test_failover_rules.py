@@ -626,6 +626,25 @@ def test_two_killed_primaries_of_one_shard_do_not_end_the_hold_for_the_third(sta
     script.finish()
 
 
+@pytest.mark.parametrize("gap_s", [0, 20])
+@pytest.mark.parametrize("starts", ["ac", "ca"])
+def test_hold_does_not_await_a_removed_node_that_has_handed_the_held_job_on(starts: str, gap_s: int) -> None:
+    script = Script("a", "b", "c", tasks=[ONCE])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", ONCE, delay_s=5)
+    script.kill("a", "b")
+    script.form_cluster("b", "c")
+    script.stop("b")
+    script.stop("c")
+    script.require(not script.runs, "the job is held")
+
+    for name in starts:
+        script.start(name)
+        script.wait(seconds=gap_s)
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, "P6: a scale-down needs an operator", job)
+
+
 def test_job_whose_assignment_arrives_after_a_handoff_starts_promptly() -> None:
     script = Script("a", "b", "c", tasks=[QUICK], workers=0)
     script.set_workers("c", 1)

@@ -52,12 +52,14 @@ class Hold:
         awaited: The unreachable primary, whose shard will show whether it has started the jobs.
         awaited_log: The log of a copy that may be outdated. A copy that has never had this log is older still.
         awaited_nodes: The absent former peers of a restarted primary, any of which may have continued its shard.
+        held_by: The node that takes a replica over, unless it has already continued the shard from another copy.
     """
 
     doubt: Doubt
     awaited: Incarnation = NO_PRIMARY
     awaited_log: int = 0
     awaited_nodes: tuple[NodeId, ...] = ()
+    held_by: NodeId | None = None
 
     def apply(self, chunk: Chunk, source: Shard, now_ms: int) -> Chunk:
         """Return a chunk of the shard `source` in which the doubtful jobs are held."""
@@ -88,7 +90,7 @@ class Hold:
         # The target of a broadcast's child is its member. That of an assigned job is the primary that a hold awaits.
         is_pinned = record.target is not None and record.header.scope == "all"
         held = replace(record, state=JobState.DOUBTFUL, worker=None, target=record.target or self.awaited)
-        held.awaited_log, held.awaited_nodes = self.awaited_log, self.awaited_nodes
+        held.awaited_log, held.awaited_nodes, held.held_by = self.awaited_log, self.awaited_nodes, self.held_by
         held.is_outdated |= self.doubt is Doubt.OUTDATED
         if record.worker is not None:
             held.former_worker = record.worker
@@ -190,18 +192,18 @@ def _may_have_been_due(record: JobRecord, now_ms: int) -> bool:
     return record.due_at_ms <= now_ms or record.header.unique is not None or record.header.step is not None
 
 
-def _combined(local: JobRecord, incoming: JobRecord, *, is_newer: bool, is_older: bool) -> JobRecord:
-    """Return a held local job with the hold that applies after a merge. Diverged copies are both newer and older."""
+def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: bool, is_older: bool) -> JobRecord:
+    """Return a held job of `node` with the hold that applies after a merge. Diverged copies are newer and older."""
     # Of two copies of one log, that of the restarted primary is reliable but for its absent peers.
-    if not is_newer and (is_older or not incoming.awaited_nodes):
-        return local
-    hold = incoming if is_newer or not local.awaited_nodes else local
-    held = replace(local, target=hold.target, awaited_log=hold.awaited_log, awaited_nodes=hold.awaited_nodes)
-    held.former_worker = hold.former_worker or incoming.former_worker
-    held.attempt = max(local.attempt, incoming.attempt)
-    if incoming.awaited_nodes and (is_older or not is_newer):  # The peers of either copy may have continued it.
-        held.awaited_nodes = tuple(dict.fromkeys((*local.awaited_nodes, *incoming.awaited_nodes)))
-    return held
+    hold = incoming if is_newer or (incoming.awaited_nodes and not (is_older or local.awaited_nodes)) else local
+    nodes = hold.awaited_nodes
+    if nodes and is_newer is is_older:  # The peers of either copy may have continued it.
+        nodes = (*local.awaited_nodes, *incoming.awaited_nodes)
+    # The state of the peer that took the job over is now here, even if that peer has since been removed.
+    nodes = tuple(dict.fromkeys(node if item in (local.held_by, incoming.held_by) else item for item in nodes))
+    held = replace(local, target=hold.target, awaited_log=hold.awaited_log, awaited_nodes=nodes)
+    worker, attempt = hold.former_worker or incoming.former_worker, max(local.attempt, incoming.attempt)
+    return replace(held, former_worker=worker, attempt=attempt)
 
 
 def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int]) -> set[JobId]:
@@ -220,7 +222,9 @@ def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int]) -> set
     held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.DOUBTFUL]
     undecided = {record.job for record in held if record.awaited_log and record.awaited_log not in source_logs}
     combined = [
-        _combined(item, incoming[item.job], is_newer=item.job in newer, is_older=item.job in undecided)
+        _combined(
+            item, incoming[item.job], log.primary.node, is_newer=item.job in newer, is_older=item.job in undecided
+        )
         for item in held
         if item.job in incoming
     ]

@@ -70,18 +70,17 @@ def merge(
     # the job was revived as a failed job. With equal origins, neither side has revived the job.
     earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, origins[job])}
     undecided = merge_holds(log, chunk, source_logs)
-    finished = {item.job: item.outcome for item in chunk.results}
-    finished = {
-        job: outcome for job, outcome in finished.items() if not _is_possibly_stale_failure(shard, job, outcome)
-    }
-    finished = {job: outcome for job, outcome in finished.items() if job not in earlier}
+    results = [item for item in chunk.results if item.job not in earlier]
+    finished = {it.job: it.outcome for it in results if not _is_possibly_stale_failure(shard, it.job, it.outcome)}
     finished.update(
         (item.job, item.outcome)
         for item in chunk.dead
         if item.outcome is not None
         and item.job not in earlier
-        and (item.job in known or not _supersedes_failed_job(shard, item))
+        and (item.job in known or not _is_newer_than_failed_job(shard.jobs.records.get(item.job), item))
     )
+    for item in chunk.broadcasts:  # A broadcast remembers the outcomes of its child jobs longer than the results do.
+        finished.update(shard.broadcasts[item.job].finished_in(item) if item.job in shard.broadcasts else {})
     finished = {job: outcome for job, outcome in finished.items() if shard.jobs.state(job) not in _FINISHED}
     _finish_jobs(log, finished, now_ms)
     # Some jobs finished elsewhere, but their outcomes have expired. Drop them unless they have started here.
@@ -189,15 +188,9 @@ def _is_possibly_stale_failure(shard: Shard, job: JobId, outcome: Outcome) -> bo
     return record.attempt > 0 and (outcome.status in _FAILURES or (outcome.is_expired and record.never_expires))
 
 
-def _supersedes_failed_job(shard: Shard, dead: JobRecord) -> bool:
-    """Return whether the job in `shard` is more recent than `dead`, the same job's failed job in another shard."""
-    record = shard.jobs.records.get(dead.job)
-    return record is not None and _is_newer_than_failed_job(record, dead)
-
-
-def _is_newer_than_failed_job(record: JobRecord, dead: JobRecord) -> bool:
+def _is_newer_than_failed_job(record: JobRecord | None, dead: JobRecord) -> bool:
     """Return whether the job in `record` was retried after the attempt that created the failed job `dead`."""
-    if record.parent or record.attempt < dead.attempt:
+    if record is None or record.parent or record.attempt < dead.attempt:
         return False
     return record.attempt > dead.attempt or record.worker is None  # otherwise the failed run itself is still assigned
 

@@ -27,6 +27,7 @@ from ..schema.records import Chunk
 from ..schema.validation import misbehavior_event
 from ..schema.values import JobState
 from .context import FailoverContext
+from .copies import Copy
 from .hold import Doubt, Hold
 from .owner import Ownership
 from .recovery_query import RecoveryQuery
@@ -146,20 +147,22 @@ class ReplicaImports:
         return item
 
     def _choose_hold(self, shard_id: ShardId, replica: Replica, query: RecoveryQuery) -> Hold | None:
-        primary, log_id = shard_id.primary, log_id_of(shard_id)
+        primary = shard_id.primary
         if replica.is_damaged:
             return Hold(Doubt.DAMAGED)
         if query.is_forgotten:
             return Hold(Doubt.FORGOTTEN)
+        has_continued = self._context.shards.handed_off.has_newer_than(Copy.of_replica(shard_id, replica).position)
+        held_by = None if has_continued else self._members.local.incarnation.node
+        hold = partial(Hold, awaited_log=log_id_of(shard_id), held_by=held_by)
         if self._context.is_outdated(shard_id, replica):
-            return Hold(Doubt.OUTDATED, awaited_log=log_id)
+            return hold(Doubt.OUTDATED)
         if replica.role is BackupRole.FROZEN:
-            awaited = NO_PRIMARY if self._members.get_by_node(primary.node) else primary
-            return Hold(Doubt.MAY_HAVE_STARTED, awaited, log_id)
+            return hold(Doubt.MAY_HAVE_STARTED, NO_PRIMARY if self._members.get_by_node(primary.node) else primary)
         # A primary that only became unreachable may still start its at-most-once jobs, and one that continued without
         # this backup may have started them.
         is_current = self._members.has_stopped_for_certain(primary) and not replica.may_be_outdated
-        return None if is_current else Hold(Doubt.MAY_HAVE_STARTED, primary, log_id)
+        return None if is_current else hold(Doubt.MAY_HAVE_STARTED, primary)
 
     def _merge_all(self, item: Import, now_ms: int) -> None:
         for chunk in chain(export_all(item.shard), (export_schedules(item.shard),)):

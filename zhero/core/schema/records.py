@@ -52,12 +52,13 @@ class JobRecord:
         aliases: The ids that also refer to this job (see `jobs/aliases.py`).
         never_expires: Whether the job's deadline no longer applies. Either the job has started in time and must
             continue, or an operator has retried it.
-        awaited_log: For a job that is held because its replica was outdated, the log that has continued. Otherwise 0.
+        awaited_log: For a job that is held because its copy may be outdated, the log of that copy. Otherwise 0.
         awaited_nodes: For a job that its restarted primary holds, the former peers that have not answered yet.
         is_outdated: Whether the job is held because its node stopped gracefully while another node kept the job.
         has_turn: Whether the job has come back from a worker, and so keeps its turn in strict FIFO order. False after
             an operator's retry. None before either, and in the records of zhero 0.3.0 and of exports.
         former_worker: For a held job, the worker to which it was assigned when the hold began, or None.
+        held_by: For a job that is held since a takeover, the node that took it over. That node has not run the job.
     """
 
     job: JobId
@@ -89,10 +90,11 @@ class JobRecord:
     is_outdated: bool = False
     has_turn: bool | None = None
     former_worker: Incarnation | None = None
+    held_by: NodeId | None = None
 
     def forget_hold(self) -> None:
         """Clear the fields that describe why the job was held."""
-        self.target = self.former_worker = None
+        self.target = self.former_worker = self.held_by = None
         self.awaited_log, self.awaited_nodes, self.is_outdated = 0, (), False
 
     @property
@@ -157,6 +159,11 @@ class BroadcastState:
 
     pending: dict[JobId, Incarnation]
     finished: dict[Incarnation, Outcome]
+
+    def finished_in(self, other: BroadcastRecord) -> dict[JobId, Outcome]:
+        """Return the pending child jobs that have run in another copy of this broadcast, with their outcomes."""
+        ran = {member: it for member, it in other.finished if it.status not in (Status.LOST, Status.SKIPPED)}
+        return {child: ran[member] for child, member in self.pending.items() if member in ran}
 
 
 @dataclass(slots=True)

@@ -14,7 +14,7 @@ from zhero.core.schema.entries import Adopted, MarkedFailed, Put, Revived
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation, ShardId
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.records import Chunk, ScheduleState, StoredResult
+from zhero.core.schema.records import BroadcastRecord, Chunk, JobRecord, ScheduleState, StoredResult
 from zhero.core.schema.values import EXPIRED, SUCCEEDED, JobState, Outcome, Status
 
 LOCAL, OTHER = (Incarnation(NodeId(number.to_bytes(16)), 1, 0) for number in (1, 2))
@@ -42,3 +42,21 @@ def test_old_result_does_not_finish_a_job_that_was_retried(outcome):
         log.append(entry)
     merge(log, Chunk(results=[StoredResult(job, outcome, 2_000, 60_000, None)]), ShardId("delayed", OTHER, 1), 3_000)
     assert log.shard.jobs.state(job) is JobState.READY
+
+
+@pytest.mark.parametrize(("outcome", "is_finished"), [(SUCCEEDED, True), (Outcome(Status.LOST), False)])
+def test_child_job_that_ran_elsewhere_is_finished_after_its_result_has_expired(outcome, is_finished):
+    job, first, second = JobId(7), JobId(8), JobId(9)
+    log, source = ShardLog(Shard("delayed", LOCAL, 0, Limits()), 1), ShardId("delayed", OTHER, 1)
+    records = [JobRecord(job, ALL.header(), NO_PARAMS, 1_000, JobState.BROADCAST)]
+    records += [
+        JobRecord(child, ALL.header(), NO_PARAMS, 1_000, JobState.READY, parent=job, target=member)
+        for child, member in ((first, LOCAL), (second, OTHER))
+    ]
+    started = BroadcastRecord(job, [(first, LOCAL), (second, OTHER)], [])
+    merge(log, Chunk(records=records, broadcasts=[started]), source, 2_000)
+
+    half_done = BroadcastRecord(job, [(first, LOCAL)], [(OTHER, outcome)])
+    merge(log, Chunk(records=records[:2], broadcasts=[half_done]), source, 3_000)
+    assert log.shard.broadcasts[job].finished == ({OTHER: SUCCEEDED} if is_finished else {})
+    assert (first in log.shard, second in log.shard) == (True, not is_finished)
