@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from zhero.core.dispatch.reruns import Reruns
-from zhero.core.failover import loss_detection, workers
+from zhero.core.failover import loss_detection, recovery_query, workers
 from zhero.core.failover.loss_detection import LossDetection
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.features import Feature
@@ -78,5 +78,6 @@ def test_checker_detects_an_unreported_loss(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_checker_detects_a_false_report(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LossDetection, "_is_resolved", lambda *arguments: False)
-    monkeypatch.setattr(loss_detection, "log_id_of", lambda shard_id: 1)
+    for module in (loss_detection, recovery_query):  # Neither this node nor a member recognizes the log.
+        monkeypatch.setattr(module, "log_id_of", lambda shard_id: 1)
     assert_detected("reported a shard as lost", CRASHES, 1)
