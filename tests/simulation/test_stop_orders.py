@@ -193,6 +193,8 @@ FOUND = {
     "an outdated primary returns to a node with an outdated replica": (20372, 0, RandomOrder.in_a_hurry),
     "an older primary hands its copy to a newer one that holds its jobs": (226, 0, RandomOrder.in_relays),
     "a primary has an early replica of the log that continued its shard": (144, 0, RandomOrder.in_relays),
+    "a backup leaves during a takeover, before the worker that has a result": (30070, 0, RandomOrder.each_alone),
+    "a successor has returned a job that an older journal shows as assigned to it": (31128, 0, RandomOrder.in_a_hurry),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

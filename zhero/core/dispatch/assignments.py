@@ -253,7 +253,7 @@ class Assignments:
             flow.local_turn_count += 1
         to_start: list[Run] = []
         if self._rejected:
-            self.take_rejected([run.job for run in runs])
+            self._forget_rejected(runs)
         for run in runs:
             if run.job in in_flight or run.number:
                 self._add(Assignment(shard_id, run), to_start)
@@ -296,7 +296,7 @@ class Assignments:
         initial_capacity = capacity = self.free_capacity(pool)
         runs = message.runs if message.pool == pool.name else replace(message, pool=pool.name).runs
         if self._rejected:
-            self.take_rejected([run.job for run in runs])
+            self._forget_rejected(runs)
         for run in runs:
             job = run.job
             lacks_params = message.omits_params and not self._restore_params(shard_id, run)
@@ -335,7 +335,7 @@ class Assignments:
     def reject_jobs(self, sender: Incarnation, message: AssignJobs) -> None:
         """Drop the jobs that the former primary of a shard has assigned. The new primary learns that by asking."""
         runs = message.runs
-        self.take_rejected([run.job for run in runs])
+        self._forget_rejected(runs)
         self._remember_rejected(runs, [run.job for run in runs])
         self._request_check(self.moves.resolve(message.shard_id))
         flow_control = self.flow_of(message.pool)
@@ -377,12 +377,14 @@ class Assignments:
         """The results that no primary has acknowledged, newest first."""
         return [item.report for item in reversed(self._unacked.values()) if item.report is not None]
 
-    def take_rejected(self, jobs: Sequence[JobId]) -> list[JobId]:
-        """Return the ids in `jobs` that this worker has sent back unstarted, and remove them from its rejected list."""
-        rejected = [job for job in jobs if job in self._rejected]
-        for job in rejected:
-            del self._rejected[job]
-        return rejected
+    def rejected_among(self, jobs: Sequence[JobId]) -> list[JobId]:
+        """Return the ids in `jobs` that this worker has sent back unstarted."""
+        # They stay in the list, because an older copy of their shard may still show them as assigned.
+        return [job for job in jobs if job in self._rejected]
+
+    def _forget_rejected(self, runs: Sequence[Run]) -> None:
+        for run in runs:
+            self._rejected.pop(run.job, None)
 
     def _adopt_running(self, shard_id: ShardId, run: Run) -> bool:
         """Try to reuse a job's running attempt for `run`, a new assignment of the same job. Return True on success.

@@ -685,7 +685,7 @@ class Dispatcher:
         for log in self._shards.logs:
             assigned = [record.job for record in log.shard.jobs.records.values() if record.worker == local]
             lost = [job for job in assigned if job not in self._unsent and not self._assignments.holds(job, log.id)]
-            rejected = [] if log.role is not Role.SERVING else self._assignments.take_rejected(lost)
+            rejected = [] if log.role is not Role.SERVING else self._assignments.rejected_among(lost)
             if rejected:
                 yield log, rejected
 

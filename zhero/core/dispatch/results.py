@@ -108,7 +108,7 @@ class ReportRouter:
         """Ask the workers about overdue assignments, and requeue those that this node itself does not have."""
         local = self._member_list.local.incarnation
         for log, lost in self._dispatcher.tick(now_ms):
-            self._dispositions.handle_returned(log, local, self._assignments.take_rejected(lost), now_ms)
+            self._dispositions.handle_returned(log, local, self._assignments.rejected_among(lost), now_ms)
             self._dispositions.handle_missing(log, local, lost, now_ms)
 
     def repeat_local_reports(self, now_ms: int) -> None:

@@ -178,8 +178,8 @@ class Placement:
         for shard_id, replica in self._context.replicas:
             # The last node that has a shard never marks it, so some journal can always end the hold.
             holders = {shard_id.primary, (self._moves.successor_of(shard_id) or shard_id).primary}
-            if replica.is_orphaned:  # The other backups can complete the takeover.
-                holders |= {*replica.backups} - {self._members.local.incarnation}
+            if replica.is_orphaned:  # The other backups can complete the takeover, and the workers have newer results.
+                holders |= {*replica.backups, *replica.shard.jobs.assigned_counts} - {self._members.local.incarnation}
             is_continued = any(holder in self._members for holder in holders)
             replica.is_outdated = is_continued or self._context.is_outdated(shard_id, replica)
 
