@@ -291,7 +291,7 @@ class RunChecker:
             if all(fault_history.have_met(node, other) for other in live if other is not node)
         ]
         times_us = [run.at_us for run in history.runs[-1:]] + [finish.at_us for finish in history.finishes[:1]]
-        changed_us = max(times_us, default=None)
+        changed_us = min(times_us, default=None)
         return changed_us is not None and any(
             fault_history.was_last(node) and node.exited_at_us >= changed_us and node.disk not in present
             for node in processes
