@@ -272,6 +272,7 @@ def replica_from_entries(log: ShardLog) -> Shard:
     """Return a replica that receives every future entry of the log."""
     shard = log.shard
     replica = Shard(shard.name, shard.primary, shard.epoch, LIMITS)
+    replica.last_index = shard.last_index  # As after a snapshot. The first entry of a delayed shard sets its epoch.
 
     def tap(number: int, entry: Entry) -> None:
         assert number == log.last_index
