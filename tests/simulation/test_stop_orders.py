@@ -195,6 +195,7 @@ FOUND = {
     "a primary has an early replica of the log that continued its shard": (144, 0, RandomOrder.in_relays),
     "a backup leaves during a takeover, before the worker that has a result": (30070, 0, RandomOrder.each_alone),
     "a successor has returned a job that an older journal shows as assigned to it": (31128, 0, RandomOrder.in_a_hurry),
+    "two nodes that work alone each schedule the retry of one attempt": (50145, 2, RandomOrder.in_any_order),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

@@ -37,7 +37,7 @@ from .failure_handlers import FailureHandlerChecker
 from .fault_history import FaultHistory
 from .fencing import FencingChecker
 from .holds import HoldChecker
-from .job_history import JobHistories
+from .job_history import JobHistories, ObservedRun
 from .limits import LimitChecker
 from .loss_reports import LossReportChecker
 from .losses import LossChecker
@@ -202,7 +202,7 @@ class ClusterChecker:
             if not process.has_exited and process.engine.shards.find_job(run.job)
         ]
         self.quorum_checker.on_run_start(run, node, self.fault_history.processes, at_us)
-        self.run_checker.on_run_start(history, run, node, primaries, at_us)
+        exemption = self.run_checker.on_run_start(history, run, node, primaries, at_us)
         assert history is not None
         self._coverage["workflow step started"] += bool(history.flow)
         self.precondition_checker.on_run_start(history, run, primaries, at_us)
@@ -213,7 +213,7 @@ class ClusterChecker:
         self.unique_checker.on_run_start(history, run, at_us)
         if history.task == SCHEDULE_TASK and not history.runs:
             self.dynamic_schedule_checker.on_run_start(run, node, at_us)
-        self.histories.record_run_start(history, run, node, primaries, at_us)
+        history.runs.append(ObservedRun(run, node, at_us, primaries, exemption))
         self.occurrence_checker.on_run_start(history, run, node, at_us)
         self.limit_checker.on_run_start(run, node, at_us)
 

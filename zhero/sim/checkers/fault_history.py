@@ -49,7 +49,7 @@ class ObservedExit:
         unrepaired_count: The number of dead nodes, including this one, whose jobs were not yet replicated again.
         established_peers_count: The number of peers that had been in the process's member list for long enough to hold
             replicas of its jobs.
-        had_successor: Whether one of those peers had not left the cluster itself.
+        had_successor: Whether a peer that the process had met was still a member of the cluster.
         had_other_fault: Whether another fault was active at the time of the exit.
         was_alone: Whether no other process was running just before the exit.
     """
@@ -165,7 +165,7 @@ class FaultHistory:
             if other.engine.has_joined and at_us - max(other.started_at_us, self.met_at_us(node, other)) > REPAIR_US
         ]
         death.established_peers_count = len(established)
-        death.had_successor = not all(other.observed.has_left for other in established)
+        death.had_successor = any(self.have_met(node, other) and not other.observed.has_left for other in others)
         death.had_other_fault = (
             has_duplicate_id
             or bool(self._routes.cuts)

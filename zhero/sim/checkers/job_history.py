@@ -48,6 +48,7 @@ class ObservedRun:
 
     Attributes:
         primaries: The processes that had the job in one of their shards when the execution started.
+        exemption: The fault that has allowed the execution to start although that broke a rule.
         ended_us: The time at which the execution ended, or 0 if it has not ended.
         report: The executor's report of how the execution ended.
     """
@@ -56,6 +57,7 @@ class ObservedRun:
     node: SimNode
     at_us: int
     primaries: list[SimNode]
+    exemption: str = ""
     ended_us: int = 0
     report: RunReport | None = None
 
@@ -115,7 +117,6 @@ class JobHistory:
         cancel_requested_us: The time of the first cancel call.
         was_discard_requested: Whether a call has tried to discard the job.
         was_in_doubt: Whether the job has been in doubt. Discarding such a job cancels it.
-        start_exemption: The fault that has allowed the latest repeated start, until that run has finished the job.
         cancelled_us: The last time that a caller received confirmation of a cancellation.
         revived_us: The time of the last successful call to revive the job.
         revival_requested_us: The time of the last call to revive the job. If a primary revives the job while the call
@@ -150,7 +151,6 @@ class JobHistory:
     cancel_requested_us: int = 0
     was_discard_requested: bool = False
     was_in_doubt: bool = False
-    start_exemption: str = ""
     cancelled_us: int = 0
     revived_us: int = 0
     revival_requested_us: int = 0
@@ -452,11 +452,6 @@ class JobHistories:
                 if child_job_id(broadcast, member) == run.job:
                     return broadcast
         return None
-
-    def record_run_start(
-        self, history: JobHistory, run: Run, node: SimNode, primaries: list[SimNode], at_us: int
-    ) -> None:
-        history.runs.append(ObservedRun(run, node, at_us, primaries))
 
     def record_run_end(self, run: Run, node: SimNode, report: RunReport, at_us: int) -> None:
         history = self.jobs.get(run.job)

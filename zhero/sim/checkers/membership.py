@@ -45,7 +45,7 @@ from ...core.schema.events import (
 from ...core.schema.gossip import Heartbeat, IndirectPong, IndirectProbeResult, MemberUpdates, SyncMembers
 from ...core.schema.ids import NodeId
 from ...core.schema.members import Incarnation, MemberState, MemberUpdate
-from ...core.schema.messages import Frame, Message, ReturnJobs, RunsFinished, ShardMoved, WindowUpdate
+from ...core.schema.messages import Frame, Message, Relayed, ReturnJobs, RunsFinished, ShardMoved, WindowUpdate
 from ...core.schema.requests import PeerRequest, PeerResponse
 from ..environment.network import SimNetwork
 from ..processes.node import SimNode
@@ -259,7 +259,10 @@ class MembershipChecker:
         # A node that is the owner itself reports its own term until it steps down.
         if before is None or before[1] <= event.epoch or event.is_self:
             return
-        messages: list[Message] = step.argument.reliable if step.method == "receive" else []
+        messages: list[Message] = []
+        if step.method == "receive":
+            frames = [step.argument, *[item for item in step.argument.messages if isinstance(item, Relayed)]]
+            messages = [message for frame in frames for message in frame.reliable]
         taken_over = {(item.shard_id.primary, item.shard_id.term) for item in messages if isinstance(item, ShardMoved)}
         believed = {item.member.incarnation for item in node.engine.members(step.now_ms) if item.state not in _DEPARTED}
         if before[0] in believed and before not in taken_over:

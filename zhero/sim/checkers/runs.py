@@ -20,6 +20,8 @@ from __future__ import annotations
 from collections import Counter
 
 from ...core.jobs.crashes import NODE_DIED
+from ...core.jobs.lineage import has_had
+from ...core.jobs.shard import Shard
 from ...core.limits import PROFILES, Limits
 from ...core.schema.events import JobRetried
 from ...core.schema.ids import JobId
@@ -63,8 +65,11 @@ class RunChecker:
 
     def on_run_start(
         self, history: JobHistory | None, run: Run, node: SimNode, primaries: list[SimNode], at_us: int
-    ) -> None:
+    ) -> str:
         """Check that a job is allowed to start now. Call this before the start is recorded in the job's history.
+
+        Returns:
+            The fault that allows the start although it breaks a rule, or else an empty string.
 
         Raises:
             InvariantViolation: The job must not start, or differs from what was enqueued.
@@ -80,7 +85,7 @@ class RunChecker:
             raise InvariantViolation("P3: a job started although its enqueue call was refused", run.job)
         self._check_token(history, run, primaries)
         reason = self._find_objection(history, run, node, at_us)
-        violation = reason.partition(",")[0]
+        violation, exemption = reason.partition(",")[0], ""
         if reason.startswith("P2") and self._is_id_forgotten(history, history.runs[-1].ended_us, at_us):
             count_exemption(self._coverage, violation, "its id had expired")
         elif reason:
@@ -101,9 +106,9 @@ class RunChecker:
                 )
             self._coverage[violation] += 1
             count_exemption(self._coverage, violation, exemption)
-            history.start_exemption = exemption
         if not history.runs and history.acceptor is not None and history.acceptor is not node:
             self._coverage["job ran elsewhere"] += 1
+        return exemption
 
     def _find_lost_cancellation(self, history: JobHistory) -> str:
         """Name the fault if more disks than the job has backups have lost the write of its cancellation."""
@@ -202,8 +207,8 @@ class RunChecker:
         since_us = min([before.at_us, *(run.at_us for run in history.runs[-2:])])
         if may_repeat:
             return
-        exemption = self.find_exemption(history, [last.node, before.node], since_us) or history.start_exemption
-        history.start_exemption = ""
+        exemptions = [run.exemption for run in history.runs if run.at_us >= before.at_us]
+        exemption = self.find_exemption(history, [last.node, before.node], since_us) or max(exemptions, default="")
         # Such a node cannot know the cluster. While that cluster elects a new owner, there are not two owners yet.
         if not exemption and is_occurrence and self._fault_history.has_founded_apart(last.node, before.at_us):
             exemption = "a node without seeds had started a cluster of its own"
@@ -280,8 +285,9 @@ class RunChecker:
         """Return whether a fault has left two trusted journals, of which only one shows the job's last run or end."""
         # A backup that has stopped gracefully knows that its replica is outdated. One that was killed does not.
         fault_history, processes = self._fault_history, self._fault_history.processes
-        holders = [node for node in processes if node.has_exited and _has_copy(node, history.job)]
-        if not fault_history.find_fault(holders, history.stored_since_us):
+        job = history.job
+        copies = [(node, shard) for node in processes if node.has_exited for shard in _copies(node) if job in shard]
+        if not fault_history.find_fault([node for node, _ in copies], history.stored_since_us):
             return False
         # A journal that has returned counts as absent until its node has met the others.
         live = [node for node in processes if not node.has_exited]
@@ -290,10 +296,9 @@ class RunChecker:
             for node in live
             if all(fault_history.have_met(node, other) for other in live if other is not node)
         ]
-        times_us = [run.at_us for run in history.runs[-1:]] + [finish.at_us for finish in history.finishes[:1]]
-        changed_us = min(times_us, default=None)
-        return changed_us is not None and any(
-            fault_history.was_last(node) and node.exited_at_us >= changed_us and node.disk not in present
+        origins = {shard.lineage.origins.get(job, 0) for _, shard in copies}
+        return any(
+            fault_history.was_last(node) and node.disk not in present and _shows_last_change(node, history, origins)
             for node in processes
         )
 
@@ -378,9 +383,16 @@ class RunChecker:
             return "P7: a job started again after its cancellation was confirmed,"
         if (run.epoch, run.attempt) <= last.fence:
             return f"P2: the fencing token did not increase, from {last.fence} to {(run.epoch, run.attempt)},"
-        if at_us - last.ended_us < self._min_duration_us(max(1, last.report.delay_ms if last.report else 0)):
+        # If a fault has repeated an attempt, a merge keeps the retry time of either run.
+        retried = [item for item in history.runs if item.run.attempt == last.run.attempt] if last.exemption else [last]
+        if not any(self._is_retry_due(item, at_us) for item in retried):
             return "P3: a job was retried too early,"
         return ""
+
+    def _is_retry_due(self, run: ObservedRun, at_us: int) -> bool:
+        if run.report is None or not runs_again(run.report):
+            return False
+        return at_us - run.ended_us >= self._min_duration_us(max(1, run.report.delay_ms))
 
     def _is_schedule_forgotten(self, history: JobHistory, at_us: int) -> bool:
         """Return whether the schedule that created this periodic job may have been lost since `at_us`."""
@@ -442,9 +454,22 @@ class RunChecker:
         return not enqueues[0].call.keyed and any(enqueue.node is not enqueues[0].node for enqueue in enqueues)
 
 
-def _has_copy(node: SimNode, job: JobId) -> bool:
-    engine = node.engine
-    return engine.shards.find_job(job) is not None or any(job in replica.shard for _, replica in engine.replicas)
+def _copies(node: SimNode) -> list[Shard]:
+    return [*[log.shard for log in node.engine.shards], *[replica.shard for _, replica in node.engine.replicas]]
+
+
+def _shows_last_change(node: SimNode, history: JobHistory, origins: set[int]) -> bool:
+    """Return whether a process knows of a job's last run, or that the job with one of these origins has finished."""
+    if any(item.node is node for item in (*history.runs[-1:], *history.finishes)):
+        return True
+    job = history.job
+    for shard in _copies(node):
+        record = shard.jobs.peek_record(job)
+        if record is not None and history.runs and record.attempt >= history.runs[-1].run.attempt:
+            return True
+        if not shard.jobs.is_live(job) and any(has_had(shard.lineage.known, job, origin) for origin in origins):
+            return True
+    return False
 
 
 def find_unfinished_run(histories: JobHistories, cleanup: JobHistory) -> ObservedRun | None:
