@@ -934,3 +934,20 @@ def test_newly_founded_delayed_queue_does_not_postpone_a_periodic_task() -> None
 def test_small_profile_keeps_all_invariants(seed: int) -> None:
     result = run_seed(seed, profile="small")
     assert not result.violation, result.format_failure()
+
+
+def test_restarted_owner_resumes_above_every_term_that_it_has_seen() -> None:
+    script = Script("a", "b", "c", tasks=[QUICK], limits=Limits(backups=2))
+    script.form_cluster("a", "b", "c")
+    script.enqueue("a", QUICK, delay_s=300)
+    script.kill("a")
+    script.wait_until_healthy()
+    script.stop(script.owners()[0])
+    [last] = script.owners()
+    term = script.delayed_queue(last).term
+
+    script.start("a")
+    script.wait_until(lambda: script.node("a").engine.has_joined)
+    script.kill(last)
+    script.wait(seconds=20)
+    assert script.delayed_queue("a").term > term

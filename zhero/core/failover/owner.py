@@ -108,6 +108,11 @@ class Ownership:
         self._shards.prepare(log)
         return log
 
+    def next_term(self, after: int) -> int:
+        """Return the term for a delayed shard with a new id. It is higher than `after` and than every known term."""
+        self._max_term = max(after, self._max_term) + 1
+        return self._max_term
+
     def become_owner(self, source: ShardId | None, log: ShardLog | None = None) -> ShardLog:
         """Make this node the owner, and return the delayed shard.
 
@@ -123,7 +128,7 @@ class Ownership:
         """
         if self._shards.delayed is not None:
             return self._shards.delayed
-        term = self._max_term = max(0 if source is None else source.term, self._max_term) + 1
+        term = self.next_term(0 if source is None else source.term)
         log = log or self.prepare_shard(term)
         log.term = term
         log.shard.epoch = max(log.shard.epoch, log.term)

@@ -171,14 +171,15 @@ class Rejoin:
         log.is_outdated = False  # The held jobs record that from now on.
         may_have_rival = self._handoffs.forget_offer(log) or log.primary.boot != local.boot
         taken_by = self._context.moves.resolve(log.id)
-        if log.primary != local:
-            log.primary = local
-            log.term += log.name == "delayed"
-        elif taken_by != log.id:
-            # Another node had taken the shard over, so the members reject the old id.
+        is_superseded = log.primary == local and taken_by != log.id  # The members reject the old id.
+        if is_superseded:
             log.record_end(log.last_index)
             self._context.replication.restart(log)
-            log.term = (max(log.term, taken_by.term) if log.name == "delayed" else log.term) + 1
+        if log.name == "delayed" and (is_superseded or log.primary != local):
+            log.term = self._ownership.next_term(max(log.term, taken_by.term))
+        elif is_superseded:
+            log.term += 1
+        log.primary = local
         if may_have_rival:
             log.branch_from(log.shard, is_takeover=False)
         # Any member that has not replied may have taken the shard over while this node was away.
