@@ -193,16 +193,20 @@ def _may_have_been_due(record: JobRecord, now_ms: int) -> bool:
 
 
 def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: bool, is_older: bool) -> JobRecord:
-    """Return a held job of `node` with the hold that applies after a merge. Diverged copies are newer and older."""
+    """Return a job that both copies hold, as the shard of `node` holds it after their merge.
+
+    `incoming` is newer if it has a log that `local` lacks, and older in the opposite case. Diverged copies are both.
+    """
     # Of two copies of one log, that of the restarted primary is reliable but for its absent peers.
-    hold = incoming if is_newer or (incoming.awaited_nodes and not (is_older or local.awaited_nodes)) else local
-    nodes = hold.awaited_nodes
-    if nodes and is_newer is is_older:  # The peers of either copy may have continued it.
+    is_from_primary = not is_older and incoming.awaited_nodes and not local.awaited_nodes
+    deciding = incoming if is_newer or is_from_primary else local
+    nodes = deciding.awaited_nodes
+    if nodes and is_newer is is_older:  # Neither copy follows the other, so the peers of both may have continued.
         nodes = (*local.awaited_nodes, *incoming.awaited_nodes)
     # The state of the peer that took the job over is now here, even if that peer has since been removed.
     nodes = tuple(dict.fromkeys(node if item in (local.held_by, incoming.held_by) else item for item in nodes))
-    held = replace(local, target=hold.target, awaited_log=hold.awaited_log, awaited_nodes=nodes)
-    worker, attempt = hold.former_worker or incoming.former_worker, max(local.attempt, incoming.attempt)
+    held = replace(local, target=deciding.target, awaited_log=deciding.awaited_log, awaited_nodes=nodes)
+    worker, attempt = deciding.former_worker or incoming.former_worker, max(local.attempt, incoming.attempt)
     return replace(held, former_worker=worker, attempt=attempt)
 
 
