@@ -7,12 +7,12 @@ the ids of the logs that the shard had absorbed, also in its journal.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
-ABSORBED_MAX_COUNT = 64
-"""How many of the newest logs of one shard a node remembers after the handoff."""
-HANDED_OFF_MAX_COUNT = 256
-"""How many logs a node remembers of all its handoffs. The oldest is forgotten first."""
+from ..jobs.lineage import LOGS_MAX_COUNT
+
+HANDED_OFF_MAX_COUNT = 2 * LOGS_MAX_COUNT
+"""How many logs a node remembers of its handoffs: as many as its two shards can. The oldest is forgotten first."""
 
 
 class HandedOffLogs:
@@ -25,10 +25,14 @@ class HandedOffLogs:
     def __init__(self) -> None:
         self.pairs: list[tuple[int, int]] = []
 
-    def record(self, absorbed: Sequence[int], destination: int) -> None:
+    def record(self, absorbed: Collection[int], destination: int) -> None:
         """Record that a shard which had absorbed these logs has moved into the log `destination` of another node."""
-        if added := [(log_id, destination) for log_id in absorbed[-ABSORBED_MAX_COUNT:]]:
-            self.pairs = [*self.pairs, *added][-HANDED_OFF_MAX_COUNT:]
+        destinations, included = dict(self.pairs), set(absorbed)
+        for log_id in absorbed:
+            earlier = destinations.pop(log_id, destination)
+            # A shard that has never absorbed the earlier destination has only an older copy of the log.
+            destinations[log_id] = destination if earlier in included else earlier
+        self.pairs = [*destinations.items()][-HANDED_OFF_MAX_COUNT:]
 
     def has_newer_than(self, logs: Collection[int]) -> bool:
         """Return whether this node has handed off newer state than a copy with the logs `logs` can have."""
