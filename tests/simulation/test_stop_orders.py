@@ -14,7 +14,7 @@ import pytest
 from tests.support.scripts import FailsOnce, Script
 from zhero.core.limits import Limits
 from zhero.core.schema.payloads import NO_PARAMS
-from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, Leave
+from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, Leave, Refusal, Refused
 from zhero.core.schema.values import Disposition, TaskSpec
 from zhero.sim.tasks import SimTask
 
@@ -160,9 +160,11 @@ class RandomOrder:
         answers = [answer() for cancelled, answer in self.cancellations if cancelled == job]
         finished = [run for run in runs if run.report and run.report.disposition in FINAL]
         is_cancelled = ActionResult(True) in answers
+        not_reached = Refused(Refusal.NOT_PRIMARY, f"{job:032x}")  # Like no reply, it leaves the outcome unknown.
+        may_be_cancelled = is_cancelled or None in answers or not_reached in answers
         # A shutdown deadline interrupts a run, and an at-most-once job is then lost.
         may_be_lost = task.spec.once and (self.has_faults or bool(runs))
-        script.expect(finished or is_cancelled or None in answers or may_be_lost, "P1: an accepted job never ran", job)
+        script.expect(finished or may_be_cancelled or may_be_lost, "P1: an accepted job never ran", job)
         script.expect(len(runs) <= 1 or not task.spec.once, "P2: an at-most-once job started twice", job)
         if not self.has_faults:
             script.expect(len(finished) <= 1, "P2: a job ran twice", job)
