@@ -26,10 +26,9 @@ from ..schema.members import NO_PRIMARY, Incarnation
 from ..schema.records import Chunk, JobRecord
 from ..schema.schedule_records import INACTIVE_PREFIX
 from ..schema.schedules import SCHEDULE_TASK
-from ..schema.values import Header, JobState, Outcome, Status
+from ..schema.values import LOST, Header, JobState
 from ..schema.versions import NO_VERSION
 
-_LOST = Outcome(Status.LOST)
 _NOT_RUNNING = (JobState.READY, JobState.DELAYED, JobState.ASSIGNED)
 _STARTABLE = (*_NOT_RUNNING, JobState.RUNNING)
 
@@ -180,7 +179,7 @@ def release_unjournaled(log: ShardLog, now_ms: int) -> None:
     known, origins = log.shard.lineage.known, log.shard.lineage.origins
     records = [it for it in _held_records(log.shard) if is_in_lost_tail(known, origins.get(it.job, 0), it.awaited_log)]
     # The primary cannot tell a kill from a power cut, after which a job may have started without a trace.
-    lost = {record.job: _LOST for record in records if record.header.once and _may_have_been_due(record, now_ms)}
+    lost = {record.job: LOST for record in records if record.header.once and _may_have_been_due(record, now_ms)}
     if released := [record.job for record in records if record.job not in lost]:
         log.append(DoubtCleared(released))
     if lost:

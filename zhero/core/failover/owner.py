@@ -57,7 +57,7 @@ class Ownership:
         self._members = context.members
         self._shards = context.shards
         self._on_owner_changed = on_owner_changed
-        self._delayed_shard_id: ShardId | None = None
+        self.delayed_shard_id: ShardId | None = None
         # The last announcement of each member. A losing owner may die before it learns of the winner, so when the known
         # owner departs, the best remaining announcement decides.
         self._announced: dict[Incarnation, ShardId] = {}
@@ -70,11 +70,7 @@ class Ownership:
     @property
     def owner(self) -> Incarnation | None:
         """The owner, or None if no owner is known."""
-        return None if self._delayed_shard_id is None else self._delayed_shard_id.primary
-
-    @property
-    def delayed_shard_id(self) -> ShardId | None:
-        return self._delayed_shard_id
+        return None if self.delayed_shard_id is None else self.delayed_shard_id.primary
 
     @property
     def rival(self) -> Incarnation | None:
@@ -90,7 +86,7 @@ class Ownership:
     @property
     def is_idle(self) -> bool:
         """Whether an owner is elected and stable, so that `process_pending` has nothing to do."""
-        log, current = self._shards.delayed, self._delayed_shard_id
+        log, current = self._shards.delayed, self.delayed_shard_id
         if current is None or self._needs_announcement:
             return False
         return (
@@ -134,7 +130,7 @@ class Ownership:
         log.shard.epoch = max(log.shard.epoch, log.term)
         log.peer_count = len(self._members.peers)  # so that even the first imported job waits for replication
         log.become(Role.SERVING)
-        current = self._delayed_shard_id
+        current = self.delayed_shard_id
         self._needs_announcement = current is None or current == source or current.primary not in self._members
         return self._shards.activate(log)
 
@@ -157,28 +153,20 @@ class Ownership:
         shard_id = message.shard_id
         if shard_id.name != "delayed":
             return
-        local_log = self._shards.delayed
-        if local_log is not None:
-            local_log.is_gated = True
-        is_outranked = (
-            local_log is not None
-            and local_log.primary == self._members.local.incarnation
-            and self._outranks(local_log.id, shard_id)
-        )
-        if local_log is not None and is_outranked:
-            self._context.outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
         self._announced[sender] = shard_id
         self._max_term = max(self._max_term, shard_id.term)
-        if not is_outranked and (
-            self._delayed_shard_id is None
-            or self._delayed_shard_id.primary not in self._members
-            or not self._outranks(self._delayed_shard_id, shard_id)
-        ):
+        if (local_log := self._shards.delayed) is not None:
+            local_log.is_gated = True
+            if local_log.primary == self._members.local.incarnation and self._outranks(local_log.id, shard_id):
+                self._context.outbox.send_reliable(sender, OwnerAnnouncement(local_log.id))
+                return
+        current = self.delayed_shard_id
+        if current is None or current.primary not in self._members or not self._outranks(current, shard_id):
             self._set_delayed_shard(shard_id, now_ms)
 
     def handle_shard_moved(self, shard_id: ShardId, into: ShardId, now_ms: int) -> None:
         """If the delayed shard has moved to the shard `into`, record the primary of that shard as the new owner."""
-        if shard_id == self._delayed_shard_id and into.primary in self._members:
+        if shard_id == self.delayed_shard_id and into.primary in self._members:
             self._set_delayed_shard(into, now_ms)
 
     def _outranks(self, shard_id: ShardId, other: ShardId) -> bool:
@@ -191,9 +179,9 @@ class Ownership:
 
     def _set_delayed_shard(self, shard_id: ShardId, now_ms: int) -> None:
         self._max_term = max(self._max_term, shard_id.term)
-        if shard_id == self._delayed_shard_id:
+        if shard_id == self.delayed_shard_id:
             return
-        self._delayed_shard_id = shard_id
+        self.delayed_shard_id = shard_id
         member = self._members.get(shard_id.primary)
         if member is not None:
             self._context.outbox.emit(OwnerChanged(member.info, shard_id.term, member is self._members.local))
@@ -203,7 +191,7 @@ class Ownership:
         """Announce again that this node is the owner, after an interruption or with a new id for the shard."""
         log = self._shards.delayed
         if log is not None:
-            if log.id == self._delayed_shard_id:
+            if log.id == self.delayed_shard_id:
                 self._on_owner_changed(now_ms)  # tasks may have changed meanwhile
             self._set_delayed_shard(log.id, now_ms)
             self.announce()
@@ -215,7 +203,7 @@ class Ownership:
 
     def _forget_owner(self, now_ms: int) -> None:
         """Fall back on the best remaining announcement, if there is one."""
-        self._delayed_shard_id, self._ownerless_since_ms = None, now_ms
+        self.delayed_shard_id, self._ownerless_since_ms = None, now_ms
         moved = self._context.moves.destinations
         owned = [item for item in self._announced.values() if item not in moved and item.primary in self._members]
         if owned and not self.is_local:
@@ -236,7 +224,7 @@ class Ownership:
         """
         log = self._shards.delayed
         self._pending_claim_at_ms = None
-        if self._delayed_shard_id is not None:
+        if self.delayed_shard_id is not None:
             return
         if log is not None:
             if log.role is Role.SERVING and not self._needs_announcement:

@@ -27,12 +27,11 @@ from ..schema.entries import Adopted, Done, Imported, Replaced, Revived, StepCom
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, FinishedJob, JobProgress, JobRecord, broadcast_outcome
-from ..schema.values import JobState, Outcome, Status
+from ..schema.values import LOST, JobState, Outcome, Status
 from .hold import merge_holds
 from .job_merge import is_outdated_run, merge_cancel_requests, merge_changes, merge_successors, merge_transfers
 from .schedule_merge import drop_duplicate_occurrences, find_passed_runs, prepare_schedule_import
 
-_LOST = Outcome(Status.LOST)
 _WAITING = (JobState.READY, JobState.DELAYED, JobState.WAITING)
 NOT_STARTED = (*_WAITING, JobState.DOUBTFUL)
 _UNASSIGNED = (*NOT_STARTED, JobState.COMPLETED)
@@ -204,7 +203,7 @@ def _finish_jobs(log: ShardLog, finished: dict[JobId, Outcome], now_ms: int) -> 
     for job in finished:
         children = log.shard.broadcasts.get(job)
         for child in children.pending if children is not None else ():
-            outcomes[child] = finished.get(child, _LOST)
+            outcomes[child] = finished.get(child, LOST)
     for job, outcome in finished.items():
         outcomes.setdefault(job, outcome)
     if outcomes:
@@ -223,7 +222,7 @@ def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[Jo
     ended = list(broadcast.finished)
     for child, member in broadcast.pending:
         if child not in live:
-            ended.append((member, log.shard.results.outcome(child) or _LOST))
+            ended.append((member, log.shard.results.outcome(child) or LOST))
     return BroadcastRecord(
         broadcast.job, [(child, member) for child, member in broadcast.pending if child in live], ended
     )

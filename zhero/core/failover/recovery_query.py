@@ -24,6 +24,7 @@ from ..schema.copies import CopyInfo, CopyState
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment, ActiveAssignments, QueryAssignments
+from ..schema.timestamps import earliest
 from .context import FailoverContext
 from .copies import Copy, overlapping_copies
 
@@ -227,9 +228,7 @@ class RecoveryQueries:
             for incarnation in [incarnation for incarnation in query.awaiting if incarnation not in self._member_list]:
                 del query.awaiting[incarnation]
                 query.assignments.pop(incarnation, None)  # the reply may be incomplete
-            waited_for = [
-                incarnation for incarnation in query.awaiting if self._should_wait_for(query, incarnation, now_ms)
-            ]
+            waited_for = [member for member in query.awaiting if self._should_wait_for(query, member, now_ms)]
             if not query.is_done and not waited_for:
                 query.is_done = True
                 for incarnation in query.awaiting:
@@ -268,7 +267,7 @@ class RecoveryQueries:
         until_ms = since_ms + (SLOW_MEMBER_TIMEOUT_MS if is_slow else QUERY_TIMEOUT_MS)
         if now_ms >= until_ms:
             return False
-        self._check_at_ms = until_ms if self._check_at_ms is None else min(self._check_at_ms, until_ms)
+        self._check_at_ms = earliest(self._check_at_ms, until_ms)
         return True
 
     def extend_after_pause(self, paused_ms: int, now_ms: int) -> None:

@@ -210,7 +210,6 @@ class ReplicaImports:
         return not self._members.peers or len(log.shard) <= self._context.limits.at_once_count
 
     def _merge_chunk(self, item: Import, chunk: Chunk, now_ms: int) -> None:
-        primary = item.shard_id.primary
         try:
             chunk = chunk.shifted(item.clock_offset_ms)
             chunk = chunk if item.hold is None else item.hold.apply(chunk, item.shard, now_ms)
@@ -219,7 +218,7 @@ class ReplicaImports:
             item.held_count += sum(item.merge.target.shard.jobs.state(job) is JobState.DOUBTFUL for job in held)
         except Exception as error:  # One invalid chunk must not stop the import of the others.
             item.has_failed = True
-            self._context.outbox.emit(misbehavior_event(primary, chunk, error))
+            self._context.outbox.emit(misbehavior_event(item.shard_id.primary, chunk, error))
 
     def _merge_next_chunk(self, item: Import, now_ms: int) -> bool:
         """Merge one more chunk, and return False if there was none."""

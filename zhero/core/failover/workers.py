@@ -26,12 +26,11 @@ from ..schema.messages import ActiveAssignment, ShardMoved
 from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_chunk
-from ..schema.values import FinalReport, JobState, Outcome, Status
+from ..schema.values import LOST, FinalReport, JobState, Outcome, Status
 from .context import FailoverContext
 from .reconcile import NOT_STARTED, set_step_params
 from .recovery_query import RecoveryQuery
 
-_LOST = Outcome(Status.LOST)
 _SKIPPED = Outcome(Status.SKIPPED)
 _WAITING = (JobState.READY, JobState.DELAYED)
 
@@ -206,7 +205,7 @@ def requeue_jobs_of(
         ]
         # A broadcast that reaches a member as it leaves has not failed.
         outcomes = [
-            _SKIPPED if final_state is MemberState.LEFT and _is_unstarted(record, is_progress_unknown) else _LOST
+            _SKIPPED if final_state is MemberState.LEFT and _is_unstarted(record, is_progress_unknown) else LOST
             for record in child_records
         ]
         if child_records:
@@ -217,7 +216,7 @@ def requeue_jobs_of(
         if record.target == incarnation and record.state in _WAITING
     ]
     if revived:
-        append_final(log, Done(revived, [_LOST] * len(revived), now_ms))
+        append_final(log, Done(revived, [LOST] * len(revived), now_ms))
     if incarnation not in shard.jobs.assigned_counts:
         return []
     requeued: list[JobId] = []
@@ -230,7 +229,7 @@ def requeue_jobs_of(
         # The job need not be RUNNING: a job that blocks the event loop kills its worker before the start is reported.
         may_have_killed = final_state is MemberState.DEAD and can_kill(record.header)
         if record.header.once or record.target == incarnation or is_superseded(shard, record.job):
-            append_final(log, Done([record.job], [_LOST], now_ms))
+            append_final(log, Done([record.job], [LOST], now_ms))
         elif record.cancel_requested:
             append_final(log, Done([record.job], [Outcome(Status.CANCELLED)], now_ms))
         elif may_have_killed and suspects == [record.job] and record.crash_count + 1 >= POISON_DEATHS:

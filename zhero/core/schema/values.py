@@ -313,6 +313,8 @@ class Pause:
 
 SUCCEEDED = Outcome(Status.SUCCEEDED, ENCODED_NONE)
 """The outcome of a job that returned None. All such jobs share this instance, which avoids an allocation."""
+LOST = Outcome(Status.LOST)
+"""The outcome of a job that may not run again, and whose result is unknown."""
 
 
 class Disposition(Enum):
