@@ -18,8 +18,10 @@ class Backoff:
     shortened by a random fraction of up to `jitter`.
 
     Example:
+        ```python
         @zhero.task(retries=5, backoff=zhero.Backoff(first_ms=500, factor=3, max_ms=60_000))
         def send_email(to: str) -> None: ...
+        ```
 
     Attributes:
         first_ms: The delay before the first retry, in milliseconds or as a `timedelta`.

@@ -111,6 +111,7 @@ class Context:
     instances yourself.
 
     Example:
+        ```python
         @zhero.task(retries=3)
         async def export(pages: int) -> None:
             job = zhero.current()
@@ -118,6 +119,7 @@ class Context:
                 await export_page(page)
                 await job.save(page + 1)
                 job.progress(page + 1, pages)
+        ```
 
     Attributes:
         job_id: The id that the application chose with `options(id=...)`, or else 32 hexadecimal digits.
@@ -406,9 +408,11 @@ def current() -> Context:
     `asyncio.to_thread`.
 
     Example:
+        ```python
         @zhero.task(retries=3)
         def charge(order: int) -> None:
             payments.charge(order, idempotency_key=zhero.current().job_id)
+        ```
 
     Raises:
         NotRunning: The calling code is not running in a job or in `task.run()`.
