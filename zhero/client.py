@@ -23,8 +23,10 @@ from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_midd
 class Client(Hub):
     """A connection to a running cluster, for processes that enqueue and inspect jobs but do not run them.
 
-    A client is not a member of the cluster: it stores no jobs and runs none. It connects to one node, and switches to
-    another if that node stops. Closing the client waits for the enqueues that are in flight.
+    A client is not a member of the cluster: it stores no jobs, runs none, and never writes to the journal. It connects
+    to one node, and switches to another if that node stops. A call that was already sent and is not safe to repeat,
+    such as an enqueue without an `id`, then raises `NotReached`. Closing the client waits for the enqueues that are in
+    flight.
 
     Use `async with` to run the client on the current event loop. In synchronous code, use `with`, which runs the client
     in a background thread, and call the methods whose names end in `_sync`.
@@ -39,10 +41,10 @@ class Client(Hub):
     Args:
         cluster: The name of the cluster. Defaults to the cluster of the current project.
         join: The endpoints of nodes to try. Defaults to this user's nodes on this host.
-        timeout: The time limit, in seconds, for finding a node and for each reply that does not wait for a job. An
-            enqueue call may take `accept_timeout` seconds longer, because it waits for replication. If the connected
-            node stops, a call waits `timeout` seconds for another node, or at least 30 seconds if the call waits for a
-            job's result.
+        timeout: The time limit, in seconds, for finding a node and for each reply that does not wait for a job.
+            Defaults to 5. An enqueue call may take `accept_timeout` seconds longer, because it waits for replication.
+            If the connected node stops, a call waits `timeout` seconds for another node, or at least 30 seconds if the
+            call waits for a job's result.
         runtime_dir: The directory in which the nodes on this host register themselves.
         secret: The cluster's shared secret, as for `Node`. Defaults to this user's secret on this host.
         secret_file: A file that contains the secrets, one per line.

@@ -72,6 +72,9 @@ class Hub(HubBase):
     ) -> Job[Any]:
         """Enqueue a job and wait until the cluster has accepted it.
 
+        The task's middleware and return type apply if you pass the task, or if the node has a task with the given name.
+        A client or a child process has no tasks, so a job that it enqueues by name returns plain data.
+
         Example:
             ```python
             job = await node.enqueue("send_email", {"to": "ann@example.com"}, run_in=60)

@@ -379,6 +379,13 @@ class Task(TaskBase):
         running, the job is written to the project's journal, where the next node finds it. That requires a data
         directory that a node has used before, and no `join` setting.
 
+        A process without a node finds the cluster through the settings in the environment and the project file. If the
+        program has created a `Node` that is not running, for example by importing the application, the arguments and
+        the middleware of that node apply too.
+
+        If a node stops replying after the job was sent to it, the call raises `NotReached`. The job is not sent another
+        way, because it could then run twice.
+
         Example:
             ```python
             job = send_email.enqueue_sync(to="ann@example.com")
@@ -416,6 +423,9 @@ class Task(TaskBase):
 
         The call raises every error that this process can foresee. If the cluster refuses the job later, the error is
         logged, and `Job.wait_accepted` and `Job.result` raise it. To know that the job is stored, use `enqueue_sync`.
+
+        The call waits in only one case: outside an event loop, a call for a periodic task without `extra=True` asks the
+        cluster, and restarts the schedule if it was stopped.
 
         Args:
             *args: Positional arguments for the task's function, without the `api` argument.
