@@ -164,6 +164,10 @@ class Hub(HubBase):
     ) -> JobViews:
         """List the unfinished jobs of the cluster, including the next run of each schedule.
 
+        A built-in name cannot select a named queue with the same name. `zhero.Queue` describes which jobs each built-in
+        name selects. Jobs that are held or that wait for other workflow steps count as "delayed", and so does the next
+        run of each periodic task. The jobs of a broadcast that have not started are "local".
+
         Args:
             name: List only jobs of this task.
             queue: List only jobs in this named queue, or in the built-in "global", "local", "delayed" or "processing".
@@ -361,7 +365,8 @@ class Hub(HubBase):
 
         Args:
             queue: A named queue, to count its jobs that are due and have not started. Or one of the built-in names,
-                which count the jobs of all queues by state: "global", "local", "delayed" or "processing".
+                which count the jobs of all queues by state: "global", "local", "delayed" or "processing", as for
+                `all_jobs`.
 
         Returns:
             The count. Its attribute `silent` names the members that did not reply.
@@ -446,7 +451,8 @@ class Hub(HubBase):
 
         Args:
             name: A task or its name.
-            params: Argument values. Equal values match however they are written, so "7" and 7.0 match the number 7.
+            params: Argument values, which select jobs by the same rules as `where` of `pause`. Equal values match
+                however they are written, so "7" and 7.0 match the number 7.
             status: One or more outcomes, such as "succeeded", "failed", "cancelled" or "expired".
             text: A text that occurs in the job's id, task name, error or any argument value, ignoring case.
             queue: The name of the job's queue.
@@ -668,8 +674,17 @@ class Hub(HubBase):
         """Stop starting the jobs of a task or a queue in the whole cluster. New jobs are still accepted, and wait.
 
         Jobs that are running or already assigned to a worker continue. Runs of a periodic task that become due while
-        the task is paused are skipped. Nodes that join later also respect the pause. Calling `pause` again for the same
-        jobs changes the end time.
+        the task is paused are skipped. Nodes that join or restart later also respect the pause. A pause does not affect
+        `task.run()`. Calling `pause` again for the same jobs changes the end time.
+
+        All members that reply have applied the pause when the call returns. `where` selects jobs by these rules:
+
+        - If you name the task, values are converted by its annotations. Equal values match however they are written:
+          "7" and 7.0 match 7, and an aware `datetime` matches the same instant in any time zone.
+        - A value that equals the parameter's default also matches the jobs that omit the argument. A pause stores the
+          default, so repeat the call after a deploy that changes it.
+        - A list does not mean "any of these values". Call `pause` once for each value.
+        - A `sensitive` argument cannot be used.
 
         Args:
             name: A task or its name.

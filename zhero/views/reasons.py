@@ -54,8 +54,11 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
 class WaitReason:
     """The reason why a job has not started.
 
+    If several reasons apply, a pause or a missing node comes first.
+
     Attributes:
-        kind: The kind of reason, such as "paused", "limit" or "no_slot".
+        kind: The kind of reason: "due", "retry", "no_slot", "no_node", "paused", "limit", "earlier_job", "step",
+            "held", "starting" (on its way to a worker or another node) or "unknown" (reported by another release).
         text: The reason in words, without `until` and `job`.
         until: The time at which the reason ends, if that is known. Another reason may then apply.
         limit: The name of the limit that blocks the job.
