@@ -252,12 +252,24 @@ class Snooze(Signal):
 class TooMany(Snooze):
     """A signal that an external service is overloaded, as after the HTTP status "429 Too Many Requests".
 
-    The job runs again after a delay, and one of its limits is paused in the whole cluster.
+    The job runs again after a delay, and the other jobs that share its limit are paused in the whole cluster.
 
-    No job that shares the paused limit starts until the delay has passed or the task is resumed. The job's rate limit
-    is paused or, if it has none, its most specific concurrency limit. The setting `max_running` is never paused. For a
-    job without limits, this signal is equivalent to `Snooze`. The current run does not count against the task's
-    `retries`.
+    The current run does not count against the task's `retries`. The first item of this list that the job has decides
+    which jobs wait:
+
+    - A per-key rate limit: the jobs with the same key.
+    - The task's `rate`, or a shared rate limit: all jobs with any of these rate limits, whatever their keys.
+    - A per-key concurrency limit: the jobs with the same key.
+    - The task's `max_running` or `in_order`: the jobs of the task.
+    - A shared concurrency limit: the jobs of all tasks that share it.
+
+    Except for the second item, only one limit is paused: the first per-key limit in the order of the task's parameters
+    (nested fields come last), or the first shared limit in `limits=[...]`. The setting `max_running` is never paused.
+    For a job without limits, this signal is equivalent to `Snooze`.
+
+    The pause survives a restart. To end it early, run `zhero resume TASK`, or add `-p customer=7` for one key that is
+    not `sensitive`. If you have also paused the task yourself, the first `resume` lifts only your own pause. The job
+    that raised `TooMany` keeps its delay.
 
     Args:
         why: A reason, which is shown when the job is inspected.

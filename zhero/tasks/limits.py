@@ -49,6 +49,11 @@ class Limit:
     To share a limit between tasks, give it a name and pass it to each task in `limits=[...]`. To limit jobs separately
     for each value of a parameter, such as each customer, put the limit in that parameter's annotation.
 
+    The annotation can be inside a union or a type alias, or on a field of a dataclass, a model, a `TypedDict` or a
+    `NamedTuple`. A limit on a field applies to every task that takes the model, separately for each task unless the
+    limit has a name. It cannot be on the items of a list, because a job needs a single key. All jobs that pass None
+    share one key. The keys 7 and 7.0 are equal, and the order of a dict's keys does not matter.
+
     Example:
         ```python
         stripe = zhero.Limit("stripe", running=10, rate="100/min")
@@ -119,6 +124,9 @@ class Limit:
 
         With this method, code outside a job, such as a request handler, can share a rate limit with jobs. It needs no
         worker slot. In a job that already holds a permit of this limit, it waits only for the rate.
+
+        The call goes ahead of waiting jobs. If the limit also has `running`, the call waits until a permit is free, but
+        does not keep the permit. A call that is cancelled uses only the part of its `cost` that was already granted.
 
         Args:
             cost: The number of job starts that this call counts as.
