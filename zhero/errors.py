@@ -282,6 +282,9 @@ class Skip(Signal):
 
     Raise it before the job has had any effect, because a skipped run does not count against a rate limit.
 
+    A workflow step that raises `Skip` does not fail its workflow, unless `expired` is true. Later steps get None,
+    whatever their annotations say, and a `map` over that result has no elements.
+
     Args:
         why: A reason, which is shown when the job is inspected.
         expired: Whether the job counts as expired instead of skipped, so that `result()` raises `JobExpired`.

@@ -186,13 +186,16 @@ class Flow:
 
         Args:
             task: A task or its name. Options set with `Task.options` apply to the job, except `id`, `unique` and
-                `extra`. Only a step that waits for no other step can have `run_at`, or `expires` as a `datetime`.
+                `extra`, which raise `ParamsInvalid`. A `run_in` delay starts when the step's dependencies have
+                finished. Only a step that waits for no other step can have `run_at`, or `expires` as a `datetime`.
             *args: Positional arguments for the task. An argument can be a placeholder that `add` or `map` returned, or
                 a list of placeholders. The task then receives the results of those steps.
             **kwargs: Keyword arguments for the task. They can be placeholders too.
 
         Returns:
-            A placeholder (`FlowStep`) for the result of the job.
+            A placeholder (`FlowStep`) for the result of the job. For type checkers, it has the return type of `task`,
+                so that they can check the next step's arguments. They therefore accept `flow.then(a, b)`, but
+                `a.then(b)` only if the task of `a` returns None.
 
         Raises:
             ParamsInvalid: The arguments do not match the task or cannot be encoded.
@@ -205,6 +208,8 @@ class Flow:
         self, task: Task | str, params: Mapping[str, Any], *, retries: int | None = None, run_on: RunOn = "succeeded"
     ) -> Any:
         """Add a step like `add`, but with the task's arguments in a dict, where they cannot be mistaken for options.
+
+        Use this method if the task has `**kwargs`, or a parameter named `retries` or `run_on`.
 
         Args:
             task: A task or its name.

@@ -77,7 +77,8 @@ class Job(Generic[R_co]):
         """The job's id: the one chosen with `options(id=...)`, or else 32 hexadecimal digits.
 
         If `enqueue_soon` enqueued a duplicate of a unique job, the id changes to that job's id after a wait for the
-        reply. Both ids refer to the existing job.
+        reply. The first id becomes an *alias* that works wherever the existing job's id does. A job keeps its newest
+        10,000 aliases.
         """
         return display_id(self._id, self._key)
 

@@ -28,6 +28,16 @@ If the default is larger, these two jobs are not duplicates.
 class Unique:
     """A deduplication rule: which jobs of a task are duplicates, and what happens when one is enqueued.
 
+    These rules decide which jobs count:
+
+    - A new job is not a duplicate of a job that is being cancelled or has expired. With "keep" and "raise", that also
+      applies to a job whose retry is due after its deadline.
+    - If the `per` windows of several successful jobs are open, a duplicate gets the job whose window ends last.
+    - If a running job enqueues a duplicate of itself, `enqueue` returns the running job and creates no new one. Use
+      "again" or "replace" to get a new job.
+    - The rule does not apply to workflow steps or to jobs with a custom id. A periodic task cannot be unique, because
+      it never has more than one pending run, but `options(extra=True, unique=True)` works.
+
     Example:
         ```python
         # Debounce: index a page once after its last edit, but within a minute of the first.
