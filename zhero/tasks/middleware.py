@@ -88,6 +88,8 @@ class Middleware:
         when the task has finished, and receives any exception that the task raised. Inside the context manager,
         `zhero.current()` returns information about the job, such as its `headers`, `params` and `is_last_attempt`. Its
         `result` is available once the task has returned.
+
+        Middleware runs in the job's own process, so it does not see a failure that kills this process.
         """
         return nullcontext()
 
@@ -98,6 +100,18 @@ class Middleware:
         refused the jobs. `enqueue_soon` does not wait for the cluster's reply, and exits the context manager as soon as
         the request has been submitted.
 
+        The context manager cannot suppress an error of the call. Some calls have further rules:
+
+        - For a job that is enqueued after a commit or a FastAPI route, the hook runs then, with the context variables
+          as they were when you added the job.
+        - For a batch, each hook runs once, after the batch has been read, and all jobs get the same headers. **Enqueue
+          the jobs of different tenants in separate calls.**
+        - For a workflow, the node's hook runs once, and its headers go to every step. A step's own `headers` override
+          them. The hook of each step's task runs last, and ends before the workflow is sent.
+        - `plan` runs your hooks twice, and stores the headers that are equal both times, which leaves out an id that is
+          generated for each call. If a hook raises, only `headers` and the `Carry` values are stored. The regular runs
+          of the schedule pass through the node's hook, but not the task's.
+
         Args:
             context: The jobs being enqueued. Set their `headers` before the context manager yields.
         """
@@ -106,6 +120,9 @@ class Middleware:
 
 class Carry(Middleware):
     """Middleware that propagates context variables from the code that enqueues a job to the job itself.
+
+    If a job has no header for a variable, the variable is unset, even if the code that started the node had set it.
+    Define the variable at the top level of a module, so that a child process can import it.
 
     Example:
         ```python
