@@ -536,11 +536,21 @@ class Hub(HubBase):
         """Create or update a named schedule that enqueues a job repeatedly.
 
         At each due time, one job is enqueued for the whole cluster. The call is atomic and idempotent, so every process
-        can make it at startup. With unchanged timing, the schedule keeps its timer and its remaining runs, and does not
-        start again if it has ended. Changed timing takes effect at once. A paused schedule stays paused.
+        can make it at startup. A paused schedule stays paused. The effect of a repeated call depends on what it
+        changes:
 
-        The schedule is replicated and written to the journal. It survives as long as a running node or a journal has a
-        copy of it.
+        - Nothing, or only the task, its arguments or its options: the schedule keeps its timer and its remaining runs.
+          The next run uses the new values.
+        - `cron`, `tz` or `frequency`: the timer and the count of `times` start again from now.
+        - `times`: the count starts again, and the timer is kept.
+        - `until`: the schedule ends at the new time.
+
+        A schedule that has ended stays ended, and the call returns a `Plan` whose `ended` is true. To start it again,
+        remove it first, or change what ended it: pass a later `until` or, if it has used up `times`, change `times` or
+        the timing. The cluster remembers the last 10,000 schedules that have ended or were removed.
+
+        The schedule is replicated and written to the journal like a delayed job, and counts as one towards `max_jobs`.
+        It survives as long as a running node or a journal has a copy of it.
 
         Example:
             ```python
@@ -549,15 +559,20 @@ class Hub(HubBase):
 
         Args:
             name: The name of the schedule, at most 200 characters.
-            task: A task or its name. Its options `priority`, `announce` and `headers` apply to each job.
-            params: The keyword arguments of each job. Sensitive arguments are not allowed.
+            task: A task or its name. Its options `priority`, `announce` and `headers` apply to each job. Set `queue`
+                and `expires` in the task's decorator. The task cannot have its own `frequency` or `cron`.
+            params: The keyword arguments of each job. Sensitive arguments are not allowed, because the arguments of a
+                schedule are visible in lists. If a deploy marks one later, the schedule keeps running and lists hide
+                the value.
             cron: A cron expression, as for the task option `cron`.
             tz: The time zone of `cron`, as a name or a `ZoneInfo`. Defaults to UTC.
             frequency: A period to use instead of `cron`, in milliseconds or as a `timedelta`. The first job is due
                 after one period.
             until: When the schedule ends: an aware `datetime`, milliseconds since the Unix epoch, or a `timedelta` from
-                the first call that passed it. No run starts after that time.
-            times: The number of jobs after which the schedule ends.
+                the first call that passed it, so that repeating the call does not move the end. A run is skipped unless
+                it starts by this time or within 5 seconds of its due time, whichever is later.
+            times: The number of jobs after which the schedule ends. A run that is skipped because the previous one is
+                unfinished does not count.
             priority: The priority of each job, in place of the task's.
             announce: Whether to log the start and the end of each job, in place of the task's option.
             headers: The headers of each job. `Carry` and the application's enqueue hooks add theirs in this call.
@@ -583,6 +598,8 @@ class Hub(HubBase):
 
     async def pause_plan(self, name: str) -> None:
         """Pause a dynamic schedule. Runs that become due during the pause are skipped.
+
+        A job that the schedule has already enqueued still runs, unless you cancel it.
 
         Args:
             name: The name of the schedule.
