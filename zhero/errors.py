@@ -210,6 +210,10 @@ class Interrupted(BaseException):
 
     Like `KeyboardInterrupt`, it is not caught by `except Exception`.
 
+    An `async def` task that is waiting at an `await` gets `asyncio.CancelledError` instead. Python cannot raise an
+    exception inside a call to a C library, so the job is killed if such a call does not return in time. To get another
+    exception, for example one that existing code catches, call `zhero.current().interrupt_with(convert)`.
+
     Attributes:
         reason: "timeout", "cancel", or "shutdown" if the node is stopping and the job will run again.
     """
@@ -220,7 +224,12 @@ class Interrupted(BaseException):
 
 
 class Signal(Exception):
-    """The base class of the exceptions that a task raises to decide what happens to its job."""
+    """The base class of the exceptions that a task raises to decide what happens to its job.
+
+    These exceptions override the task's `retry_on` and `discard_on`, also inside an exception group. If a group has
+    several of them, `Discard` wins, then `TooMany`, `Snooze`, and `Retry` or `Skip`. Among exceptions of one kind, the
+    longest delay wins.
+    """
 
 
 class Retry(Signal):

@@ -529,7 +529,7 @@ class Node(Hub):
                 node's setting.
 
         Returns:
-            The number of accepted jobs that will not run, because no other node has them.
+            The number of accepted jobs that are lost, because they are stored neither on another node nor in a journal.
 
         Raises:
             ConfigError: `drain_timeout` is not a duration. The node keeps running.
@@ -581,7 +581,7 @@ class Node(Hub):
                 node's setting.
 
         Returns:
-            The number of accepted jobs that will not run, because no other node has them.
+            The number of accepted jobs that are lost, because they are stored neither on another node nor in a journal.
 
         Raises:
             ConfigError: `drain_timeout` is not a duration. The node keeps running.

@@ -35,6 +35,8 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
 
     To enqueue from other threads in the meantime, call `node.start()` before you start those threads.
 
+    The call also returns if other code stops the node.
+
     Example:
         ```python
         if __name__ == "__main__":
@@ -66,7 +68,8 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
 async def serve(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
     """Run a node on the current event loop until SIGTERM or Ctrl-C, and then shut it down gracefully.
 
-    This is the asynchronous form of `zhero.run`. Other asyncio tasks keep running.
+    This is the asynchronous form of `zhero.run`. Other asyncio tasks keep running. The call works with or without an
+    enclosing `async with node:` block.
 
     Args:
         node: The node to run. It is started if necessary.
