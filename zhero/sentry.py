@@ -52,8 +52,13 @@ _FREE_FORM_FIELDS = ("message", "logentry", "extra", "tags", "user", "request", 
 class Sentry(Middleware):
     """Middleware that reports each failed run to Sentry once. The application must call `sentry_sdk.init(...)`.
 
-    `Retry`, `Snooze` and `Discard` are not reported. Frame variables are not sent, and the values of `sensitive`
-    arguments are redacted from every event that a job captures.
+    Each failed run creates one unhandled event, with the tags `zhero.task`, `zhero.job_id` and `zhero.attempt`.
+    `Snooze`, `Discard`, cancellation, and a `Retry` with retries left are not reported. Frame variables are not sent,
+    and the values of `sensitive` arguments are redacted from every event that a job captures.
+
+    Once a process has created a `Sentry` object, all its nodes also report timeouts, crashed child processes, poisoned
+    and lost jobs, and workflow steps that cannot begin. If tracing is enabled, the middleware records `queue.publish`
+    and `queue.process` spans.
 
     Example:
         ```python
@@ -61,7 +66,9 @@ class Sentry(Middleware):
         ```
 
     Args:
-        monitors: Whether runs of periodic tasks and of `node.plan` schedules send check-ins to Sentry Crons.
+        monitors: Whether runs of periodic tasks and of `node.plan` schedules send check-ins to Sentry Crons. The
+            monitor is named after the task or the dynamic schedule. Sentry creates it for a cron expression or an
+            interval of whole minutes.
     """
 
     def __init__(self, *, monitors: bool = True) -> None:

@@ -69,6 +69,9 @@ def enqueue_after_commit(
     The enqueue can fail after the commit, for example because no node is running. In that case the data stays
     committed, and `commit()` raises the enqueue error.
 
+    A session is still usable after `commit()` has raised an enqueue error. If you committed a `Connection` instead,
+    call its `rollback()`, as after any failed commit.
+
     Example:
         ```python
         with Session(engine) as session, session.begin():
