@@ -288,6 +288,9 @@ class Hub(HubBase):
     async def run_again(self, job_id: str, **options: Unpack[JobKeywords]) -> Job[Any]:
         """Enqueue a new job with the task, the arguments, the headers and the queue of a job from the history.
 
+        A job whose arguments were shortened or redacted in the history cannot run again. To continue a failed job under
+        its own id, use `retry`, which does not depend on the history.
+
         Args:
             job_id: The id of the finished job.
             **options: Job options, as for `Task.options`.

@@ -73,6 +73,8 @@ class LastRuns(dict[str, JobView]):
 class TimelinePoint:
     """The jobs of one period. A percentile is an estimate from a histogram, or None if nothing was measured.
 
+    The percentiles of run times are accurate to within 19%.
+
     Attributes:
         at: The start of the period.
         succeeded: The number of jobs that succeeded.
@@ -102,7 +104,7 @@ class TimelinePoint:
 
 @dataclass(frozen=True, slots=True)
 class DeployView:
-    """A deploy or a restart: one or more nodes that started in close succession.
+    """A deploy or a restart: one or more nodes that started at most two minutes apart.
 
     Attributes:
         at: The time at which the first of the nodes started.

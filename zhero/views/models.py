@@ -125,7 +125,8 @@ class JobView:
             is then empty. Look the job up by its id to get them.
         step: The job's position in its workflow, if it is known.
         attempts: The finished attempts that the history has recorded, oldest first. Empty in lists of jobs.
-        enqueued_by: The id of the job that enqueued this job, if the history has recorded one. None in lists of jobs.
+        enqueued_by: The id of the job that enqueued this job, if the history has recorded one. It does so for the first
+            1,000 jobs that an attempt enqueues. None in lists of jobs.
         schedule: For a finished job, the name of its periodic task, or "plan:" and the name of its dynamic schedule.
         result: The return value of a finished job, with "(hidden)" in place of `sensitive` values.
         is_truncated: Whether the history has shortened the arguments or the result of a finished job.
