@@ -263,8 +263,8 @@ class TooMany(Snooze):
 
     The job runs again after a delay, and the other jobs that share its limit are paused in the whole cluster.
 
-    The current run does not count against the task's `retries`. The first item of this list that the job has decides
-    which jobs wait:
+    The current run does not count against the task's `retries`. The first of these limits that the job has decides
+    which jobs wait until the delay has passed:
 
     - A per-key rate limit: the jobs with the same key.
     - The task's `rate`, or a shared rate limit: all jobs with any of these rate limits, whatever their keys.
@@ -291,7 +291,7 @@ class Skip(Signal):
 
     Raise it before the job has had any effect, because a skipped run does not count against a rate limit.
 
-    A workflow step that raises `Skip` does not fail its workflow, unless `expired` is true. Later steps get None,
+    A workflow step that raises `Skip` does not fail its workflow, even if `expired` is true. Later steps get None,
     whatever their annotations say, and a `map` over that result has no elements.
 
     Args:

@@ -550,7 +550,8 @@ class Hub(HubBase):
 
         A schedule that has ended stays ended, and the call returns a `Plan` whose `ended` is true. To start it again,
         remove it first, or change what ended it: pass a later `until` or, if it has used up `times`, change `times` or
-        the timing. The cluster remembers the last 10,000 schedules that have ended or were removed.
+        the timing. The cluster remembers the last 10,000 schedules that have ended or were removed, or a tenth of
+        `max_jobs` if that is less.
 
         The schedule is replicated and written to the journal like a delayed job, and counts as one towards `max_jobs`.
         It survives as long as a running node or a journal has a copy of it.

@@ -40,9 +40,10 @@ def node(app: Any, tasks: Any = None, **settings: Any) -> CeleryNode:
         ```
 
     Args:
-        app: The application, or its import path, such as "shop.celery:app". Child processes import that module, and
-            otherwise the one that creates the application. The application needs a name at the top level of the module.
-            With an application factory, as in Flask, write `celery_app = create_app().extensions["celery"]` there.
+        app: The application, or its import path, such as "shop.celery:app". Child processes import the module in that
+            path, or else the module that creates the application. The application needs a name at the top level of that
+            module. With an application factory, as in Flask, write `celery_app = create_app().extensions["celery"]`
+            there.
         tasks: zhero's own tasks that the node also runs, as for `zhero.Node`.
         **settings: The other arguments of `zhero.Node`. `workers` defaults to Celery's `worker_concurrency`.
 

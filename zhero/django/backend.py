@@ -234,8 +234,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Enqueue a task, and wait until the cluster has stored the job.
 
-        With the option `enqueue_on_commit`, the job is enqueued only when the current transaction commits. The call
-        then checks the arguments, and returns a result with the status `READY`.
+        With the option `enqueue_on_commit`, the job is enqueued only when the current transaction commits. Inside a
+        transaction, the call checks the arguments and returns a result with the status `READY`.
 
         - If the cluster rejects the job or is unreachable after the commit, the error is logged, and the result of a
           rejected job changes to `FAILED`. `atomic()` does not raise, and the transaction's other tasks and `on_commit`

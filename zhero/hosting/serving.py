@@ -49,7 +49,7 @@ def run(node: Node, *, drain_timeout: float | timedelta | None = None) -> int:
             setting.
 
     Returns:
-        The number of accepted jobs that will not run.
+        The number of accepted jobs that are lost, as for `Node.stop`.
 
     Raises:
         NodeError: This is not the main thread, or an event loop is running in it (use `await zhero.serve(node)`).
@@ -77,7 +77,7 @@ async def serve(node: Node, *, drain_timeout: float | timedelta | None = None) -
             setting.
 
     Returns:
-        The number of accepted jobs that will not run.
+        The number of accepted jobs that are lost, as for `Node.stop`.
 
     Raises:
         NodeError: This is not the main thread, or the node could not start.

@@ -194,8 +194,8 @@ class Flow:
 
         Returns:
             A placeholder (`FlowStep`) for the result of the job. For type checkers, it has the return type of `task`,
-                so that they can check the next step's arguments. They therefore accept `flow.then(a, b)`, but
-                `a.then(b)` only if the task of `a` returns None.
+            so that they can check the next step's arguments. They therefore accept `flow.then(a, b)`, but `a.then(b)`
+            only if the task of `a` returns None.
 
         Raises:
             ParamsInvalid: The arguments do not match the task or cannot be encoded.

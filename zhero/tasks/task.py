@@ -438,7 +438,8 @@ class Task(TaskBase):
             ParamsInvalid: The arguments do not match the function, cannot be encoded, or are too large.
             NotBound: No node is running in this process, or several are. Choose one with `on`.
             NotRunning: The node has stopped.
-            AlreadyQueued: The task is periodic, and the option `extra` is not set.
+            AlreadyQueued: The task is periodic, and the option `extra` is not set. Outside an event loop, this applies
+                only while the schedule is active.
             TaskNotFound, QueueFull, NoMajority: The node of this process would refuse the job.
         """
         template, definition = self.__zhero__, definition_of(self)
