@@ -319,6 +319,10 @@ class Hub(HubBase):
 
         Unfinished jobs come first, then failed jobs, and then the history. `sensitive` arguments are not searched.
 
+        A default value that the caller omitted is not searched either. Of an argument above 32 KiB, only the start is
+        searched, and of a finished job only what the history has stored. A job that succeeded after a retry is still
+        found by its last error, if both attempts are in the same history file.
+
         Args:
             text: The text or number to find.
             limit: The page size, from 1 to 1,000. A page that is not the last one can be shorter.
@@ -400,12 +404,16 @@ class Hub(HubBase):
 
         This also releases a job whose state is "doubtful".
 
+        You can retry a failed workflow, or one of its failed steps. A step that was cancelled or discarded cannot be
+        retried, so enqueue a new workflow.
+
         Args:
             job_id: The id of the job.
 
         Returns:
-            True if the job was requeued, or False if it is not a failed job or a duplicate takes its place.
-            Also False for a workflow that has failed only because a step was cancelled, discarded or lost.
+            True if the job was requeued, or False if it is not a failed job or a duplicate takes its place. Also False
+            for a workflow that is still running, or that has failed only because a step was cancelled, discarded or
+            lost.
 
         Raises:
             JobNotFound: The job is unknown, or has finished and is not a failed job.
