@@ -147,17 +147,22 @@ class Placement:
         for log in self._shards:
             if log.role is Role.SERVING:
                 release_worker(context, log, incarnation, now_ms)
-        # A leaving node still takes over, because it may have the only replica. But if all nodes are stopping, the
-        # journal of a primary that has left keeps the shard. It then lacks only the results of the runs in progress.
-        is_in_journal = self.skips_graceful_leavers and departed.state is MemberState.LEFT
         for shard_id in context.replicas.shards_of(incarnation):
-            replica = context.replicas.get(shard_id)
-            workers = () if replica is None else replica.shard.jobs.assigned_counts
-            if not is_in_journal or any(worker in self._members for worker in workers):
+            if not self._stays_in_journal(shard_id):  # Even a leaving node takes over: it may have the only replica.
                 self.takeover.start(shard_id, now_ms)
-            elif replica is not None:
-                # Only one of the two journals may continue alone, or both would run the same jobs.
-                replica.is_outdated |= departed.info.durable_disk
+        # Only one of the two journals may continue alone, or both would run the same jobs. This includes the takeovers
+        # in progress, because the primary may have known before this node that their last worker was gone.
+        are_all_leaving = all(member.is_leaving for member in self._members.peers)
+        for shard_id, replica in context.replicas:
+            if (shard_id.primary == incarnation or are_all_leaving) and self._stays_in_journal(shard_id):
+                replica.is_outdated |= self._members.departed[shard_id.primary].info.durable_disk
+
+    def _stays_in_journal(self, shard_id: ShardId) -> bool:
+        """Return whether this node is leaving, and a primary has left with all the results of its shard."""
+        replica, departed = self._context.replicas.get(shard_id), self._members.departed.get(shard_id.primary)
+        workers = () if replica is None else replica.shard.jobs.assigned_counts
+        has_left = departed is not None and departed.state is MemberState.LEFT
+        return self.skips_graceful_leavers and has_left and not any(worker in self._members for worker in workers)
 
     def handle_rejoined(self, now_ms: int) -> None:
         """Start all failovers again after this node has rejoined, because the messages in transit are lost."""
