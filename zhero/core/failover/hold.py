@@ -22,7 +22,7 @@ from ..schema.entries import Adopted, Done, DoubtCleared, Moved, ScheduleSet
 from ..schema.events import AtMostOnceJobsHeld, JobsHeld, JobsInDoubt
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import JobId, NodeId
-from ..schema.members import NO_PRIMARY, Incarnation
+from ..schema.members import NO_PRIMARY, Incarnation, ShardId
 from ..schema.records import Chunk, JobRecord
 from ..schema.schedule_records import INACTIVE_PREFIX
 from ..schema.schedules import SCHEDULE_TASK
@@ -209,14 +209,16 @@ def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: 
     return replace(held, former_worker=worker, attempt=attempt)
 
 
-def merge_holds(log: ShardLog, chunk: Chunk, source_logs: Container[int]) -> set[JobId]:
+def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Container[int]) -> set[JobId]:
     """Decide which of the jobs that a local shard and a merged chunk both have are held. The newer copy decides.
 
     Returns:
         The jobs that stay held because the chunk, whose shard has the logs `source_logs`, is too old to decide.
     """
     shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.DOUBTFUL}
-    local_logs = {0, log_id_of(log.id), *shard.lineage.known} if incoming else ()
+    # The merge has listed the source's log with the index 0 if the local shard has never had it.
+    had = [key for key, index in shard.lineage.known.items() if index or key != log_id_of(source)] if incoming else ()
+    local_logs = {0, log_id_of(log.id), *had}
     newer = {job: None for job, item in incoming.items() if item.awaited_log not in local_logs}
     # A run that is known to be in progress continues, so that its result counts.
     Hold(Doubt.OUTDATED).apply_to_jobs(log, [job for job in newer if shard.jobs.state(job) in _NOT_RUNNING])

@@ -68,7 +68,7 @@ def merge(
     # A known origin that differs from the local job's belongs to an earlier job with the same id, or to the time before
     # the job was revived as a failed job. With equal origins, neither side has revived the job.
     earlier = {job for job in known if shard.lineage.origins.get(job) not in (None, origins[job])}
-    undecided = merge_holds(log, chunk, source_logs)
+    undecided = merge_holds(log, chunk, source, source_logs)
     results = [item for item in chunk.results if item.job not in earlier]
     finished = {it.job: it.outcome for it in results if not _is_possibly_stale_failure(shard, it.job, it.outcome)}
     finished.update(

@@ -63,10 +63,7 @@ class ShardMerge:
 
     def begin_in_parts(self) -> None:
         """Record that the target is served while the chunks arrive."""
-        log_id = log_id_of(self._source)
         self.target.arriving.update(self._known)
-        # If this node dies halfway, its shard must overlap with the other copies of the source, but claim no entry.
-        self.target.append(Imported(self._source, Chunk(known_logs=[(log_id, 0)])))
 
     def add(self, chunk: Chunk, now_ms: int) -> int:
         """Merge one chunk into the target shard, and return the number of unfinished jobs that were added."""
@@ -74,6 +71,9 @@ class ShardMerge:
             self._replaced.collect(chunk.records, chunk.finished_calls)
             self._handlers.collect(chunk)
             self._track_undecided(chunk)
+        elif (log_id := log_id_of(self._source)) not in self.target.shard.lineage.known:
+            # If this node dies halfway, its shard must overlap with the other copies of the source, but claim no entry.
+            self.target.append(Imported(self._source, Chunk(known_logs=[(log_id, 0)])))
         chunk = self._without_origin.prepare(chunk)
         try:
             return merge(self.target, chunk, self._source, now_ms, had=self._missing, source_logs=self._known)
