@@ -66,7 +66,8 @@ class RecoveryQuery:
         undescribed: Those of `earlier_members` that have an overlapping copy.
         answered: The nodes that have described all that they know. One that has handed newer state off has not.
         required: The members whose reply is needed however slow they are, each with the time when it was last slow.
-        expected: For each worker, the jobs that the local copy of the shard shows as assigned to it.
+        expected: For each worker, the jobs that the local copy shows as assigned to it. None if the worker already
+            reports to another shard, so that its list may be incomplete.
         has_forgotten: Whether a member has forgotten some of the logs that were merged into its shards.
         is_known: Whether a member remembers the shard's log, or has seen its primary recently.
         known_logs: For each queried log, the highest index that another member includes.
@@ -87,7 +88,7 @@ class RecoveryQuery:
     answered: set[NodeId] = field(default_factory=set[NodeId])
     is_done: bool = False
     required: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
-    expected: dict[Incarnation, list[JobId]] = field(default_factory=dict[Incarnation, list[JobId]])
+    expected: dict[Incarnation, list[JobId] | None] = field(default_factory=dict[Incarnation, list[JobId] | None])
     has_forgotten: bool = False
     is_known: bool = False
     known_logs: dict[int, int] = field(default_factory=dict[int, int])
@@ -100,8 +101,8 @@ class RecoveryQuery:
     def expect_assignments_of(self, shard: Shard) -> None:
         """Record which jobs `shard` shows as assigned. A job that its worker does not report never reached it."""
         for record in shard.jobs.records.values():
-            if record.worker is not None:
-                self.expected.setdefault(record.worker, []).append(record.job)
+            if record.worker is not None and (jobs := self.expected.setdefault(record.worker, [])) is not None:
+                jobs.append(record.job)
 
 
 OnDone = Callable[[RecoveryQuery, int], None]
@@ -130,8 +131,9 @@ class RecoveryQueries:
         shard_id = copy.info.shard_id
         query = self._send(shard_id, copy, list(copy.position), on_done, now_ms, required)
         query.is_known = shard_id.primary in self._member_list or shard_id.primary in self._member_list.departed
-        query.assignments[self._member_list.local.incarnation] = self._assignments.list_for_shard(shard_id)
-        self._record_move(query, self._assignments.moves.successor_of(shard_id))
+        local = self._member_list.local.incarnation
+        query.assignments[local] = self._assignments.list_for_shard(shard_id)
+        self._record_move(query, local, self._assignments.moves.successor_of(shard_id))
 
     def survey(
         self,
@@ -179,10 +181,11 @@ class RecoveryQueries:
             self._outbox.send_reliable(incarnation, message, 200 + 10 * len(logs))
         return query
 
-    def _record_move(self, query: RecoveryQuery, into: ShardId | None) -> None:
-        current = into and self._assignments.moves.resolve(into)
-        if current is not None and current != query.shard_id and current.primary in self._member_list:
-            query.moved_into = current
+    def _record_move(self, query: RecoveryQuery, member: Incarnation, into: ShardId | None) -> None:
+        if into is not None:
+            query.expected[member], current = None, self._assignments.moves.resolve(into)
+            if current != query.shard_id and current.primary in self._member_list:
+                query.moved_into = current
 
     def cancel(self, shard_id: ShardId) -> None:
         """Drop the query for a shard, and ignore further replies."""
@@ -205,9 +208,7 @@ class RecoveryQueries:
         query.is_known |= message.knows_primary
         query.known_logs.update((log, max(index, query.known_logs.get(log, 0))) for log, index in message.known_logs)
         query.assignments.setdefault(sender, []).extend(message.assignments)
-        self._record_move(query, message.into)
-        if message.into is not None:  # The member now reports to that shard, so its list may be incomplete.
-            query.expected.pop(sender, None)
+        self._record_move(query, sender, message.into)
         if message.more:
             return None
         query.copies += [(sender, copy) for copy in message.copies or ()]
