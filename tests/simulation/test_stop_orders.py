@@ -93,10 +93,32 @@ class RandomOrder:
         self.script.wait(seconds=self.rng.choice((0, 0.5)))
         self.enqueue()
         self.stop(self.rng.sample(self.names, len(self.names)))
+        self.work_alone()
+
+    def work_alone(self):
         for name in self.rng.sample(self.names, len(self.names)):
             self.script.start(name)
             self.script.wait(seconds=20)
             self.script.stop(name)
+
+    def in_a_cascade(self):
+        """Stop each node while the shards of the previous one are moving, and then let each of them work alone."""
+        script, rng = self.script, self.rng
+        script.wait(seconds=rng.choice((0, 0.5)))
+        self.enqueue(delays_s=(0, 0, 0, 10), count=6)
+        nodes = [script.node(name) for name in rng.sample(self.names, len(self.names))]
+        killed = rng.sample(nodes, min(self.kills, rng.choice((1, 1, 2))))
+        self.has_faults = bool(killed)
+        for node in nodes:
+            if node in killed:
+                script.kill(node.address)
+            else:
+                if rng.random() < 0.2:
+                    script.block_loop(node.address, seconds=rng.choice((0.3, 2, 6)))
+                script.send(node.address, Leave(rng.choice((0, 500, 1_200, 3_000))))
+            script.wait(seconds=rng.choice((0, 0.006, 0.012, 0.02, 1.1)))
+        script.wait_until(lambda: all(node.has_exited for node in nodes))
+        self.work_alone()
 
     def in_relays(self):
         """Replace the members one by one while jobs become due, and then let the earliest ones return first."""
@@ -171,7 +193,10 @@ class RandomOrder:
             script.expect(not (is_cancelled and finished), "P3: a cancelled job ran", job)
 
 
-@pytest.mark.parametrize("order", [RandomOrder.in_any_order, RandomOrder.each_alone, RandomOrder.in_relays])
+ORDERS = [RandomOrder.in_any_order, RandomOrder.each_alone, RandomOrder.in_relays, RandomOrder.in_a_cascade]
+
+
+@pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("kills", [0, 2])
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 100)]])
 def test_stops_and_starts_in_any_order_run_each_job(seed, kills, order):
@@ -201,6 +226,7 @@ FOUND = {
     "a backup leaves in a takeover, with the final report of the primary": (51870, 0, RandomOrder.each_alone),
     "a backup learns later than its leaving primary that the last worker has died": (51619, 2, RandomOrder.each_alone),
     "a successor dies after it has replicated a part of a merge": (51943, 2, RandomOrder.each_alone),
+    "a primary resumes while its worker reports to the dead successor": (52195, 2, RandomOrder.each_alone),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),
