@@ -216,6 +216,7 @@ class Draining:
         owes_answers = self._lingers_until_ms is not None or self._calls.owes_answers
         busy = owes_answers or self._is_moving_shards or self._assignments.is_busy or self._may_miss_assignment()
         busy = busy or self._shards.own.role is not Role.SERVING or self._context.replicas.are_needed(self._member_list)
+        busy = busy or self._context.placement.gate.is_undecided  # The journal's shard would count as outdated.
         is_draining = self._stop_by_ms is None and now_ms < self._until_ms
         if is_draining and (busy or (successor is None and self._should_wait())):
             if not (busy or self._has_reported_wait):

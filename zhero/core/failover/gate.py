@@ -72,6 +72,11 @@ class Gate:
         return bool(self._gated_logs()) or (self._stall_ends_at_ms is not None and not self._members.peers)
 
     @property
+    def is_undecided(self) -> bool:
+        """Whether a gate is closed, and no round has found a reason for that yet."""
+        return any(log not in self._rounds or not self._rounds[log].required for log in self._gated_logs())
+
+    @property
     def is_idle(self) -> bool:
         return self._stall_ends_at_ms is None and not self._gated_logs()
 

@@ -194,6 +194,8 @@ class Placement:
             return False
         if log.role is Role.HANDING_OFF or self.offers.owes_confirmation(log):
             return True  # Until a handoff is confirmed, both sides may keep the shard, even if both are leaving.
+        if log.is_gated and self._members.peers:
+            return True  # A member may have another copy, and continue that.
         local = self._members.local.incarnation
         if any(worker != local and worker in self._members for worker in log.shard.jobs.assigned_counts):
             return True  # The results go to a backup that takes over, or else into the worker's journal.
