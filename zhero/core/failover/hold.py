@@ -13,7 +13,7 @@ from enum import Enum
 
 from ..dispatch.failure_handlers import append_final
 from ..dispatch.occurrences import drop_silently
-from ..jobs.lineage import is_in_lost_tail, log_id_of
+from ..jobs.lineage import end_mark, log_id_of
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..lazy_dataclass import dataclass
@@ -174,10 +174,14 @@ def release_answered(log: ShardLog, answered: Collection[NodeId]) -> None:
         log.append(DoubtCleared(unassigned))
 
 
+def _is_answered(record: JobRecord, *copies: Container[int]) -> bool:
+    """Return whether a hold awaits only a log, and one of these copies includes the state of that log's primary."""
+    return not record.awaited_nodes and any(end_mark(record.awaited_log) in logs for logs in copies)
+
+
 def release_unjournaled(log: ShardLog, now_ms: int) -> None:
-    """End the holds that await a log whose primary has restarted without the job. No newer state can arrive."""
-    known, origins = log.shard.lineage.known, log.shard.lineage.origins
-    records = [it for it in _held_records(log.shard) if is_in_lost_tail(known, origins.get(it.job, 0), it.awaited_log)]
+    """End the holds that the awaited primary has not decided, because it lacks the job. No newer state can arrive."""
+    records = [record for record in _held_records(log.shard) if _is_answered(record, log.shard.lineage.known)]
     # The primary cannot tell a kill from a power cut, after which a job may have started without a trace.
     lost = {record.job: LOST for record in records if record.header.once and _may_have_been_due(record, now_ms)}
     if released := [record.job for record in records if record.job not in lost]:
@@ -226,13 +230,12 @@ def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Conta
         return set()
     held = [shard.jobs.record_of(job) for job in chunk.jobs if shard.jobs.state(job) is JobState.DOUBTFUL]
     undecided = {record.job for record in held if record.awaited_log and record.awaited_log not in source_logs}
-    combined = [
-        _combined(
-            item, incoming[item.job], log.primary.node, is_newer=item.job in newer, is_older=item.job in undecided
-        )
-        for item in held
-        if item.job in incoming
-    ]
+    combined: list[JobRecord] = []
+    for ours, theirs in [(item, incoming[item.job]) for item in held if item.job in incoming]:
+        # A copy with the state of the awaited primary is the newer one, whichever logs the other copy has.
+        is_newer = ours.job in newer or _is_answered(ours, source_logs)
+        is_older = ours.job in undecided or _is_answered(theirs, local_logs)
+        combined.append(_combined(ours, theirs, log.primary.node, is_newer=is_newer, is_older=is_older))
     _update_held(log, [item for item in combined if item != shard.jobs.record_of(item.job)])
     # An assigned at-most-once job goes straight to its worker, and is never ready in between.
     kept = {*incoming, *undecided, *[item.job for item in chunk.records if item.worker and item.header.once]}

@@ -55,14 +55,9 @@ def overflow_mark(log_id: int) -> int:
     return job_mark(NO_JOB, log_id)
 
 
-def lost_tail_mark(log_id: int) -> int:
-    """Return the id under which `Lineage.known` has the first index of a log that its restarted primary lacked."""
+def end_mark(log_id: int) -> int:
+    """Return the id under which `Lineage.known` records that it includes all that a log's primary has of that log."""
     return job_mark(NO_JOB, -log_id)
-
-
-def is_in_lost_tail(known: Mapping[int, int], origin: int, log_id: int) -> bool:
-    """Return whether `origin` is an entry of this log that the log's primary had not journaled before it restarted."""
-    return origin >> INDEX_BITS == log_id and 0 < known.get(lost_tail_mark(log_id), 0) <= origin & INDEX_MASK
 
 
 def partly_known_logs(known: Mapping[int, int]) -> set[int]:

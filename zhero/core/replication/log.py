@@ -14,7 +14,7 @@ from dataclasses import field
 
 from ...errors import Bug
 from ..jobs.copy_on_write import Snapshot
-from ..jobs.lineage import log_id_of, lost_tail_mark
+from ..jobs.lineage import log_id_of, end_mark
 from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
@@ -197,14 +197,13 @@ class ShardLog:
         # These entries need no verified role, because they decide nothing about any job.
         final_index, role, self.role = self.final_index, self.role, Role.PREPARING
         self.append(PrimaryRejoined(incarnation, restarted))
-        self.record_end(final_index, is_from_journal=restarted)
+        self.record_end(final_index)
         self.role = role
 
-    def record_end(self, final_index: int, *, is_from_journal: bool = False) -> None:
+    def record_end(self, final_index: int) -> None:
         """Record how much of the current log the shard includes, before the shard gets a new id."""
         # Even an empty log counts. A backup may have entries that the journal has lost, and they are not forgotten.
-        marks = [(lost_tail_mark(self._log_id), final_index + 1)] if is_from_journal else []
-        self.amend(Chunk(known_logs=[*marks, (self._log_id, final_index)]))
+        self.amend(Chunk(known_logs=[(end_mark(self._log_id), final_index + 1), (self._log_id, final_index)]))
 
     def branch_from(self, source: Shard, *, is_takeover: bool) -> None:
         """Give the next runs fencing tokens that differ from those of any other node that continues `source`."""
