@@ -106,9 +106,25 @@ class RandomOrder:
         script, rng = self.script, self.rng
         script.wait(seconds=rng.choice((0, 0.5)))
         self.enqueue(delays_s=(0, 0, 0, 10), count=6)
-        nodes = [script.node(name) for name in rng.sample(self.names, len(self.names))]
-        killed = rng.sample(nodes, min(self.kills, rng.choice((1, 1, 2))))
-        self.has_faults = bool(killed)
+        self.stop_in_a_cascade(min(self.kills, rng.choice((1, 1, 2))))
+        self.work_alone()
+
+    def in_waves(self):
+        """Let groups of nodes return, and stop them again while they merge their journals or just afterwards."""
+        script, rng = self.script, self.rng
+        self.enqueue(delays_s=(0, 0, 10, 30), count=6)
+        for _ in range(3):
+            self.stop_in_a_cascade(min(self.kills, rng.choice((0, 1))))
+            for name in rng.sample(self.names, rng.randint(1, len(self.names))):
+                script.start(name)
+                script.wait(seconds=rng.choice((0, 0, 0.7, 11)))
+            script.wait(seconds=rng.choice((0.02, 0.04, 0.62, 0.65, 5.02, 10.02, 14)))
+
+    def stop_in_a_cascade(self, kills):
+        script, rng = self.script, self.rng
+        nodes = [script.node(name) for name in rng.sample(self.running, len(self.running))]
+        killed = rng.sample(nodes, kills)
+        self.kills, self.has_faults = self.kills - kills, self.has_faults or bool(kills)
         for node in nodes:
             if node in killed:
                 script.kill(node.address)
@@ -118,7 +134,6 @@ class RandomOrder:
                 script.send(node.address, Leave(rng.choice((0, 500, 1_200, 3_000))))
             script.wait(seconds=rng.choice((0, 0.006, 0.012, 0.02, 1.1)))
         script.wait_until(lambda: all(node.has_exited for node in nodes))
-        self.work_alone()
 
     def in_relays(self):
         """Replace the members one by one while jobs become due, and then let the earliest ones return first."""
@@ -193,7 +208,13 @@ class RandomOrder:
             script.expect(not (is_cancelled and finished), "P3: a cancelled job ran", job)
 
 
-ORDERS = [RandomOrder.in_any_order, RandomOrder.each_alone, RandomOrder.in_relays, RandomOrder.in_a_cascade]
+ORDERS = [
+    RandomOrder.in_any_order,
+    RandomOrder.each_alone,
+    RandomOrder.in_relays,
+    RandomOrder.in_a_cascade,
+    RandomOrder.in_waves,
+]
 
 
 @pytest.mark.parametrize("order", ORDERS)
