@@ -59,6 +59,10 @@ class _Dealer:
         self._socket = socket
         socket.start()
 
+    @property
+    def is_backing_off(self) -> bool:
+        return self._monitor is not None and self._monitor.is_backing_off
+
     def send(self, frames: Iterable[bytes], drop: DropCounter) -> None:
         for data in frames:
             try:
@@ -142,12 +146,20 @@ class PeerConnections:
             self._peers[incarnation] = dealer
         return dealer
 
+    def _take_temporary(self, address: tuple[str, str]) -> _Dealer | None:
+        """Remove the temporary connection to this address, and return it if it can deliver a frame at once."""
+        dealer = self._temporary.pop(address, None)
+        if dealer is not None and dealer.is_backing_off:
+            dealer.close()  # A node that has just started there would wait for seconds, and might found a cluster.
+            return None
+        return dealer
+
     def _reuse_temporary(self, address: tuple[str, str]) -> _Dealer | None:
         """Make the temporary connection to this address permanent and return it, or return None if there is none."""
-        dealer = self._temporary.pop(address, None)
+        dealer = self._take_temporary(address)
+        self._refusal_counts.pop(address[0], None)
         if dealer is not None:
             dealer.make_permanent()
-            self._refusal_counts.pop(address[0], None)
         return dealer
 
     def disconnect(self, incarnation: Incarnation) -> None:
@@ -177,7 +189,7 @@ class PeerConnections:
         for key in self._keyring.marks:
             address = endpoint, key
             try:
-                dealer = self._temporary.pop(address, None) or self._new_dealer(endpoint, key, is_temporary=True)
+                dealer = self._take_temporary(address) or self._new_dealer(endpoint, key, is_temporary=True)
             except zmq.ZMQError:
                 self._drop("no descriptor left")
                 return

@@ -58,6 +58,7 @@ CONNECTIONS_MAX_COUNT = 10_000
 HANDSHAKE_FAILED = (
     zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 )
+_ATTEMPT_ENDED = zmq.EVENT_CONNECTED | zmq.EVENT_CONNECT_RETRIED
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_COUNT = 60, 30, 3
 
 _monitor_numbers = itertools.count()
@@ -160,6 +161,9 @@ class HandshakeMonitor:
         socket: The socket to monitor, which must not be connected yet.
         on_refused: Called with an explanation for users when a handshake fails.
         on_lost: Called when an established connection is lost.
+
+    Attributes:
+        is_backing_off: Whether the last attempt to connect has failed. The next one may be `RECONNECT_MAX_MS` away.
     """
 
     def __init__(
@@ -172,7 +176,8 @@ class HandshakeMonitor:
         self._on_refused = on_refused
         self._on_lost = on_lost
         self._watched = socket
-        events = HANDSHAKE_FAILED | (zmq.EVENT_DISCONNECTED if on_lost is not None else 0)
+        self.is_backing_off = False
+        events = HANDSHAKE_FAILED | _ATTEMPT_ENDED | (zmq.EVENT_DISCONNECTED if on_lost is not None else 0)
         self._monitor = monitor(context, socket, events, self._read)
 
     def close(self) -> None:
@@ -183,6 +188,9 @@ class HandshakeMonitor:
 
     def _read(self, socket: Socket) -> None:
         event, value = struct.unpack("=hi", read_parts(socket, 2)[0])
+        if event & _ATTEMPT_ENDED:
+            self.is_backing_off = event == zmq.EVENT_CONNECT_RETRIED
+            return
         if event == zmq.EVENT_DISCONNECTED:
             if self._on_lost is not None:
                 self._on_lost()

@@ -29,6 +29,7 @@ from zhero.core.schema.messages import Frame, Message, Rejected
 from zhero.core.schema.requests import ClientRequest, Hello, StopTask
 from zhero.errors import BindFailed
 from zhero.runtime.network import heartbeats as heartbeat_endpoint
+from zhero.runtime.network import peers, sockets
 from zhero.runtime.network.connection import ClientConnection
 from zhero.runtime.network.peers import TEMPORARY_CONNECTIONS_MAX_COUNT
 from zhero.runtime.network.sockets import MESSAGE_MAX_BYTES, new_context
@@ -50,7 +51,7 @@ def incarnation(number: int, boot: int = 1) -> Incarnation:
 class Endpoint:
     """A transport with its publisher, and the frames and events that it has received."""
 
-    def __init__(self, number: int, cluster: str = CLUSTER, keyring: Keyring = PLAIN) -> None:
+    def __init__(self, number: int, cluster: str = CLUSTER, keyring: Keyring = PLAIN, at: str = ANY_PORT) -> None:
         self.incarnation = incarnation(number)
         self.received: list[Frame] = []
         self.lost: list[Incarnation] = []
@@ -63,7 +64,7 @@ class Endpoint:
             on_rejected=lambda endpoint, reason: self.rejections.append((endpoint, reason)),
             keyring=keyring,
         )
-        self.inbox = self.transport.open(ANY_PORT, self.incarnation)
+        self.inbox = self.transport.open(at, self.incarnation)
         self.publisher = self.transport.create_publisher(ANY_PORT)
         self.transport.listen()
 
@@ -190,6 +191,34 @@ def test_existing_connection_to_a_node_is_reused_when_it_becomes_a_member() -> N
         one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(2)))
         await until(lambda: len(two.received) == 3)
         assert two.connections() == 2
+
+    run(main)
+
+
+@pytest.mark.parametrize("is_member", [True, False])
+def test_frame_to_a_node_that_has_just_started_does_not_wait_for_a_reconnect(is_member, monkeypatch) -> None:
+    monkeypatch.setattr(sockets, "RECONNECT_MS", (600_000, 600_000))
+    monkeypatch.setattr(sockets, "RECONNECT_MAX_MS", 600_000)
+    monitors = []
+
+    def record_monitor(*args):
+        monitors.append(sockets.HandshakeMonitor(*args))
+        return monitors[-1]
+
+    monkeypatch.setattr(peers, "HandshakeMonitor", record_monitor)
+
+    async def main(keep: Callable[[Any], Any]) -> None:
+        one, stopped = keep(Endpoint(1)), Endpoint(2)
+        stopped.close()
+        one.transport.send_to_endpoint(stopped.inbox, one.frame(None, Ping(0)))
+        await until(lambda: monitors[0].is_backing_off)
+        two = keep(Endpoint(3, at=stopped.inbox))
+        if is_member:
+            one.transport.connect(replace(two.member, heartbeat_endpoint=""))
+            one.transport.send(two.incarnation, one.frame(two.incarnation, Ping(1)))
+        else:
+            one.transport.send_to_endpoint(two.inbox, one.frame(None, Ping(1)))
+        await until(lambda: Ping(1) in two.messages())
 
     run(main)
 
