@@ -951,3 +951,20 @@ def test_restarted_owner_resumes_above_every_term_that_it_has_seen() -> None:
     script.kill(last)
     script.wait(seconds=20)
     assert script.delayed_queue("a").term > term
+
+
+def test_returning_owner_loses_one_period_to_the_runs_that_it_has_missed() -> None:
+    tick = SimTask(TaskSpec("tick", frequency_ms=1_000, result_ttl_ms=3_600_000), run_ms=(10, 10))
+    script = Script("a", "b", "c", tasks=[tick], limits=Limits(backups=2))
+    script.form_cluster("c", "a", "b")
+    script.kill("c")
+    script.wait(seconds=50)
+    script.stop("a")
+    script.stop("b")
+    count = len(script.runs)
+
+    script.start("c")
+    script.wait(seconds=1)
+    script.start("a")
+    script.wait(seconds=25)
+    script.expect(len(script.runs) > count + 10, "P4: a periodic task skipped as many runs as its owner had missed")

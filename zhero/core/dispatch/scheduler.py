@@ -309,10 +309,11 @@ class Scheduler:
         if spec.cron:
             self._cron.advance(spec, now_ms)
             return
-        number = schedule.number + 1
-        job, shard = occurrence_id(spec.name, number), self._log.shard
-        if job in shard or shard.is_gone(job):  # A worker has reported this run, which the replica did not have yet.
-            self._put_schedule(spec, number, deadline_after(now_ms, schedule.frequency_ms))
+        number, shard = schedule.number + 1, self._log.shard
+        while (job := occurrence_id(spec.name, number)) in shard or shard.is_gone(job):
+            number += 1  # A worker or an outdated replica has brought runs that this schedule has not counted.
+        if number > schedule.number + 1:
+            self._put_schedule(spec, number - 1, deadline_after(now_ms, schedule.frequency_ms))
             return
         due_at_ms = 0
         if spec.scope == "all":

@@ -14,7 +14,7 @@ from ..membership.member_list import DepartedMember, Member
 from ..replication.log import ShardLog
 from ..replication.roles import BackupRole, Role
 from ..schema.ids import JobId
-from ..schema.members import Incarnation, MemberState
+from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import (
     ActiveAssignments,
     HandoffAccepted,

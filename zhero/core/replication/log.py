@@ -14,7 +14,7 @@ from dataclasses import field
 
 from ...errors import Bug
 from ..jobs.copy_on_write import Snapshot
-from ..jobs.lineage import log_id_of, end_mark
+from ..jobs.lineage import end_mark, log_id_of
 from ..jobs.queue import IsPaused
 from ..jobs.shard import Shard
 from ..lazy_dataclass import dataclass
