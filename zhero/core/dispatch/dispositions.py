@@ -157,11 +157,11 @@ class Dispositions:
             record = log.shard.jobs.record(job)
             if record is None or record.worker != worker:
                 continue
-            if record.cancel_requested or record.header.once or is_superseded(log.shard, job):
+            if not (record.cancel_requested or record.header.once or is_superseded(log.shard, job)):
+                requeued.append(job)
+            elif not log.is_gated:  # Otherwise another copy may have the result, and the primary asks again later.
                 status = Status.CANCELLED if record.cancel_requested else Status.LOST
                 append_final(log, Done([job], [Outcome(status)], now_ms))
-            else:
-                requeued.append(job)
         if requeued:
             log.append(Orphaned(requeued, []))
 
