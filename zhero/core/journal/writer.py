@@ -30,6 +30,7 @@ from ..schema.effects import Outbox, Persist
 from ..schema.entries import Entry, Imported
 from ..schema.events import DiskFailed, DiskFull, JournalLate, JournalLost
 from ..schema.gossip import MemberUpdates
+from ..schema.ids import NodeId
 from ..schema.journal import (
     AppendToSegment,
     ClusterMetadata,
@@ -124,6 +125,7 @@ class JournalWriter:
         # The metadata from before the restart. It is kept until this process knows which members still exist.
         self.previous_metadata: ClusterMetadata | None = None
         self._is_final = False
+        self._awaited_peers: list[NodeId] = []  # The members at the time when this node left an outdated shard.
         self.final_reports: list[FinalReport] = []
         if is_enabled:
             shards.enable_journal()
@@ -233,6 +235,9 @@ class JournalWriter:
         )
         return segment
 
+    def _peer_nodes(self) -> list[NodeId]:
+        return [member.incarnation.node for member in self._member_list.others if member.join_number]
+
     def _write_metadata(self, delayed: ShardId | None, ops: list[JournalOp]) -> None:
         """Write the cluster metadata if it has changed."""
         pauses, handed_off, is_final = self._member_list.pauses.known, self._shards.handed_off.pairs, self._is_final
@@ -242,7 +247,7 @@ class JournalWriter:
         if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
-        nodes = {member.incarnation.node: None for member in self._member_list.others if member.join_number}
+        nodes = dict.fromkeys([*self._peer_nodes(), *self._awaited_peers])
         if self.previous_metadata is not None:
             nodes.update(dict.fromkeys(self.previous_metadata.nodes))
             delayed = delayed or self.previous_metadata.delayed
@@ -420,6 +425,8 @@ class JournalWriter:
         The runtime completes all writes before it exits. Without this one, the next node would run finished jobs again.
         """
         self._is_final = is_final
+        if any(log.is_outdated for log in self._shards):  # A peer that leaves after this node may have newer state.
+            self._awaited_peers = self._peer_nodes()
         if final_reports != self.final_reports:
             self.final_reports, self._written_metadata = final_reports, None
         if self._is_late and not self._is_disk_full:
