@@ -252,6 +252,7 @@ FOUND = {
     "a successor dies before it has journaled a merge that it has replicated": (31, 2, RandomOrder.in_a_cascade),
     "a worker has reported a job to a copy for which the gate waits": (105, 2, RandomOrder.in_waves),
     "a primary and its worker leave at the same moment": (219, 2, RandomOrder.in_waves),
+    "two leaving nodes continue the shard of a dead successor": (1309, 2, RandomOrder.in_a_cascade),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

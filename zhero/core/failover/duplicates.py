@@ -11,7 +11,7 @@ The delayed shard needs none of this, because two owners always merge their shar
 from __future__ import annotations
 
 from ..jobs.lineage import log_id_of
-from ..membership.lifecycle import Stage
+from ..membership.lifecycle import SERVING_STAGES, Stage
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.members import Incarnation
@@ -63,7 +63,7 @@ class Duplicates:
         own.is_gated = True
         if self._members.local.incarnation > other:
             self._send_list(other)
-        elif self._members.lifecycle.stage is Stage.RUNNING:
+        elif self._members.lifecycle.stage in SERVING_STAGES:  # Otherwise the shard is about to move anyway.
             self._handoffs.hand_off(own, other, now_ms)
 
     def _send_list(self, to: Incarnation) -> None:
