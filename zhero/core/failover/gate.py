@@ -105,9 +105,8 @@ class Gate:
         for log in self._context.shards:
             log.is_gated |= bool(self.absent) or member.node in awaited_nodes(log.shard)
         for copy in local_copies(self._context):
-            if (copy.info.last_index or copy.info.is_damaged) and not (
-                copy.info.is_served or copy.info.state is CopyState.FOLLOWING
-            ):
+            has_primary = copy.info.is_served or copy.info.state is CopyState.FOLLOWING
+            if (copy.info.last_index or copy.info.is_damaged) and not has_primary:
                 self._queries.announce(member, copy)
 
     def handle_member_removed(self, node: NodeId) -> None:
@@ -129,11 +128,10 @@ class Gate:
             self._stall_ends_at_ms, self._peers_at_stall = None, set()
         self._rounds = {log: self._rounds.get(log) or _Round(now_ms, log.merged_index) for log in self._gated_logs()}
         for log, current in list(self._rounds.items()):
+            is_due = current.due_at_ms is not None and now_ms >= current.due_at_ms
             if log.name == "own" and not (len(log.shard) or log.shard.dead or log.arriving):
                 self._open(log, now_ms)  # No other copy can know more about jobs that are yet to be enqueued.
-            elif current.merged_index != log.merged_index or (
-                current.due_at_ms is not None and now_ms >= current.due_at_ms
-            ):
+            elif is_due or current.merged_index != log.merged_index:
                 # Held jobs wait for the answers of these members, and nothing would ask again once the gate is open.
                 awaited = filter(None, map(self._members.get_by_node, sorted(awaited_nodes(log.shard))))
                 required = [*dict.fromkeys([*current.required, *[member.incarnation for member in awaited]])]

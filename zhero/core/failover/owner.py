@@ -89,11 +89,9 @@ class Ownership:
         log, current = self._shards.delayed, self.delayed_shard_id
         if current is None or self._needs_announcement:
             return False
-        return (
-            current.primary != self._members.local.incarnation
-            if log is None
-            else current == log.id and log.role is Role.SERVING
-        )
+        if log is None:
+            return current.primary != self._members.local.incarnation
+        return current == log.id and log.role is Role.SERVING
 
     # --- changes of owner ---------------------------------------------------------------------------------------------
 

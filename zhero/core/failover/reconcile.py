@@ -219,13 +219,10 @@ def _with_local_outcomes(log: ShardLog, broadcast: BroadcastRecord, live: set[Jo
     `broadcast` comes from a shard that is being merged in, and has one child job per member. `live` contains the jobs
     that are still unfinished.
     """
-    ended = list(broadcast.finished)
-    for child, member in broadcast.pending:
-        if child not in live:
-            ended.append((member, log.shard.results.outcome(child) or LOST))
-    return BroadcastRecord(
-        broadcast.job, [(child, member) for child, member in broadcast.pending if child in live], ended
-    )
+    outcome_of = log.shard.results.outcome
+    pending = [(child, member) for child, member in broadcast.pending if child in live]
+    ended = [(member, outcome_of(child) or LOST) for child, member in broadcast.pending if child not in live]
+    return BroadcastRecord(broadcast.job, pending, [*broadcast.finished, *ended])
 
 
 def _is_child_job(shard: Shard, job: JobId) -> bool:

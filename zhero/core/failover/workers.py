@@ -125,9 +125,7 @@ def release_worker(
         apply_final_report(context, log, final, now_ms)
     if log.is_gated and log.role is Role.SERVING:
         return  # Another copy may show that the jobs have finished. The gate calls again when it opens.
-    if final_state is MemberState.DEAD and any(
-        record.worker == worker for record in log.shard.jobs.assigned_suspects()
-    ):
+    if final_state is MemberState.DEAD and any(item.worker == worker for item in log.shard.jobs.assigned_suspects()):
         dispatcher.reruns.handle_suspect_crashed(now_ms)
     events = requeue_jobs_of(log, worker, now_ms, final_state=final_state, is_progress_unknown=is_progress_unknown)
     for event in events:
@@ -210,12 +208,8 @@ def requeue_jobs_of(
         ]
         if child_records:
             append_final(log, Done([record.job for record in child_records], outcomes, now_ms))
-    revived = [
-        record.job
-        for record in shard.jobs.records.values()
-        if record.target == incarnation and record.state in _WAITING
-    ]
-    if revived:
+    pinned = [record for record in shard.jobs.records.values() if record.target == incarnation]
+    if revived := [record.job for record in pinned if record.state in _WAITING]:
         append_final(log, Done(revived, [LOST] * len(revived), now_ms))
     if incarnation not in shard.jobs.assigned_counts:
         return []
