@@ -179,8 +179,8 @@ LINES: dict[str, LineMutation] = {
     "an occurrence number is reused": LineMutation(
         "P4",
         "dispatch.scheduler",
-        "        number = schedule.number + 1\n",
-        "        number = schedule.number + (schedule.number % 4 > 0)\n",
+        "        number, shard = schedule.number + 1, self._log.shard\n",
+        "        number, shard = schedule.number + (schedule.number % 4 > 0), self._log.shard\n",
     ),
     "merging two schedules keeps the lower number": LineMutation(
         "P4", "failover.schedule_merge", "ahead = max(sides", "ahead = min(sides"
