@@ -219,6 +219,7 @@ class Placement:
         shard_id, moves = message.shard_id, self._moves
         if message.into == shard_id:
             self._context.assignments.unfence(shard_id, sender)
+            self.responder.deferred.pop((sender, shard_id), None)  # The sender has cancelled its takeover.
             return
         self.gate.handle_change()
         if not message.more:

@@ -25,7 +25,7 @@ class QueryResponder:
     Attributes:
         former_peers: The members that the journal listed when this process started.
         is_awaited: Whether a member is continuing a shard that this node has loaded from its journal.
-        deferred: The queries that cannot be answered yet; at most one per member and shard.
+        deferred: The queries that cannot be answered yet, by sender and shard.
     """
 
     def __init__(
@@ -39,12 +39,12 @@ class QueryResponder:
         self._gate = gate
         self.is_awaited = False
         self.former_peers: Container[NodeId] = ()
-        self.deferred: list[tuple[Incarnation, QueryAssignments]] = []
+        self.deferred: dict[tuple[Incarnation, ShardId], QueryAssignments] = {}
 
     def process_pending(self, now_ms: int) -> None:
         """Try again to answer the deferred queries."""
-        deferred, self.deferred = self.deferred, []
-        for sender, query in deferred:
+        deferred, self.deferred = self.deferred, {}
+        for (sender, _), query in deferred.items():
             if sender in self._members:
                 self.handle_query(sender, query, now_ms)
 
@@ -69,10 +69,10 @@ class QueryResponder:
         elif sender.node == shard_id.primary.node:
             self._takeover.freeze(shard_id, now_ms)
         elif context.majority.is_enabled and primary is not None and not primary.is_lagging:
-            self.deferred.append((sender, query))  # Reply when the primary no longer counts as alive here.
+            self.deferred[sender, shard_id] = query  # Reply when the primary no longer counts as alive here.
             return
         elif self._takeover.contest(sender, query, now_ms):
-            self.deferred.append((sender, query))  # Reply when this node has taken the shard over, or has lost.
+            self.deferred[sender, shard_id] = query  # Reply when this node has taken the shard over, or has lost.
             return
         self._reply(sender, query)
 

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from zhero.core.failover.owner import SUPERSEDE_AFTER_MS
+from zhero.core.limits import Limits
 from zhero.core.replication.roles import Role
 from zhero.core.schema.members import ShardId
 from zhero.core.schema.messages import (
@@ -83,6 +84,17 @@ def test_primary_that_answers_a_takeover_query_stops_serving_until_it_has_verifi
     receive(leader, cluster.peers["b"], QueryAssignments(99, log.id, 1))
     assert log.role is Role.VERIFYING
     cluster.until(lambda: log.role is Role.SERVING, 100)
+
+
+def test_query_that_waits_for_the_death_of_a_primary_ends_with_its_takeover() -> None:
+    cluster = form_cluster("a", "b", "c", limits=Limits(majority=True))
+    owner, backup, third = cluster.peers.values()
+    shard_id = owner.engine.shards.delayed.id
+    cluster.until(lambda: not third.engine.is_failover_pending)
+    receive(third, backup, QueryAssignments(99, shard_id, 1))
+    assert third.engine.is_failover_pending
+    receive(third, backup, ShardMoved(shard_id, shard_id))
+    assert not third.engine.is_failover_pending
 
 
 def test_owner_waits_for_the_blocked_backup_that_has_replaced_it(monkeypatch: pytest.MonkeyPatch) -> None:
