@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable
 
 from ...codec.values import decode
-from ...core.schema.entries import Done, MarkedFailed, Put
+from ...core.schema.entries import Done, Imported, MarkedFailed, Put
 from ...core.schema.ids import JobId, format_job_id
 from ...core.schema.values import Status, TaskSpec
 from ..processes.node import SimNode
@@ -45,6 +45,9 @@ class FailureHandlerChecker:
             elif isinstance(entry, MarkedFailed | Done):
                 histories = filter(None, map(self._histories.jobs.get, _failed_jobs(entry)))
                 failed.update((format_job_id(item.job), item) for item in histories if item.task in self._handlers)
+            elif isinstance(entry, Imported):  # A merge has copied these failures from the shard that has handled them.
+                for record in entry.chunk.dead:
+                    failed.pop(format_job_id(record.job), None)
         for job, task, failed_id in added:
             history = failed.pop(failed_id, None)
             if history is None or self._handlers[history.task] != task:
