@@ -62,7 +62,8 @@ DEADLINE_EXTENSION_MS = SLOW_MEMBER_TIMEOUT_MS + 500
 """The maximum time by which the deadline of a graceful shutdown is extended.
 
 The deadline is extended after the event loop was blocked, while the node checks whether it is still the primary of its
-shards, while it cannot tell which lost jobs it must report, and while its journal would be left with an outdated shard.
+shards, while it cannot tell which lost jobs it must report, while an at-most-once job may be on its way to it, and
+while its journal would be left with an outdated shard.
 """
 LAST_START_PERCENT = 75
 """The percentage of the graceful shutdown timeout after which the node stops starting jobs.
@@ -244,6 +245,8 @@ class Draining:
         return any(self._announcement in link.unacked_messages(peer) for peer in peers)
 
     def _needs_extension(self) -> bool:
+        if self._may_miss_assignment():
+            return True
         if self._journal.is_current:
             return any(map(self._context.placement.would_continue_elsewhere, self._shards))
         return self._is_loss_undecided()
