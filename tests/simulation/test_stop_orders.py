@@ -253,6 +253,8 @@ FOUND = {
     "a worker has reported a job to a copy for which the gate waits": (105, 2, RandomOrder.in_waves),
     "a primary and its worker leave at the same moment": (219, 2, RandomOrder.in_waves),
     "two leaving nodes continue the shard of a dead successor": (1309, 2, RandomOrder.in_a_cascade),
+    "a blocked worker must leave at once, and has not read an assignment": (70396, 0, RandomOrder.in_a_hurry),
+    "a restarted worker takes over a held job that it has finished": (70354, 0, RandomOrder.in_waves),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

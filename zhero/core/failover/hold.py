@@ -139,7 +139,7 @@ def _update_held(log: ShardLog, records: list[JobRecord]) -> None:
     _store_held(log, [replace(chunk, records=[changed[item.job] for item in chunk.records]) for chunk in chunks])
 
 
-def _held_records(shard: Shard) -> list[JobRecord]:
+def held_records(shard: Shard) -> list[JobRecord]:
     records = shard.jobs.stored_records.values() if shard.jobs.count(JobState.DOUBTFUL) else ()
     return [record for record in records if record.state is JobState.DOUBTFUL]
 
@@ -149,20 +149,20 @@ def is_decided_elsewhere(shard: Shard, job: JobId) -> bool:
     record = shard.jobs.peek_record(job)
     if record is None or record.header.step is None:
         return record is not None and record.is_outdated
-    flows = {item.header.step.flow for item in _held_records(shard) if item.is_outdated and item.header.step}
+    flows = {item.header.step.flow for item in held_records(shard) if item.is_outdated and item.header.step}
     return record.header.step.flow in flows
 
 
 def awaited_nodes(shard: Shard) -> set[NodeId]:
     """Return the nodes for whose answers some held job waits."""
-    return {node for nodes in {record.awaited_nodes for record in _held_records(shard)} for node in nodes}
+    return {node for nodes in {record.awaited_nodes for record in held_records(shard)} for node in nodes}
 
 
 def release_answered(log: ShardLog, answered: Collection[NodeId]) -> None:
     """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node."""
     remaining = [
         replace(record, awaited_nodes=tuple(node for node in record.awaited_nodes if node not in answered))
-        for record in _held_records(log.shard)
+        for record in held_records(log.shard)
         if any(node in answered for node in record.awaited_nodes)
     ]
     _update_held(log, [record for record in remaining if record.awaited_nodes])
@@ -181,7 +181,7 @@ def _is_answered(record: JobRecord, *copies: Container[int]) -> bool:
 
 def release_unjournaled(log: ShardLog, now_ms: int) -> None:
     """End the holds that the awaited primary has not decided, because it lacks the job. No newer state can arrive."""
-    records = [record for record in _held_records(log.shard) if _is_answered(record, log.shard.lineage.known)]
+    records = [record for record in held_records(log.shard) if _is_answered(record, log.shard.lineage.known)]
     # The primary cannot tell a kill from a power cut, after which a job may have started without a trace.
     lost = {record.job: LOST for record in records if record.header.once and _may_have_been_due(record, now_ms)}
     if released := [record.job for record in records if record.job not in lost]:

@@ -127,9 +127,7 @@ def merge(
     # Import child jobs only together with their broadcast.
     broadcasts = {item.job for item in new_part.broadcasts}
     new_part.records = [item for item in new_part.records if not item.parent or item.parent in broadcasts]
-    new_part.dead = [
-        item for item in chunk.dead if is_new(item.job) or (item.job in finished and item.job not in shard)
-    ]
+    new_part.dead = [it for it in chunk.dead if is_new(it.job) or (it.job in finished and it.job not in shard)]
     live = set(new_part.jobs)
     new_part.broadcasts = [_with_local_outcomes(log, item, live) for item in new_part.broadcasts]
     new_part.keyed = [job for job in new_part.keyed if job in live]

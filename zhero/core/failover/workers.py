@@ -26,13 +26,15 @@ from ..schema.messages import ActiveAssignment, ShardMoved
 from ..schema.records import Chunk, JobRecord
 from ..schema.timestamps import deadline_after
 from ..schema.validation import is_valid_chunk
-from ..schema.values import LOST, FinalReport, JobState, Outcome, Status
+from ..schema.values import LOST, Disposition, FinalReport, JobState, Outcome, Status
 from .context import FailoverContext
+from .hold import held_records
 from .reconcile import NOT_STARTED, set_step_params
 from .recovery_query import RecoveryQuery
 
 _SKIPPED = Outcome(Status.SKIPPED)
 _WAITING = (JobState.READY, JobState.DELAYED)
+_ENDINGS = (Disposition.DONE, Disposition.DEAD)
 
 
 def adopt_query_result(
@@ -51,9 +53,8 @@ def adopt_query_result(
             # The node that first took over `source` may not have notified the primary of `source`.
             context.outbox.send_reliable(source.primary, ShardMoved(source, target.id, more))
     latest: dict[JobId, int] = {}
-    for assignments in query.assignments.values():
-        for assignment in assignments:
-            latest[assignment.run.job] = max(assignment.run.attempt, latest.get(assignment.run.job, 0))
+    for run in [assignment.run for assignments in query.assignments.values() for assignment in assignments]:
+        latest[run.job] = max(run.attempt, latest.get(run.job, 0))
     for worker, assignments in query.assignments.items():
         newest = [assignment for assignment in assignments if assignment.run.attempt == latest[assignment.run.job]]
         adopt_reported(target, query, worker, newest, now_ms)
@@ -77,8 +78,7 @@ def adopt_late_reply(context: FailoverContext, query: RecoveryQuery, worker: Inc
 def _apply_reports(
     context: FailoverContext, target: ShardLog, query: RecoveryQuery, worker: Incarnation, now_ms: int
 ) -> None:
-    reports = [assignment.report for assignment in query.assignments[worker] if assignment.report is not None]
-    if reports:
+    if reports := [assignment.report for assignment in query.assignments[worker] if assignment.report is not None]:
         context.dispositions.handle_reports(target, worker, reports, now_ms)
 
 
@@ -94,7 +94,8 @@ def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, onl
         # A live worker includes the job in its reply to the recovery query, or has returned it.
         if report is not None and worker not in context.members:
             context.dispositions.handle_reports(log, worker, [report], now_ms)
-    for worker in sorted(_pinned_members(log.shard) | log.shard.jobs.assigned_counts.keys()):
+    former = filter(None, [record.former_worker for record in held_records(log.shard)])
+    for worker in sorted({*_pinned_members(log.shard), *log.shard.jobs.assigned_counts, *former}):
         if worker not in context.members and only_node in (None, worker.node):
             release_worker(context, log, worker, now_ms, is_progress_unknown=True)
 
@@ -105,7 +106,10 @@ def apply_final_report(context: FailoverContext, log: ShardLog, final: FinalRepo
     records = filter(None, map(log.shard.jobs.record, dict.fromkeys(final.unstarted)))
     unstarted = [record.job for record in records if record.attempt == 1 and record.target is None]
     context.dispositions.handle_returned(log, final.worker, unstarted, now_ms)
-    if reports := [report for report in final.reports if log.shard.jobs.is_assigned(report.job)]:
+    # A held job takes only its end from the report. Another copy may have made the retry already.
+    held = {record.job for record in held_records(log.shard) if record.former_worker == final.worker}
+    ended = {report.job for report in final.reports if report.job in held and report.disposition in _ENDINGS}
+    if reports := [report for report in final.reports if report.job in ended or log.shard.jobs.is_assigned(report.job)]:
         context.dispositions.handle_reports(log, final.worker, reports, now_ms)
 
 
@@ -198,9 +202,7 @@ def requeue_jobs_of(
     """
     shard = log.shard
     for children in list(shard.broadcasts.values()):
-        child_records = [
-            shard.jobs.record_of(child) for child, member in children.pending.items() if member == incarnation
-        ]
+        child_records = [shard.jobs.record_of(job) for job, member in children.pending.items() if member == incarnation]
         # A broadcast that reaches a member as it leaves has not failed.
         outcomes = [
             _SKIPPED if final_state is MemberState.LEFT and _is_unstarted(record, is_progress_unknown) else LOST
