@@ -331,8 +331,8 @@ class Draining:
             return []  # The cluster continues, and receives all that it needs.
         # A process that has worked alone has nothing to report. The primaries of the one before may still be absent.
         is_empty = not (report.reports or report.unstarted or any(report.worker == log.primary for log in unserved))
-        copies = [*unserved, *[replica for _, replica in self._context.replicas]]
-        workers = {worker: None for copy in copies for worker in copy.shard.jobs.assigned_counts}
+        copies = [log.shard for log in unserved] + [replica.shard for _, replica in self._context.replicas]
+        workers = {worker: None for shard in copies for worker in shard.jobs.assigned_counts}
         others = [departures.report_of(worker) for worker in workers if worker.node != report.worker.node]
         return list(filter(None, [departures.own_report if is_empty else report, *others]))
 

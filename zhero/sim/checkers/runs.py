@@ -460,7 +460,7 @@ def _copies(node: SimNode) -> list[Shard]:
 
 def _shows_last_change(node: SimNode, history: JobHistory, origins: set[int]) -> bool:
     """Return whether a process knows of a job's last run, or that the job with one of these origins has finished."""
-    if any(item.node is node for item in (*history.runs[-1:], *history.finishes)):
+    if node in [run.node for run in history.runs[-1:]] + [finish.node for finish in history.finishes]:
         return True
     job = history.job
     for shard in _copies(node):
