@@ -48,7 +48,8 @@ def test_leave_message_reaches_a_member_that_the_leaving_node_does_not_know():
     cluster.cut("c", "b", both=False)
     new = cluster.start("c", "a")
     cluster.until(lambda: "b" in new.member_names)
-    cluster.peers["b"].ask(Leave(0))
+    cluster.peers["b"].ask_and_wait(Leave(0))
+    assert "c" not in cluster.peers["b"].member_names
     cluster.run(100)
     assert new.member_names == ["a", "c"]
     cluster.kill("b")
