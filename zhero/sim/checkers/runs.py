@@ -296,11 +296,12 @@ class RunChecker:
             for node in live
             if all(fault_history.have_met(node, other) for other in live if other is not node)
         ]
+        absent = [node for node in processes if fault_history.was_last(node) and node.disk not in present]
+        # A node that exited before the run can show the same attempt number, but does not know of the run.
+        times_us = [run.at_us for run in history.runs[-1:]] + [finish.at_us for finish in history.finishes[:1]]
+        later = [node for node in absent if times_us and node.exited_at_us >= min(times_us)]
         origins = {shard.lineage.origins.get(job, 0) for _, shard in copies}
-        return any(
-            fault_history.was_last(node) and node.disk not in present and _shows_last_change(node, history, origins)
-            for node in processes
-        )
+        return any(_shows_last_change(node, history, origins) for node in later)
 
     # --- content of a run ---------------------------------------------------------------------------------------------
 
