@@ -968,3 +968,8 @@ def test_returning_owner_loses_one_period_to_the_runs_that_it_has_missed() -> No
     script.start("a")
     script.wait(seconds=25)
     script.expect(len(script.runs) > count + 10, "P4: a periodic task skipped as many runs as its owner had missed")
+
+
+def test_frozen_replica_does_not_follow_a_primary_that_has_moved_on() -> None:
+    result = run_seed(9840151, profile="small")  # The replica comes from a damaged journal, and the successor has died.
+    assert not result.violation, result.format_failure()

@@ -255,6 +255,7 @@ FOUND = {
     "two leaving nodes continue the shard of a dead successor": (1309, 2, RandomOrder.in_a_cascade),
     "a blocked worker must leave at once, and has not read an assignment": (70396, 0, RandomOrder.in_a_hurry),
     "a restarted worker takes over a held job that it has finished": (70354, 0, RandomOrder.in_waves),
+    "a backup leaves in a takeover, before a blocked member has read an offer": (80008, 0, RandomOrder.in_a_cascade),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

@@ -73,7 +73,7 @@ class FrozenReplicas:
         target = context.shards.of_kind(shard_id.name)
         if query.awaiting and not is_continued:
             return  # The member that has not replied may serve the shard.
-        if not (is_continued or successor in context.members):
+        if not (is_continued or successor in context.members or shard_id.primary in context.members):
             self._takeover.start(shard_id, now_ms)  # The workers must learn where to report.
         elif context.majority.has_lease and (target is None or target.role is Role.SERVING):
             query.has_forgotten |= target is not None and target.shard.lineage.is_full

@@ -185,6 +185,7 @@ class Placement:
             holders = {shard_id.primary, (self._moves.successor_of(shard_id) or shard_id).primary}
             if replica.is_orphaned:  # The other backups can complete the takeover, and the workers have newer results.
                 holders |= {*replica.backups, *replica.shard.jobs.assigned_counts} - {self._members.local.incarnation}
+                holders |= self._queries.unanswered(shard_id)  # The primary may have offered them the shard.
             is_continued = any(holder in self._members for holder in holders)
             replica.is_outdated = is_continued or self._context.is_outdated(shard_id, replica)
 

@@ -199,6 +199,9 @@ class RecoveryQueries:
     def is_in_progress(self, shard_id: ShardId) -> bool:
         return any(query.shard_id == shard_id and not query.is_done for query in self._queries.values())
 
+    def unanswered(self, shard_id: ShardId) -> set[Incarnation]:
+        return {member for query in self._queries.values() if query.shard_id == shard_id for member in query.awaiting}
+
     def handle_reply(self, sender: Incarnation, message: ActiveAssignments) -> RecoveryQuery | None:
         """Record a reply. If it completes a member's answer to a query that has timed out, return that query."""
         query = self._queries.get(message.ref)
