@@ -99,7 +99,7 @@ LINES: dict[str, LineMutation] = {
         "P1", "failover.takeover", "if winner == local:", "if False:", "deaths"
     ),
     "a takeover claims entries that its replica lacks": LineMutation(
-        "P1", "failover.shard_merge", "max(last_index, self._known.pop(log_id, 0))", "last_index + 1_000", "far"
+        "P1", "jobs.snapshot", "max(last_index, lineage.known.get(log_id, 0))", "last_index + 1_000", "far"
     ),
     "a handoff chunk is dropped": LineMutation("P1", "failover.offers", "merge.add(chunk, now_ms)", "pass", "calm"),
     "the jobs of a dead worker are not requeued": LineMutation(
@@ -313,7 +313,7 @@ LINES: dict[str, LineMutation] = {
         "absent",
     ),
     "a takeover is not remembered": LineMutation(
-        "P9", "failover.shard_merge", "Chunk(known_logs=list(known.items()))", "Chunk()", "absent"
+        "P9", "failover.shard_merge", "self._transfers.finish(known)", "Chunk()", "absent"
     ),
     "the older copy of a job wins": LineMutation(
         "P9", "failover.job_merge", "_rank(record) <= _rank(local)", "_rank(record) >= _rank(local)", "absent"

@@ -15,13 +15,15 @@ from tests.support.shard_logs import DUE_MS, HEADER, new_log
 from zhero.core.failover import shard_merge
 from zhero.core.failover.shard_merge import ShardMerge
 from zhero.core.failover.workers import requeue_jobs_of
-from zhero.core.jobs.snapshot import export_all, export_schedules
+from zhero.core.jobs.lineage import log_id_of
+from zhero.core.jobs.snapshot import export_all, export_lineage, export_schedules
 from zhero.core.jobs.transitions import TRANSITIONS
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema import entries as e
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.members import Incarnation
+from zhero.core.schema.records import Chunk
 from zhero.core.schema.values import SUCCEEDED, JobState, Outcome, Status
 
 JOB = JobId(1)
@@ -49,7 +51,7 @@ def merged(name: str, *sources: ShardLog) -> ShardLog:
     """Return a new shard that has merged the sources one after the other. The worker of their runs has died."""
     target = new_log(name)
     for source in sources:
-        merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
+        merge = ShardMerge(target, source.id, export_lineage(source.shard, source.id, 0))
         for chunk in (*export_all(source.shard), export_schedules(source.shard)):
             merge.add(chunk, 1_000)
         merge.finish(1_000)
@@ -124,9 +126,9 @@ def test_older_copy_that_shows_a_run_does_not_cut_short_the_wait_for_a_retry() -
     older.append(e.Due([JOB]))
     older.append(e.Assigned([JOB], WORKER))
     newer = new_log("b")
-    ShardMerge(newer, older.id, ()).add(next(export_all(older.shard)), 1_000)
+    ShardMerge(newer, older.id, Chunk()).add(next(export_all(older.shard)), 1_000)
     newer.append(e.RetryAt(JOB, FAILED, DUE_MS, uses_retry=True))
-    ShardMerge(newer, older.id, ()).add(next(export_all(older.shard)), 1_000)
+    ShardMerge(newer, older.id, Chunk()).add(next(export_all(older.shard)), 1_000)
     assert newer.shard.jobs.state(JOB) is JobState.DELAYED
 
 
@@ -146,7 +148,7 @@ def test_job_from_a_damaged_journal_that_has_finished_does_not_return_with_an_in
     damaged_chunks = list(export_all(intact.shard))
     intact.append(e.Put(HEADER, [(lost_in_damage, b"second")], 1_000, DUE_MS))
     successor = new_log("successor")
-    merge = ShardMerge(successor, intact.id, ())  # A damaged replica claims no entry.
+    merge = ShardMerge(successor, intact.id, Chunk())  # A damaged replica claims no entry.
     for chunk in damaged_chunks:
         merge.add(chunk, 1_000)
     merge.finish(1_000)
@@ -161,7 +163,7 @@ def test_jobs_that_a_large_damaged_journal_may_have_finished_are_held(monkeypatc
     intact, unlisted, waiting = original(), JobId(2), JobId(3)
     intact.append(e.Put(HEADER, [(unlisted, b"second"), (waiting, b"third")], 1_000, DUE_MS))
     successor = new_log("successor")
-    merge = ShardMerge(successor, intact.id, ())
+    merge = ShardMerge(successor, intact.id, Chunk())
     for chunk in export_all(intact.shard):
         merge.add(chunk, 1_000)
     merge.finish(1_000)
@@ -180,7 +182,7 @@ def test_finished_job_without_an_origin_never_runs_again(has_later_job, return_a
     old, successor = new_log("old"), new_log("successor")
 
     def merge_old(now_ms: int) -> None:
-        merge = ShardMerge(successor, old.id, (), old.last_index)
+        merge = ShardMerge(successor, old.id, Chunk(known_logs=[(log_id_of(old.id), old.last_index)]))
         for chunk in export_all(old.shard):
             merge.add(chunk, now_ms)
         merge.finish(now_ms)
@@ -205,7 +207,7 @@ def test_job_without_an_origin_is_held_if_its_id_may_be_forgotten(
     is_old_copy_target, return_at_ms, later_id_count, state
 ) -> None:
     def merge_into(target: ShardLog, source: ShardLog, now_ms: int) -> None:
-        merge = ShardMerge(target, source.id, source.shard.lineage.known.items(), source.last_index)
+        merge = ShardMerge(target, source.id, export_lineage(source.shard, source.id, source.last_index))
         for chunk in export_all(source.shard):
             merge.add(chunk, now_ms)
         merge.finish(now_ms)
@@ -238,7 +240,7 @@ def test_success_in_one_copy_replaces_the_failure_in_another(status) -> None:
     for sources in permutations((succeeded, failed)):
         target = new_log("both")
         for source in sources:
-            merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
+            merge = ShardMerge(target, source.id, export_lineage(source.shard, source.id, 0))
             for chunk in export_all(source.shard):
                 merge.add(chunk, 4_000)
             merge.finish(1_000)

@@ -7,7 +7,6 @@ When a defect is fixed, remove its marker, move the test to `test_scripted.py`, 
 from __future__ import annotations
 
 from tests.support.scripts import Script, known_failure
-from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
 
@@ -28,22 +27,3 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension() ->
     script.wait_until(lambda: script.owners() == ["b"])
     script.wait(seconds=30)
     script.expect(script.has_succeeded(job), "P6: a delayed job is late", job)
-
-
-@known_failure("P9: a started a job from the state before a completion", reason="a transfer gives the job a new origin")
-def test_transferred_job_stays_finished_when_an_older_copy_has_run_it() -> None:
-    script = Script("a", "b", tasks=[QUICK], workers=0)
-    script.form_cluster("a", "b")
-    job = script.enqueue("a", QUICK)
-    script.kill("a")
-    script.wait_until_healthy()
-    script.node("b").define([TaskSpec("quick", limits=(LimitSpec("quick()", 1),))])
-    script.wait_until(lambda: job in script.delayed_queue("b").shard)
-    script.stop("b")
-
-    script.set_workers("a", 1)
-    script.start("a")
-    script.wait_until(lambda: script.has_succeeded(job))
-    script.start("b")
-    script.wait(seconds=20)
-    script.expect(len(script.runs_of(job)) == 1, "P2: a job started again after it finished", job)

@@ -7,12 +7,14 @@ but an at-most-once job may not. Such a job may be lost after a kill, or if a sh
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
 
 import pytest
 
 from tests.support.scripts import FailsOnce, Script
 from zhero.core.limits import Limits
+from zhero.core.schema.constraints import LimitSpec
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, CancelJob, Enqueue, Leave, Refusal, Refused
 from zhero.core.schema.values import Disposition, TaskSpec
@@ -120,6 +122,28 @@ class RandomOrder:
                 script.wait(seconds=rng.choice((0, 0, 0.7, 11)))
             script.wait(seconds=rng.choice((0.02, 0.04, 0.62, 0.65, 5.02, 10.02, 14)))
 
+    def with_a_new_limit(self):
+        """Deploy a limit to some nodes, so that they transfer jobs which other nodes run from their older copies."""
+        script, rng = self.script, self.rng
+        limited = [replace(task.spec, limits=(LimitSpec("all()", 1),)) for task in (*TASKS, *BRIEF_TASKS)]
+        for name in self.names:
+            script.set_workers(name, 0)
+        self.enqueue(delays_s=(0,), count=6)
+        for _ in range(3):
+            for name in self.some(self.names):
+                script.deploy(name, limited)
+            script.wait(seconds=rng.choice((0, 0.006, 0.012, 0.02, 1)))
+            self.stop()
+            script.wait(seconds=rng.choice((0, 2)))
+            if self.running:
+                self.stop(self.running)
+            for name in self.some(self.names):
+                script.set_workers(name, rng.choice((0, 1)))
+                script.start(name)
+            script.wait(seconds=rng.choice((0.7, 12, 20)))
+        for name in self.names:
+            script.set_workers(name, 1)
+
     def stop_in_a_cascade(self, kills):
         script, rng = self.script, self.rng
         nodes = [script.node(name) for name in rng.sample(self.running, len(self.running))]
@@ -214,6 +238,7 @@ ORDERS = [
     RandomOrder.in_relays,
     RandomOrder.in_a_cascade,
     RandomOrder.in_waves,
+    RandomOrder.with_a_new_limit,
 ]
 
 
@@ -256,6 +281,9 @@ FOUND = {
     "a blocked worker must leave at once, and has not read an assignment": (70396, 0, RandomOrder.in_a_hurry),
     "a restarted worker takes over a held job that it has finished": (70354, 0, RandomOrder.in_waves),
     "a backup leaves in a takeover, before a blocked member has read an offer": (80008, 0, RandomOrder.in_a_cascade),
+    "an outdated replica holds a job that the delayed shard has received": (4, 0, RandomOrder.with_a_new_limit),
+    "an older copy finishes a job that has become a suspect": (80179, 2, RandomOrder.in_a_cascade),
+    "two copies transfer a suspect that a third one finishes": (80183, 2, RandomOrder.in_a_cascade),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),
     "a worker reports and leaves during such a handoff": (22, 0, RandomOrder.in_a_hurry),
     "a blocked worker finishes after every primary has left": (51, 0, RandomOrder.in_a_hurry),

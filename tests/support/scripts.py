@@ -25,7 +25,7 @@ from zhero.core.replication.log import ShardLog
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.payloads import NO_PARAMS
 from zhero.core.schema.requests import Accepted, ActionResult, Answer, Call, CancelJob, Enqueue, Leave
-from zhero.core.schema.values import Disposition, Run, RunReport
+from zhero.core.schema.values import Disposition, Run, RunReport, TaskSpec
 from zhero.sim.checkers.membership import find_disagreement
 from zhero.sim.environment.clock import SimClock
 from zhero.sim.environment.disk import SimDisk
@@ -187,6 +187,13 @@ class Script:
         address.workers = count
         if address.live_node is not None:
             address.live_node.executor.resize(count)
+
+    def deploy(self, name: str, specs: Sequence[TaskSpec]) -> None:
+        """Change the task definitions of a node, for its running process and for later ones."""
+        address = self._addresses[name]
+        address.specs = list(specs)
+        if address.live_node is not None:
+            address.live_node.define(list(specs))
 
     def set_clock(self, name: str, *, ahead_s: float = 0, drift_ppm: int = 0) -> None:
         """Make the clock of a node wrong. Call this before the node starts."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from zhero.core.failover.shard_merge import ShardMerge
 from zhero.core.jobs.shard import Shard
-from zhero.core.jobs.snapshot import export_all, export_schedules
+from zhero.core.jobs.snapshot import export_all, export_lineage, export_schedules
 from zhero.core.limits import Limits
 from zhero.core.replication.log import ShardLog
 from zhero.core.schema.ids import NodeId
@@ -25,7 +25,7 @@ def merged(name: str, *sources: ShardLog) -> ShardLog:
     """Return a new shard into which the sources were merged one after the other."""
     target = new_log(name)
     for source in sources:
-        merge = ShardMerge(target, source.id, source.shard.lineage.known.items())
+        merge = ShardMerge(target, source.id, export_lineage(source.shard, source.id, 0))
         for chunk in (*export_all(source.shard), export_schedules(source.shard)):
             merge.add(chunk, 1_000)
         merge.finish(1_000)

@@ -236,6 +236,9 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
         logs = [log_id for log_id, index in shard.lineage.known.items() if index]
         origins = [origin >> INDEX_BITS for origin in shard.lineage.origins.values()]
         shard.lineage.known = dict.fromkeys([*merged, *logs, *origins], 0)
+        if shard.name == "delayed":  # The owner refuses to receive a recorded job again.
+            transferred = shard.lineage.transferred
+            transferred.origins = {job: origin for job, origin in transferred.origins.items() if job in shard}
     shard.endings.finished.clear()
     shard.moved_jobs.clear()
     return shard

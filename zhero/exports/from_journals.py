@@ -21,7 +21,7 @@ from ..codec.values import decode
 from ..core.failover.shard_merge import ShardMerge
 from ..core.jobs.lineage import has_had
 from ..core.jobs.shard import Shard
-from ..core.jobs.snapshot import export_all, export_jobs, export_schedules
+from ..core.jobs.snapshot import export_all, export_jobs, export_lineage, export_schedules
 from ..core.limits import NUMBER_MAX, Limits
 from ..core.membership.pauses import Pauses
 from ..core.recovery import imported_sources, rebuild_shard
@@ -144,8 +144,8 @@ def _merge(kind: ShardName, copies: list[_Copy], now_ms: int, progress: Progress
         shard = copy.shard
         # A copy that leaves out jobs which may be unfinished must not claim that every job it lacks has finished.
         is_whole = dropped <= shard.lineage.origins.keys()
-        known, last_index = (shard.lineage.known, shard.last_index) if is_whole else ({}, 0)
-        merge = ShardMerge(target, copy.segment.shard_id, known.items(), last_index)
+        included = export_lineage(shard, copy.segment.shard_id, shard.last_index) if is_whole else Chunk()
+        merge = ShardMerge(target, copy.segment.shard_id, included)
         for chunk in chain(export_all(shard), (export_schedules(shard),)):
             merge.add(_without(chunk, dropped), now_ms)
         merge.finish(now_ms)

@@ -290,6 +290,9 @@ CHUNK = Chunk(
         )
     ],
     restores=[RestoreReceipt(1_800_000_000_300, JobId(12), JobId(13))],
+    transferred=[(JobId(14), 2**62, 38)],
+    complete_logs=[2**62],
+    finished_transfers=[JobId(15)],
 )
 
 CALLS: list[Call] = [
@@ -415,7 +418,7 @@ MESSAGES: list[Message] = [
     BackupList(SHARD_ID, [ME, PEER]),
     DropReplica(SHARD_ID),
     ReplicaPosition(SHARD_ID, 43),
-    QueryAssignments(9, SHARD_ID, 41),
+    QueryAssignments(9, SHARD_ID, 41, transferred=[(JOB, 2**62, 38)]),
     ActiveAssignments(
         9,
         [ActiveAssignment(RUN, True, REPORT), ActiveAssignment(RUN, False)],
@@ -423,6 +426,7 @@ MESSAGES: list[Message] = [
         True,
         final_report=FinalReport(PEER, [RUN.job], [REPORT]),
         has_handed_off=True,
+        transferred=[(JOB, 2**62, 38)],
     ),
     ShardMoved(SHARD_ID, ShardId("delayed", ME, 8)),
     OwnerAnnouncement(SHARD_ID),

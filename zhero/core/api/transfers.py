@@ -130,7 +130,7 @@ class Transfers:
         shard, owner, local = batch.log.shard, self._context.ownership.owner, self._context.members.local.incarnation
         batch.send_at_ms = now_ms + RESEND_MS
         records = [replace(shard.jobs.records[job]) for job in batch.jobs if shard.jobs.is_transferring(job)]
-        chunk = Chunk(records=records, epoch=shard.epoch)
+        chunk = Chunk(records=records, epoch=shard.epoch, origins=shard.lineage.export([item.job for item in records]))
         if not records:  # a merge has finished the jobs
             self._batch = self._start_batch(batch.log, now_ms + 1)
         elif self._context.ownership.is_local:
@@ -159,7 +159,7 @@ class Transfers:
 
     def handle_jobs(self, sender: Incarnation, message: TransferJobs, now_ms: int) -> None:
         """Import a member's misplaced jobs. If this node is not the owner, the member sends them again later."""
-        chunk = Chunk(records=message.chunk.records, epoch=message.chunk.epoch)
+        chunk = Chunk(records=message.chunk.records, epoch=message.chunk.epoch, origins=message.chunk.origins)
         if not is_valid_chunk(chunk) or any(item.state not in _WAITING or item.target for item in chunk.records):
             raise ValueError("the peer transferred jobs that are invalid or are not waiting")
         if not self._context.ownership.is_local:
@@ -176,13 +176,15 @@ class Transfers:
     def _import(self, source: Incarnation, chunk: Chunk) -> None:
         log, jobs = self._shards.delayed, chunk.jobs
         assert log is not None
-        known = set(log.shard.known_jobs(jobs))
+        received = log.shard.lineage.transferred.origins
+        known = {*log.shard.known_jobs(jobs), *[item[0] for item in chunk.origins if received.get(item[0]) == item[1:]]}
         if records := [replace(item, is_transferring=False) for item in chunk.records if item.job not in known]:
             # The jobs count as enqueued by this entry. Their ids are remembered like custom ids, so that a repeated
             # transfer is recognized long after they have finished.
             new, origin = [record.job for record in records], (log_id_of(log.id), log.last_index + 1)
             origins = [(job, *origin) for job in new]
             imported = Chunk(records=records, keyed=new, epoch=chunk.epoch, origins=origins, known_logs=[origin])
+            imported.transferred = [item for item in chunk.origins if item[0] not in known]
             log.append(Imported(log.id, imported))
         log.when_committed(log.shard.limits.backups, partial(self._confirm, source, jobs))
 

@@ -687,9 +687,11 @@ class Assignments:
                 for assignment in part
             )
             more = first + count < len(assignments)
-            final = None if more else reply.final_report
-            size += 0 if final is None else final.size
-            self._outbox.send_reliable(to, replace(reply, assignments=part, more=more, final_report=final), size)
+            message = replace(reply, assignments=part, more=more)
+            if more:
+                message.final_report, message.transferred = None, []
+            size += 35 * len(message.transferred) + (0 if message.final_report is None else message.final_report.size)
+            self._outbox.send_reliable(to, message, size)
 
     def fenced_by(self, shard_id: ShardId) -> Incarnation | None:
         """Return the member whose recovery query for a shard this node has answered last, or None."""

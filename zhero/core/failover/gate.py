@@ -22,6 +22,7 @@ from .copies import Copy, local_copies
 from .duplicates import Duplicates
 from .hold import awaited_nodes, release_answered
 from .recovery_query import RETRY_MS, RecoveryQueries, RecoveryQuery, Survey
+from .transferred import give_up_transfers, unfinished_transfers
 from .workers import requeue_orphans
 
 
@@ -98,6 +99,8 @@ class Gate:
         """Record that the current rounds may miss a copy, because a shard has moved or the members have changed."""
         for current in self._rounds.values():
             current.is_stale = True
+        if (log := self._context.shards.delayed) is not None and unfinished_transfers(log):
+            log.is_gated = True
 
     def handle_member_added(self, member: Incarnation) -> None:
         """Describe to a new member the copies that are not served. An ordinary join therefore closes no gate."""
@@ -157,6 +160,7 @@ class Gate:
             self.absent -= query.answered
             release_answered(log, query.answered)
             self._open(log, now_ms)
+            give_up_transfers(log, query.transferred)
 
     def _open(self, log: ShardLog, now_ms: int) -> None:
         del self._rounds[log]

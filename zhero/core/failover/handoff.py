@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from ..jobs.lineage import log_id_of
 from ..jobs.snapshot import export_all, export_schedules
 from ..replication.log import ShardLog
 from ..replication.roles import Role
@@ -89,6 +90,7 @@ class Handoffs:
             yield HandoffChunk(log.id, chunk, False, at_ms)
         last = export_schedules(log.shard)
         last.known_logs = list(Copy.of_shard(log).position.items())
+        last.complete_logs = log.shard.lineage.complete_logs(log_id_of(log.id))
         yield HandoffChunk(log.id, last, True, at_ms, has_passed_gate=not log.is_gated)
 
     def process_pending(self, now_ms: int) -> None:

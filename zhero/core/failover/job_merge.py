@@ -103,9 +103,8 @@ def is_outdated_run(shard: Shard, record: JobRecord) -> bool:
     return local is not None and not record.cancel_requested and _rank(local) > _rank(record)
 
 
-def merge_transfers(log: ShardLog, records: Iterable[JobRecord]) -> None:
-    """Continue the transfer of each waiting local job whose copy in `records` is being moved to the delayed shard."""
-    shard = log.shard
-    jobs = [record.job for record in records if record.is_transferring and shard.jobs.state(record.job) in _WAITING]
-    if unmarked := [job for job in jobs if not shard.jobs.is_transferring(job)]:
+def continue_transfers(log: ShardLog, jobs: Iterable[JobId]) -> None:
+    """Transfer the waiting ones among these local jobs, because another copy has begun to transfer them."""
+    store = log.shard.jobs
+    if unmarked := [job for job in jobs if store.state(job) in _WAITING and not store.is_transferring(job)]:
         log.append(TransferStarted(unmarked))

@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 
 from ..jobs.shard import Shard
-from ..jobs.snapshot import export_all, export_schedules
+from ..jobs.snapshot import export_all, export_lineage, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.lifecycle import Stage
 from ..replication.backup import Replica
@@ -93,14 +93,18 @@ class _Offer:
     def start_merge(self, target: ShardLog, shard_id: ShardId) -> None:
         """Begin a merge into `target`, and set `remaining_chunks` to the whole shard, on the local clock."""
         if self.replica is None:
-            self.remaining_chunks, known = iter(self.chunks), self.chunks[-1].known_logs
+            self.remaining_chunks = iter(self.chunks)
         else:
             shard = self.replica.shard
             chunk_bytes = JOB_CHUNK_FACTOR * shard.limits.chunk_bytes
             chunks = chain(export_all(shard, chunk_bytes), (export_schedules(shard),))
             self.remaining_chunks = (chunk.shifted(self.clock_offset_ms) for chunk in chunks)
-            known = list(shard.lineage.known.items())
-        self.merge = ShardMerge(target, shard_id, known, 0 if self.replica is None else self.replica.last_index)
+        self.merge = self.new_merge(target, shard_id)
+
+    def new_merge(self, target: ShardLog, shard_id: ShardId) -> ShardMerge:
+        replica = self.replica
+        included = self.chunks[-1] if replica is None else export_lineage(replica.shard, shard_id, replica.last_index)
+        return ShardMerge(target, shard_id, included)
 
 
 class Offers:
@@ -329,10 +333,9 @@ class Offers:
         shard = offer.copy if replica is None else replica.shard
         if shard is None or offer.sender != shard_id.primary or offer.sender not in self._members:
             return False
-        known = shard.lineage.known
         if shard_id in context.moves.destinations:
             return False
-        merge = ShardMerge(target, shard_id, known.items(), 0 if replica is None else replica.last_index)
+        merge = offer.new_merge(target, shard_id)
         offset_ms = 0 if replica is None else offer.clock_offset_ms
         if replica is None:
             self._takeover.freeze(shard_id, now_ms)

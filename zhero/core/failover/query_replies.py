@@ -17,6 +17,7 @@ from .recovery_query import ANNOUNCEMENT_REF
 from .rejoin import Rejoin
 from .replica_import import ReplicaImports
 from .takeover import Takeover
+from .transferred import compare_transfers
 
 
 class QueryResponder:
@@ -107,6 +108,7 @@ class QueryResponder:
         reply.copies = [] if query.copy is None else overlapping_copies(self._context, query.copy, query.logs)
         reply.known_logs, reply.known_jobs = self._context.known_to(query, to.node)
         reply.has_handed_off = self._context.shards.handed_off.has_newer_than(query.logs)
+        reply.transferred = compare_transfers(self._context, query)
         reply.final_report = self._context.departures.own_report  # The sender may have waited long for other members.
         self._context.assignments.answer_recovery_query(to, query.shard_id, reply)
 

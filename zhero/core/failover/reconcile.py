@@ -29,7 +29,7 @@ from ..schema.members import Incarnation, ShardId
 from ..schema.records import BroadcastRecord, Chunk, FinishedJob, JobProgress, JobRecord, broadcast_outcome
 from ..schema.values import LOST, JobState, Outcome, Status
 from .hold import merge_holds
-from .job_merge import is_outdated_run, merge_cancel_requests, merge_changes, merge_successors, merge_transfers
+from .job_merge import continue_transfers, is_outdated_run, merge_cancel_requests, merge_changes, merge_successors
 from .schedule_merge import drop_duplicate_occurrences, find_passed_runs, prepare_schedule_import
 
 _WAITING = (JobState.READY, JobState.DELAYED, JobState.WAITING)
@@ -108,7 +108,7 @@ def merge(
             set_step_params(log, record.job, record.params)
             log.append(Adopted([record.job], [record.attempt], record.worker))
     merge_cancel_requests(log, [record for record in chunk.records if record.job not in earlier])
-    merge_transfers(log, chunk.records)
+    continue_transfers(log, [record.job for record in chunk.records if record.is_transferring])
     merge_successors(log, (*chunk.records, *chunk.dead), now_ms)
 
     def is_new(job: JobId) -> bool:
@@ -117,13 +117,15 @@ def merge(
     are_all_new = not known and shard.knows_none(chunk.all_job_ids())
     new_part = chunk.filtered((lambda _: True) if are_all_new else is_new, ())
     # `ShardMerge` records the absorbed logs after the last chunk.
-    new_part.origins, new_part.known_logs = chunk.origins, []
+    new_part.origins, new_part.known_logs, new_part.transferred, new_part.complete_logs = chunk.origins, [], [], []
     new_part.results += [
         item
         for item in chunk.results
         # A broadcast that this merge has finished still lacks the outcomes of its members.
         if (item.child_outcomes and shard.results.child_outcomes(item.job) == {}) or shard.results.is_corrected_by(item)
     ]
+    if transferred := shard.lineage.transferred.origins:  # Such a job is gone, but has not finished here.
+        new_part.results += [it for it in chunk.results if it.job in transferred and it.job not in known]
     # Import child jobs only together with their broadcast.
     broadcasts = {item.job for item in new_part.broadcasts}
     new_part.records = [item for item in new_part.records if not item.parent or item.parent in broadcasts]

@@ -24,9 +24,11 @@ from ..schema.copies import CopyInfo, CopyState
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation, MemberState, ShardId
 from ..schema.messages import ActiveAssignment, ActiveAssignments, QueryAssignments
+from ..schema.records import JobOrigin
 from ..schema.timestamps import earliest
 from .context import FailoverContext
 from .copies import Copy, overlapping_copies
+from .transferred import compare_transfers, unfinished_transfers
 
 SLOW_MEMBER_TIMEOUT_MS = 1_000
 """How long a failover waits for a reply from a member that has a blocked event loop or is suspected to be dead."""
@@ -71,6 +73,7 @@ class RecoveryQuery:
         has_forgotten: Whether a member has forgotten some of the logs that were merged into its shards.
         is_known: Whether a member remembers the shard's log, or has seen its primary recently.
         known_logs: For each queried log, the highest index that another member includes.
+        transferred: The transferred jobs that `copy` must not start.
     """
 
     shard_id: ShardId
@@ -92,6 +95,7 @@ class RecoveryQuery:
     has_forgotten: bool = False
     is_known: bool = False
     known_logs: dict[int, int] = field(default_factory=dict[int, int])
+    transferred: list[JobOrigin] = field(default_factory=list[JobOrigin])
 
     @property
     def is_forgotten(self) -> bool:
@@ -177,8 +181,10 @@ class RecoveryQueries:
         message = QueryAssignments(self._last_ref, key, logs=logs)
         if copy is not None:
             message.next_index, message.copy = copy.info.last_index + 1, copy.info
+            message.transferred = unfinished_transfers(self._context.shards.get(copy.info.shard_id))
+            query.transferred = compare_transfers(self._context, message)
         for incarnation in others:
-            self._outbox.send_reliable(incarnation, message, 200 + 10 * len(logs))
+            self._outbox.send_reliable(incarnation, message, 200 + 10 * len(logs) + 35 * len(message.transferred))
         return query
 
     def _record_move(self, query: RecoveryQuery, member: Incarnation, into: ShardId | None) -> None:
@@ -215,6 +221,7 @@ class RecoveryQueries:
         if message.more:
             return None
         query.copies += [(sender, copy) for copy in message.copies or ()]
+        query.transferred += message.transferred
         if message.copies is None:
             query.earlier_members.append(sender)
             query.undescribed += [sender] if message.known_logs else []

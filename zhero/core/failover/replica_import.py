@@ -13,7 +13,7 @@ from itertools import chain
 
 from ..jobs.lineage import covers, log_id_of
 from ..jobs.shard import Shard
-from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_results, export_schedules
+from ..jobs.snapshot import drain_jobs, export_all, export_jobs, export_lineage, export_results, export_schedules
 from ..lazy_dataclass import dataclass
 from ..membership.lifecycle import SERVING_STAGES
 from ..replication.backup import Replica
@@ -139,7 +139,7 @@ class ReplicaImports:
             self.finish(now_ms, into=target)  # Two copies of the same jobs can be compared only when both are whole.
         target.branch_from(shard, is_takeover=True)
         target.close_gate()
-        merge = ShardMerge(target, shard_id, shard.lineage.known.items(), replica.last_index)
+        merge = ShardMerge(target, shard_id, export_lineage(shard, shard_id, replica.last_index))
         offset_ms = self._members.clock_offset_ms(shard_id.primary)
         offset_ms = replica.clock_offset_ms if offset_ms is None else offset_ms
         item = Import(shard_id, shard, merge, offset_ms, now_ms + 1, context.limits.backups, self._report, query)

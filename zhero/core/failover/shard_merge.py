@@ -9,12 +9,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from ..dispatch.duplicate_handlers import DuplicateHandlers
 from ..dispatch.occurrences import drop_silently
 from ..dispatch.replaced_calls import ReplacedCalls
 from ..jobs.lineage import INDEX_BITS, MARKS_MAX_COUNT, has_had, job_mark, log_id_of, overflow_mark, partly_known_logs
+from ..jobs.transfer_merge import TransferMerge
 from ..replication.log import ShardLog
 from ..schema.entries import Imported
 from ..schema.ids import JobId
@@ -29,17 +28,14 @@ class ShardMerge:
     """One merge of the shard `source` into `target`. Call `add` for every chunk, and then `finish`.
 
     Args:
-        known: A `(log id, last index)` pair for each shard log whose entries the source includes.
-        last_index: The index of the last entry of the source's own log. Pass 0 to take that index from `known`.
+        included: The logs that the source includes, and its transfers (see `export_lineage`).
     """
 
-    def __init__(
-        self, target: ShardLog, source: ShardId, known: Iterable[tuple[int, int]], last_index: int = 0
-    ) -> None:
+    def __init__(self, target: ShardLog, source: ShardId, included: Chunk) -> None:
         self.target = target
         self._source = source
-        self._known, log_id = dict(known), log_id_of(source)
-        self._known[log_id] = max(last_index, self._known.pop(log_id, 0))  # The newest log comes last.
+        self._known, log_id = dict(included.known_logs), log_id_of(source)
+        self._known[log_id] = self._known.pop(log_id, 0)  # The newest log comes last.
         self._marks: dict[int, int] = {}
         # The local jobs that the source has had, and that no chunk has contained so far.
         self._missing: dict[JobId, int] = {}
@@ -50,6 +46,7 @@ class ShardMerge:
         has_diverged = not is_included and any(index and lineage.known.get(key) for key, index in self._known.items())
         self._without_origin = JobsWithoutOrigin(shard, is_included=is_included, has_diverged=has_diverged)
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
+        self._transfers = TransferMerge(target.shard, included, overlaps=self.overlaps)
         self._replaced = ReplacedCalls()
         self._handlers = DuplicateHandlers(shard, self._known if self.overlaps else {})
         if self.overlaps:
@@ -67,13 +64,16 @@ class ShardMerge:
 
     def add(self, chunk: Chunk, now_ms: int) -> int:
         """Merge one chunk into the target shard, and return the number of unfinished jobs that were added."""
+        first = self._transfers.add(chunk)
         if self.overlaps:
             self._replaced.collect(chunk.records, chunk.finished_calls)
             self._handlers.collect(chunk)
             self._track_undecided(chunk)
         elif (log_id := log_id_of(self._source)) not in self.target.shard.lineage.known:
             # If this node dies halfway, its shard must overlap with the other copies of the source, but claim no entry.
-            self.target.append(Imported(self._source, Chunk(known_logs=[(log_id, 0)])))
+            first.known_logs.append((log_id, 0))
+        if first != Chunk():
+            self.target.append(Imported(self._source, first))
         chunk = self._without_origin.prepare(chunk)
         try:
             return merge(self.target, chunk, self._source, now_ms, had=self._missing, source_logs=self._known)
@@ -127,7 +127,7 @@ class ShardMerge:
         if undecided := [job for job in self._undecided if shard.jobs.state(job) in NOT_STARTED]:
             Hold(Doubt.DAMAGED).apply_to_jobs(self.target, undecided)
         self._replaced.reissue(self.target)
-        self.target.append(Imported(self._source, Chunk(known_logs=list(known.items()))))
+        self.target.append(Imported(self._source, self._transfers.finish(known)))
         release_unjournaled(self.target, now_ms)
         self.target.arriving = {key: index for key, index in self.target.arriving.items() if key not in known}
         self.target.merged_index = self.target.last_index

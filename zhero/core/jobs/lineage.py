@@ -7,8 +7,8 @@ record are kept instead:
 - Each job has an *origin*: the log id and the index of the log entry that enqueued the job.
 - Each shard stores one index for every log that was merged into it. The shard includes that log up to this index.
 
-If a shard includes a job's origin but does not contain the job, the job has finished. This design is an observed-remove
-set with a version vector in place of tombstones.
+If a shard includes a job's origin but does not contain the job, the job has finished, or has moved to the delayed shard
+(see `transferred.py`). This design is an observed-remove set with a version vector in place of tombstones.
 
 A shard from a damaged journal may lack any job, so it claims no entry of its logs. A merge lists its jobs one by one.
 If they are too many, it records that the list is incomplete, and a later merge holds the jobs that it cannot judge.
@@ -26,6 +26,7 @@ from hashlib import blake2b
 from ..schema.entries import Put
 from ..schema.ids import NO_JOB, JobId
 from ..schema.members import ShardId
+from .transferred import TransferredJobs
 
 LOGS_MAX_COUNT = 4_096
 """The maximum number of other shards' logs that a shard remembers having merged. The oldest is forgotten first."""
@@ -94,23 +95,35 @@ class Lineage:
         origins: For each unfinished job and failed job, the log entry that enqueued it, packed as `log_id <<
             INDEX_BITS | index`.
         known: For each log id, the index up to which the shard includes that log. Every job that was enqueued up to
-            that index is in the shard or has finished.
+            that index is in the shard, has finished, or has been transferred.
+        transferred: The record of the transferred jobs.
     """
 
-    __slots__ = ("known", "origins")
+    __slots__ = ("known", "origins", "transferred")
 
     def __init__(self) -> None:
         # An integer takes less memory than a tuple, and the garbage collector ignores it.
         self.origins: dict[JobId, int] = {}
         # An index that is too high would lose jobs, so a merge raises it only when the merge is complete.
         self.known: dict[int, int] = {}
+        self.transferred = TransferredJobs()
 
     def record_put(self, entry: Put, index: int) -> None:
         """Record the entry at `index` of its log as the origin of its jobs."""
         origins, origin = self.origins, entry.log_id << INDEX_BITS | index
-        self.known[entry.log_id] = index
+        self.claim(entry.log_id, index)
         for job, _ in entry.jobs:
             origins[job] = origin
+
+    def claim(self, log_id: int, index: int) -> None:
+        """Record that the shard includes its current log up to `index`."""
+        if log_id not in self.known:
+            self.transferred.complete_logs.add(log_id)
+        self.known[log_id] = index
+
+    def complete_logs(self, current_log: int) -> list[int]:
+        """Return the logs whose transfers are all recorded. That includes a current log that has had no jobs."""
+        return sorted(self.transferred.complete_logs | ({current_log} - self.known.keys()))
 
     def finished_among(self, origins: Iterable[tuple[JobId, int, int]]) -> list[JobId]:
         """Return the jobs in `origins` that this shard has had at some time.
@@ -160,6 +173,7 @@ class Lineage:
         unused = [log_id for log_id in self.known if log_id not in in_use]
         for log_id in unused[: min(count, max(0, len(unused) - LOGS_MAX_COUNT // 2))]:
             del self.known[log_id]
+            self.transferred.complete_logs.discard(log_id)
         for log_id in [log_id for log_id in self.known if log_id in in_use]:
             self.known[log_id] = self.known.pop(log_id)
 

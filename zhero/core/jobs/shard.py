@@ -183,6 +183,13 @@ class Shard:
         """
         return job not in self.jobs and (job in self.results or self.results.was_imported(job))
 
+    def has_finished(self, job: JobId, log_id: int, index: int) -> bool:
+        """Return whether the job with this origin has finished here, and has certainly not been transferred."""
+        lineage = self.lineage
+        return (
+            job not in self.jobs and index <= lineage.known.get(log_id, 0) and lineage.transferred.excludes(job, log_id)
+        )
+
     def hidden_rows(self) -> set[JobId]:
         """Return the entries of the job table that are not jobs to a user, and that listings and counts leave out."""
         return self.dynamic_schedules.inactive_rows().union(self.restores.rows())
@@ -504,7 +511,7 @@ class Shard:
         self.lineage.origins.pop(job, None)
         if entry.log_id:
             self.lineage.import_origins([(job, entry.log_id, self.last_index)])
-            self.lineage.absorb([(entry.log_id, self.last_index)])
+            self.lineage.claim(entry.log_id, self.last_index)
         self.jobs.add_record(record)
         self.unique.add(record)
         self.queue.withdraw_blocked(record)
@@ -625,6 +632,10 @@ class Shard:
     def _apply_imported(self, entry: Imported) -> None:
         chunk = entry.chunk
         self.epoch = max(self.epoch, entry.source.term, chunk.epoch + 1)
+        if (
+            entry.source.term
+        ):  # The merged shard may have transferred jobs without a record. Otherwise it lists the log.
+            self.lineage.transferred.complete_logs.difference_update([log_id for log_id, _ in chunk.known_logs])
         self.import_chunk(chunk)
         for progress in chunk.progress:
             self._import_progress(progress)
@@ -657,6 +668,7 @@ class Shard:
         if chunk.origins:
             added = {*chunk.jobs, *[dead.job for dead in chunk.dead]}
             self.lineage.import_origins([item for item in chunk.origins if item[0] in added])
+        self.lineage.transferred.import_chunk(chunk)
         if chunk.known_logs:
             self.lineage.absorb(chunk.known_logs)
         for dead in chunk.dead:
@@ -720,6 +732,8 @@ class Shard:
             self.moved_jobs += entry.jobs
         for job in entry.jobs:
             self.jobs.require_transition(job, entry)
+        records = filter(None, map(self.jobs.stored_records.get, entry.jobs))
+        self.lineage.transferred.record(self.lineage.export([item.job for item in records if item.is_transferring]))
         self.remove_jobs(entry.jobs)
         self.results.evict(entry.evicted_results)
 

@@ -11,9 +11,11 @@ from dataclasses import replace
 from itertools import chain, islice
 
 from ..schema.ids import JobId
+from ..schema.members import ShardId
 from ..schema.policies import Policies, priority_of
 from ..schema.records import BroadcastRecord, Chunk, JobRecord
 from ..schema.values import JobState
+from .lineage import log_id_of
 from .shard import Shard
 
 LOOKUP_BATCH_COUNT = 1_000
@@ -108,6 +110,17 @@ def export_schedules(shard: Shard) -> Chunk:
         known_logs=list(shard.lineage.known.items()),
         restores=shard.restores.receipts,
         finished_calls=list(shard.unique.finished_calls.values()),
+        transferred=shard.lineage.transferred.export(),
+        complete_logs=sorted(shard.lineage.transferred.complete_logs),
+    )
+
+
+def export_lineage(shard: Shard, shard_id: ShardId, last_index: int) -> Chunk:
+    """Return a chunk that describes what a copy of the shard `shard_id` includes, for a merge of that copy."""
+    lineage, log_id = shard.lineage, log_id_of(shard_id)
+    known = list({**lineage.known, log_id: max(last_index, lineage.known.get(log_id, 0))}.items())
+    return Chunk(
+        known_logs=known, transferred=lineage.transferred.export(), complete_logs=lineage.complete_logs(log_id)
     )
 
 

@@ -203,7 +203,9 @@ class ShardLog:
     def record_end(self, final_index: int) -> None:
         """Record how much of the current log the shard includes, before the shard gets a new id."""
         # Even an empty log counts. A backup may have entries that the journal has lost, and they are not forgotten.
-        self.amend(Chunk(known_logs=[(end_mark(self._log_id), final_index + 1), (self._log_id, final_index)]))
+        known = [(end_mark(self._log_id), final_index + 1), (self._log_id, final_index)]
+        is_complete = self._log_id in self.shard.lineage.complete_logs(self._log_id)
+        self.amend(Chunk(known_logs=known, complete_logs=[self._log_id] if is_complete else []))
 
     def branch_from(self, source: Shard, *, is_takeover: bool) -> None:
         """Give the next runs fencing tokens that differ from those of any other node that continues `source`."""

@@ -337,6 +337,7 @@ class QueryAssignments:
         logs: The logs for which the reply must state how many entries the member includes.
         jobs: The jobs for which the reply must state whether the member has them. Only zhero 0.3.0 asks this.
         copy: The sender's copy of the shard, which has the logs `logs`.
+        transferred: The unfinished jobs that the sender's delayed shard has received from own shards.
     """
 
     ref: int
@@ -345,6 +346,7 @@ class QueryAssignments:
     logs: list[int] = field(default_factory=list[int])
     jobs: list[JobId] = field(default_factory=list[JobId])
     copy: CopyInfo | None = None
+    transferred: list[tuple[JobId, int, int]] = field(default_factory=list[tuple[JobId, int, int]])
 
 
 @dataclass(slots=True)
@@ -374,6 +376,7 @@ class ActiveAssignments:
         copies: The member's copies that overlap with the queried copy, or None if the member runs zhero 0.3.0.
         final_report: The report that an earlier process of the member has left in its journal.
         has_handed_off: Whether the member has handed newer state than that of the queried copy to another node.
+        transferred: The transferred jobs that the queried copy must not start (see `failover/transferred.py`).
     """
 
     ref: int
@@ -388,6 +391,7 @@ class ActiveAssignments:
     copies: list[CopyInfo] | None = None
     final_report: FinalReport | None = None
     has_handed_off: bool = False
+    transferred: list[tuple[JobId, int, int]] = field(default_factory=list[tuple[JobId, int, int]])
 
 
 @dataclass(slots=True)

@@ -30,6 +30,8 @@ bytes), and the due time (6 bytes; 0 if the job is not delayed).
 """
 FAILED_JOB_BYTES = 200
 """The size that is counted for a failed job in addition to its data, so that the number of failed jobs is bounded."""
+JobOrigin = tuple[JobId, int, int]
+"""A job, with the log id and the index of the entry that enqueued it."""
 
 
 @dataclass(slots=True)
@@ -344,6 +346,9 @@ class Chunk:
         limit_histories: The last start and the last pause of the limits in `limiter_states`.
         restores: The exports that the cluster has imported.
         finished_calls: For the unique keys whose arguments can be replaced, the latest call that has run.
+        transferred: The jobs that have moved from an own shard to the delayed shard (see `jobs/transferred.py`).
+        complete_logs: The logs whose transfers are all recorded.
+        finished_transfers: The transferred jobs that a merged copy has finished. Set only in an `Imported` log entry.
     """
 
     headers: list[Header] = field(default_factory=list[Header])
@@ -366,6 +371,9 @@ class Chunk:
     limit_histories: list[LimitHistory] = field(default_factory=list[LimitHistory])
     restores: list[RestoreReceipt] = field(default_factory=list[RestoreReceipt])
     finished_calls: list[FinishedCall] = field(default_factory=list[FinishedCall])
+    transferred: list[tuple[JobId, int, int]] = field(default_factory=list[tuple[JobId, int, int]])
+    complete_logs: list[int] = field(default_factory=list[int])
+    finished_transfers: list[JobId] = field(default_factory=list[JobId])
 
     @property
     def jobs(self) -> list[JobId]:
@@ -377,6 +385,7 @@ class Chunk:
         self.schedules, self.occurrences, self.limiter_states = other.schedules, other.occurrences, other.limiter_states
         self.known_logs, self.limit_histories, self.restores = other.known_logs, other.limit_histories, other.restores
         self.finished_calls = other.finished_calls
+        self.transferred, self.complete_logs = other.transferred, other.complete_logs
 
     def all_job_ids(self) -> list[JobId]:
         """Return the ids of all jobs in the chunk, possibly with duplicates. Ids in `tombstones` are not included."""

@@ -329,7 +329,7 @@ def is_valid_chunk(chunk: Chunk) -> bool:
         and _are_valid_limiter_states(chunk.limiter_states)
         and all(map(_is_valid_limit_history, chunk.limit_histories))
         and all(len(item.key) <= UNIQUE_KEY_MAX_BYTES for item in chunk.finished_calls)
-        and all(log_id > 0 and 0 <= index <= NUMBER_MAX for _, log_id, index in chunk.origins)
+        and all(log_id > 0 and 0 <= index <= NUMBER_MAX for _, log_id, index in (*chunk.origins, *chunk.transferred))
         and all(log_id > 0 and 0 <= index <= NUMBER_MAX for log_id, index in chunk.known_logs)
         and all(
             are_valid_numbers(*item.version, item.tries, item.attempt) and len(item.checkpoint) <= CHECKPOINT_MAX_BYTES

@@ -8,7 +8,7 @@ be exempt.
 
 from __future__ import annotations
 
-from ...core.jobs.lineage import covers
+from ...core.jobs.lineage import INDEX_BITS, covers
 from ...core.jobs.shard import Shard
 from ...core.schema.entries import Done, Imported, MarkedFailed, Moved, PrimaryRejoined, Put, TransferStarted
 from ...core.schema.exports import RESTORE_TASK
@@ -24,6 +24,7 @@ class OriginChecker:
     def __init__(self) -> None:
         self._unfinished: dict[JobId, list[int]] = {}  # A repeated enqueue call can give a job several origins.
         self._finished: set[JobId] = set()
+        self._transferred: dict[JobId, list[int]] = {}  # The first origins of the unfinished jobs that have left.
 
     def after_step(self, node: SimNode, step: TraceStep) -> None:
         """Record which jobs a simulation step enqueued or finished. If it merged or recovered a shard, check the node.
@@ -44,11 +45,12 @@ class OriginChecker:
             elif isinstance(entry, Done | MarkedFailed):
                 for job in entry.jobs if isinstance(entry, Done) else (entry.job,):
                     self._unfinished.pop(job, None)
+                    self._transferred.pop(job, None)
                     self._finished.add(job)
             elif isinstance(entry, TransferStarted):
                 # The owner gives a transferred job a new origin, and the source is right to drop its other copies.
-                for job in entry.jobs:
-                    self._unfinished.pop(job, None)
+                for job in filter(self._unfinished.__contains__, entry.jobs):
+                    self._transferred[job] = self._unfinished.pop(job)
             elif isinstance(entry, Imported | Moved | PrimaryRejoined):
                 must_check = True
         for name, shard in shards.items() if must_check else ():
@@ -56,4 +58,9 @@ class OriginChecker:
                 if job not in shard and any(covers(shard.lineage.known, origin) for origin in job_origins):
                     raise InvariantViolation(
                         f"P1: shard {name} of {node.address} treats an unfinished job as finished", job
+                    )
+            for job, job_origins in self._transferred.items():
+                if any(shard.has_finished(job, *divmod(origin, 1 << INDEX_BITS)) for origin in job_origins):
+                    raise InvariantViolation(
+                        f"P1: shard {name} of {node.address} treats a transferred job as finished", job
                     )

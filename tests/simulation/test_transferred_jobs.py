@@ -1,0 +1,128 @@
+"""Jobs that move to the delayed shard while a killed node has an older copy of them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.support.scripts import Script
+from zhero.core.jobs import transferred
+from zhero.core.schema.constraints import LimitSpec
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.requests import AwaitResult, JobResult
+from zhero.core.schema.values import Status, TaskSpec
+from zhero.sim.tasks import SimTask
+
+QUICK = SimTask(TaskSpec("quick"), run_ms=(10, 10))
+LIMITED = replace(QUICK.spec, limits=(LimitSpec("quick()", 1),))
+
+REPEATED = "P2: a job started again after it finished"
+
+
+def transfer_after_a_takeover(count: int = 1) -> tuple[Script, list[JobId]]:
+    """Kill the primary a, and let b transfer its jobs and stop. No node has slots."""
+    script = Script("a", "b", tasks=[QUICK], workers=0)
+    script.form_cluster("a", "b")
+    jobs = [script.enqueue("a", QUICK) for _ in range(count)]
+    script.kill("a")
+    script.wait_until_healthy()
+    script.deploy("b", [LIMITED])
+    script.wait_until(lambda: all(job in script.delayed_queue("b").shard for job in jobs))
+    script.stop("b")
+    return script, jobs
+
+
+@pytest.mark.parametrize("hours", [0, 48], ids=["with its result", "without its result"])
+def test_transferred_job_stays_finished_when_an_older_copy_has_run_it(hours: int) -> None:
+    script, [job] = transfer_after_a_takeover()
+    script.set_workers("a", 1)
+    script.start("a")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.skip(hours=hours)
+
+    script.start("b")
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+    script.finish()
+
+
+def test_result_from_an_older_copy_is_found_after_the_merge() -> None:
+    script, [job] = transfer_after_a_takeover()
+    script.set_workers("a", 1)
+    script.start("a")
+    script.wait_until(lambda: script.has_succeeded(job))
+
+    script.start("b")
+    answer = script.call("b", AwaitResult(job))
+    assert isinstance(answer, JobResult), answer
+    assert answer.outcome.status is Status.SUCCEEDED
+    script.wait(seconds=5)
+    assert [script.call(name, AwaitResult(job)) for name in "ab"] == [answer, answer]
+
+
+def test_transferred_job_stays_cancelled_when_an_older_copy_has_cancelled_it() -> None:
+    script, [cancelled, kept] = transfer_after_a_takeover(2)
+    script.form_cluster("a")
+    script.cancel("a", cancelled)
+
+    script.set_workers("b", 1)
+    script.start("b")
+    script.wait(seconds=20)
+    script.expect(not script.runs_of(cancelled), "P3: a cancelled job ran", cancelled)
+    script.expect(script.has_succeeded(kept), "P1: an accepted job never ran", kept)
+
+
+def test_job_that_a_killed_node_transfers_from_its_old_journal_stays_finished() -> None:
+    script = Script("a", "b", tasks=[QUICK], workers=0)
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", QUICK)
+    script.kill("a")
+    script.set_workers("b", 1)
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.skip(hours=1)
+    script.stop("b")
+    script.deploy("a", [LIMITED])
+    script.form_cluster("a")
+    script.wait_until(lambda: job in script.delayed_queue("a").shard)
+
+    script.start("b")
+    script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_older_copy_does_not_run_a_job_that_the_owner_has_received(has_finished: bool) -> None:
+    script = Script("owner", "a", "b", tasks=[QUICK], workers=0)
+    script.form_cluster("owner")
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", QUICK)
+    script.wait(seconds=1)
+    older = script.copy_journal("a")
+    script.deploy("a", [LIMITED])
+    script.deploy("b", [LIMITED])
+    script.deploy("owner", [LIMITED])
+    script.wait_until(lambda: job in script.delayed_queue("owner").shard)
+    script.set_workers("owner", int(has_finished))
+    script.wait(seconds=1)
+    script.kill("owner", "a", "b")
+    script.replace_journal("a", older)  # A power cut has lost the transfer.
+    script.replace_journal("b")
+
+    for name in ("owner", "a"):
+        script.deploy(name, [QUICK.spec])  # The deploy was rolled back, so the job is no longer misplaced.
+        script.set_workers(name, 1)
+        script.start(name)
+    script.wait(seconds=40)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+
+
+def test_no_job_is_dropped_when_the_record_of_transfers_overflows(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transferred, "TRANSFERRED_MAX_COUNT", 2)
+    script, jobs = transfer_after_a_takeover(5)
+    for name in "ba":
+        script.start(name)
+        script.wait(seconds=20)
+    script.set_workers("a", 1)
+    script.wait(seconds=20)
+    assert [len(script.runs_of(job)) for job in jobs] == [1] * 5

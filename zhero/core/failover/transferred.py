@@ -1,0 +1,50 @@
+"""The gate rule for transferred jobs, which can be in two shards that share no log (see `jobs/transferred.py`).
+
+Each gate survey also compares the shard with the members' copies of the other kind. The delayed shard removes the jobs
+that an own shard has finished. An own shard gives up the jobs that the delayed shard has already received.
+"""
+
+from __future__ import annotations
+
+from ..dispatch.occurrences import drop_silently
+from ..replication.log import ShardLog
+from ..replication.roles import Role
+from ..schema.entries import DoubtCleared
+from ..schema.messages import QueryAssignments
+from ..schema.records import JobOrigin
+from ..schema.values import JobState
+from ..schema.versions import NO_VERSION
+from .context import FailoverContext
+from .job_merge import continue_transfers
+
+
+def unfinished_transfers(log: ShardLog | None) -> list[JobOrigin]:
+    """Return the unfinished jobs that a delayed shard has received from own shards."""
+    if log is None or log.name != "delayed":
+        return []
+    return [item for item in log.shard.lineage.transferred.export() if log.shard.jobs.is_live(item[0])]
+
+
+def compare_transfers(context: FailoverContext, query: QueryAssignments) -> list[JobOrigin]:
+    """Return the transferred jobs that the sender of a query must not start, judging by this node's copies."""
+    shards = [log.shard for log in context.shards] + [item.shard for _, item in context.replicas if item.is_complete]
+    others, logs = [shard for shard in shards if shard.name != query.shard_id.name], set(query.logs)
+    if query.shard_id.name == "own":
+        return list({item: None for shard in others for item in shard.lineage.transferred.export() if item[1] in logs})
+    give_up_transfers(context.shards.own, query.transferred)
+    return [item for item in query.transferred if any(shard.has_finished(*item) for shard in others)]
+
+
+def give_up_transfers(log: ShardLog, jobs: list[JobOrigin]) -> None:
+    """Make sure that a local shard does not start these jobs, because a shard of the other kind has newer state."""
+    shard, listed = log.shard, set(jobs) if log.role is Role.SERVING else set[JobOrigin]()
+    if log.name == "delayed":
+        records = [shard.jobs.find_record(item[0]) for item in unfinished_transfers(log) if item in listed]
+        # A job that has absorbed a later call must run for that call.
+        drop_silently(log, [it.job for it in records if it and it.params_version == NO_VERSION and not it.aliases])
+        return
+    # The owner may not have committed such a job yet, so it is removed only after a confirmed transfer.
+    same = [item[0] for item in shard.lineage.export(dict.fromkeys(job for job, _, _ in jobs)) if item in listed]
+    if held := [job for job in same if shard.jobs.state(job) is JobState.DOUBTFUL]:
+        log.append(DoubtCleared(held))
+    continue_transfers(log, same)
