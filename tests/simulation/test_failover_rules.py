@@ -11,6 +11,7 @@ from tests.support.scripts import FailsOnce, Script
 from zhero.codec.values import encode
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
+from zhero.core.replication import handed_off
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.payloads import NO_PARAMS
@@ -968,6 +969,35 @@ def test_returning_owner_loses_one_period_to_the_runs_that_it_has_missed() -> No
     script.start("a")
     script.wait(seconds=25)
     script.expect(len(script.runs) > count + 10, "P4: a periodic task skipped as many runs as its owner had missed")
+
+
+@pytest.mark.parametrize("starts", ["ab", "ba"])
+def test_answer_of_a_peer_that_has_forgotten_its_handoff_ends_no_hold(
+    monkeypatch: pytest.MonkeyPatch, starts: str
+) -> None:
+    monkeypatch.setattr(handed_off, "HANDED_OFF_MAX_COUNT", 1)
+    script = Script("a", "b", "c", "d", tasks=[QUICK])
+    script.form_cluster("a", "b")
+    job = script.enqueue("a", QUICK, delay_s=30)
+    script.block_loop("b", seconds=3)
+    script.send("a", Leave(0))
+    script.wait(seconds=8)
+    script.form_cluster("c", "d")
+    script.stop("b")
+    script.wait_until(lambda: script.has_succeeded(job))
+    script.form_cluster("b")
+    script.enqueue("b", QUICK)
+    script.stop("b")  # This handoff replaces the earlier ones in its memory.
+    script.stop("c")
+    script.stop("d")
+
+    for name in starts:
+        script.start(name)
+        script.wait(seconds=20)
+    script.expect(len(script.runs_of(job)) == 1, REPEATED, job)
+    for name in "cd":
+        script.start(name)
+    script.finish()
 
 
 def test_frozen_replica_does_not_follow_a_primary_that_has_moved_on() -> None:

@@ -38,6 +38,7 @@ from .replication.roles import Role
 from .schema.effects import Caller
 from .schema.entries import Orphaned
 from .schema.events import AwaitingSuccessor, JobsLeftBehind
+from .schema.ids import NodeId
 from .schema.members import Incarnation, ShardId
 from .schema.messages import NO_REPLICA, ReplicaAck
 from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResult, Refusal, Refused
@@ -99,6 +100,7 @@ class Draining:
         self._lingers_until_ms: int | None = None
         self._expects_successor_until_ms: int | None = None
         self._has_reported_wait = False
+        self._peers_at_start: tuple[NodeId, ...] = ()
 
     def handle_client_activity(self, incarnation: Incarnation, now_ms: int) -> None:
         """Record that a client is active. If the node is shutting down, notify the client of the shutdown instead."""
@@ -115,6 +117,7 @@ class Draining:
         if not self._callers:
             for member in self._member_list.others:
                 self.announce_leaving(member)
+            self._peers_at_start = tuple(member.incarnation.node for member in self._member_list.peers)
             # A node that has always been alone expects no successor, unless its settings suggest a container.
             limits, has_had_peers = (
                 self._shards.own.shard.limits,
@@ -291,6 +294,7 @@ class Draining:
 
     def _leave(self, now_ms: int) -> None:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""
+        self._calls.transfers.hold_unconfirmed(self._peers_at_start)
         self._context.placement.handle_leaving(now_ms)
         self._lifecycle.enter(Stage.LEFT)
         self._calls.resume_deferred(now_ms)

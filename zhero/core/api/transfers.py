@@ -10,7 +10,8 @@ its workers (`jobs/crashes.py`). The primary (the source) moves the misplaced jo
 3. The owner imports the jobs that it has never had. When they are committed, it replies with `JobsTransferred`.
 4. The source appends `Moved`.
 
-If the source dies or leaves, the next primary of its shard continues with step 2.
+If the source dies or leaves, the next primary of its shard continues with step 2. `jobs/transferred.py` explains how
+both shards recognize the jobs afterwards.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from ..failover.hold import Doubt, Hold
 from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Caller
 from ..schema.entries import Imported, Moved, TransferStarted
-from ..schema.ids import JobId
+from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
 from ..schema.messages import JobsTransferred, TransferJobs
 from ..schema.policies import limits_of
@@ -75,6 +77,7 @@ class Transfers:
         self._batch: _Batch | None = None
         self._recent: deque[tuple[int, set[JobId]]] = deque()  # the jobs that have left, each batch with its expiry
         self._offsets: dict[Incarnation, tuple[int, int]] = {}  # source -> (expiry, clock offset of its last batch)
+        self._deferred: dict[Incarnation, Chunk] = {}  # the batches that wait for the gate of the delayed shard
         self._now_ms = 0
 
     def has_just_moved(self, job: JobId) -> bool:
@@ -93,7 +96,10 @@ class Transfers:
         self._now_ms, log = now_ms, self._shards.own
         while self._recent and self._recent[0][0] <= now_ms:
             self._recent.popleft()
-        is_possible = log.role is Role.SERVING
+        deferred, self._deferred = self._deferred if self._context.ownership.is_local else {}, {}
+        for source, chunk in deferred.items():
+            self._import(source, chunk)
+        is_possible = log.role is Role.SERVING and not self._is_cluster_stopping
         if self._batch is not None and not (is_possible and self._batch.log is log):
             self._batch = None
         last_index, batch = log.last_index, self._batch
@@ -107,7 +113,20 @@ class Transfers:
             self._shards.delayed.shard.queue.expects_older_jobs = (
                 is_sending or self._context.awaited_journals.is_waiting
             )
-        return is_due or log.last_index != last_index
+        return is_due or log.last_index != last_index or len(deferred) > len(self._deferred)
+
+    @property
+    def _is_cluster_stopping(self) -> bool:
+        """Whether the shards stay in their journals. The owner may then lack the jobs that an earlier one has kept."""
+        peers = self._context.members.peers
+        return self._context.placement.skips_graceful_leavers and all(member.is_leaving for member in peers)
+
+    def hold_unconfirmed(self, peers: tuple[NodeId, ...]) -> None:
+        """Hold the jobs that this node leaves in its journal, although one of these peers may have received them."""
+        log = self._shards.own
+        if peers and log.role is Role.SERVING and self._is_cluster_stopping:
+            jobs = [job for job in log.shard.queue.misplaced if log.shard.jobs.is_transferring(job)]
+            Hold(Doubt.OUTDATED, awaited_log=log_id_of(log.id), awaited_nodes=peers).apply_to_jobs(log, jobs)
 
     def _start_batch(self, log: ShardLog, send_at_ms: int) -> _Batch | None:
         shard = log.shard
@@ -176,6 +195,9 @@ class Transfers:
     def _import(self, source: Incarnation, chunk: Chunk) -> None:
         log, jobs = self._shards.delayed, chunk.jobs
         assert log is not None
+        if log.is_gated:  # A copy that has yet to be merged may have these jobs, under another origin.
+            self._deferred[source] = chunk
+            return
         received = log.shard.lineage.transferred.origins
         known = {*log.shard.known_jobs(jobs), *[item[0] for item in chunk.origins if received.get(item[0]) == item[1:]]}
         if records := [replace(item, is_transferring=False) for item in chunk.records if item.job not in known]:

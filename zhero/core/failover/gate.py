@@ -158,7 +158,7 @@ class Gate:
             current.due_at_ms = now_ms
         else:
             self.absent -= query.answered
-            release_answered(log, query.answered)
+            release_answered(log, query.answered, query.forgetful)
             self._open(log, now_ms)
             give_up_transfers(log, query.transferred)
 

@@ -158,8 +158,11 @@ def awaited_nodes(shard: Shard) -> set[NodeId]:
     return {node for nodes in {record.awaited_nodes for record in held_records(shard)} for node in nodes}
 
 
-def release_answered(log: ShardLog, answered: Collection[NodeId]) -> None:
+def release_answered(log: ShardLog, answered: Collection[NodeId], forgetful: Collection[NodeId] = ()) -> None:
     """Record that these nodes have nothing newer than a local shard, and release the jobs that await no other node."""
+    # A node that may have forgotten the shard cannot give that answer, now or later.
+    forgotten = [record.job for record in held_records(log.shard) if {*forgetful} & {*record.awaited_nodes}]
+    Hold(Doubt.FORGOTTEN).apply_to_jobs(log, forgotten)
     remaining = [
         replace(record, awaited_nodes=tuple(node for node in record.awaited_nodes if node not in answered))
         for record in held_records(log.shard)

@@ -96,18 +96,22 @@ class QueryResponder:
                 self._takeover.freeze(shard_id, now_ms)
 
     def _reply(self, to: Incarnation, query: QueryAssignments) -> None:
-        primary = query.shard_id.primary
-        lineages = [log.shard.lineage for log in self._context.shards]
-        has_forgotten, log_id = any(lineage.is_full for lineage in lineages), log_id_of(query.shard_id)
+        shard_id, shards = query.shard_id if query.copy is None else query.copy.shard_id, self._context.shards
+        primary, lineages = shard_id.primary, [log.shard.lineage for log in shards]
+        has_forgotten = shards.handed_off.is_full or any(lineage.is_full for lineage in lineages)
         # A former peer counts only on a node that has forgotten logs. Two outdated journals also list each other.
-        knows_primary = primary in self._members.departed or (has_forgotten and primary.node in self.former_peers)
-        knows_primary = knows_primary or any(log_id in lineage.known for lineage in lineages)
+        knows_primary = has_forgotten and primary.node in self.former_peers
+        # A primary that surveys its shard has already taken a new incarnation.
+        knows_primary |= any(
+            item == primary or (to == primary and item.node == to.node) for item in self._members.departed
+        )
+        knows_primary |= any(log_id_of(shard_id) in lineage.known for lineage in lineages)
         reply = ActiveAssignments(
             query.ref, [], self._find_successor(query), False, False, has_forgotten, knows_primary
         )
         reply.copies = [] if query.copy is None else overlapping_copies(self._context, query.copy, query.logs)
         reply.known_logs, reply.known_jobs = self._context.known_to(query, to.node)
-        reply.has_handed_off = self._context.shards.handed_off.has_newer_than(query.logs)
+        reply.has_handed_off = shards.handed_off.has_newer_than(query.logs)
         reply.transferred = compare_transfers(self._context, query)
         reply.final_report = self._context.departures.own_report  # The sender may have waited long for other members.
         self._context.assignments.answer_recovery_query(to, query.shard_id, reply)

@@ -67,6 +67,7 @@ class RecoveryQuery:
         earlier_members: The members that run zhero 0.3.0, and so cannot describe their copies.
         undescribed: Those of `earlier_members` that have an overlapping copy.
         answered: The nodes that have described all that they know. One that has handed newer state off has not.
+        forgetful: The nodes that have forgotten some logs, and remember neither the shard nor its primary.
         required: The members whose reply is needed however slow they are, each with the time when it was last slow.
         expected: For each worker, the jobs that the local copy shows as assigned to it. None if the worker already
             reports to another shard, so that its list may be incomplete.
@@ -89,6 +90,7 @@ class RecoveryQuery:
     earlier_members: list[Incarnation] = field(default_factory=list[Incarnation])
     undescribed: list[Incarnation] = field(default_factory=list[Incarnation])
     answered: set[NodeId] = field(default_factory=set[NodeId])
+    forgetful: set[NodeId] = field(default_factory=set[NodeId])
     is_done: bool = False
     required: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
     expected: dict[Incarnation, list[JobId] | None] = field(default_factory=dict[Incarnation, list[JobId] | None])
@@ -227,6 +229,8 @@ class RecoveryQueries:
             query.undescribed += [sender] if message.known_logs else []
         if not message.has_handed_off:
             query.answered.add(sender.node)
+        if message.has_forgotten and not (message.knows_primary or message.known_logs or message.has_handed_off):
+            query.forgetful.add(sender.node)
         del query.awaiting[sender]
         return query if query.is_done else None
 

@@ -34,6 +34,11 @@ class HandedOffLogs:
             destinations[log_id] = destination if earlier in included else earlier
         self.pairs = [*destinations.items()][-HANDED_OFF_MAX_COUNT:]
 
+    @property
+    def is_full(self) -> bool:
+        """Whether this node may have forgotten some of its handoffs."""
+        return len(self.pairs) >= HANDED_OFF_MAX_COUNT
+
     def has_newer_than(self, logs: Collection[int]) -> bool:
         """Return whether this node has handed off newer state than a copy with the logs `logs` can have."""
         known = set(logs)
