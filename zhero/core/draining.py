@@ -39,7 +39,7 @@ from .schema.effects import Caller
 from .schema.entries import Orphaned
 from .schema.events import AwaitingSuccessor, JobsLeftBehind
 from .schema.ids import NodeId
-from .schema.members import Incarnation, ShardId
+from .schema.members import NO_TERM, Incarnation, ShardId
 from .schema.messages import NO_REPLICA, ReplicaAck
 from .schema.requests import NOTIFICATION_REF, ClientResponse, Leave, LeaveResult, Refusal, Refused
 from .schema.timestamps import earliest
@@ -160,7 +160,7 @@ class Draining:
 
     @property
     def _announcement(self) -> ReplicaAck:
-        return ReplicaAck(ShardId("own", self._member_list.local.incarnation, 0), NO_REPLICA, is_leaving=True)
+        return ReplicaAck(ShardId("own", self._member_list.local.incarnation, NO_TERM), NO_REPLICA, is_leaving=True)
 
     def _notify_client(self, client: Incarnation, now_ms: int) -> None:
         self._outbox.send(client, ClientResponse(NOTIFICATION_REF, Refused(Refusal.LEAVING, "the node is stopping")))

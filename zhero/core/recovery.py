@@ -31,7 +31,7 @@ from dataclasses import replace
 from ..errors import Bug
 from .api.context import Context
 from .api.routing import Routing
-from .jobs.lineage import INDEX_BITS, INDEX_MASK, log_id_of
+from .jobs.lineage import INDEX_BITS, INDEX_MASK, UNCLAIMED, log_id_of
 from .jobs.shard import Shard
 from .jobs.snapshot import export_all
 from .jobs.transitions import TRANSITIONS
@@ -58,7 +58,7 @@ from .schema.entries import (
 from .schema.events import Recovered
 from .schema.ids import NodeId
 from .schema.journal import JournalContents, StoredSegment
-from .schema.members import ShardId
+from .schema.members import NO_TERM, ShardId
 from .schema.values import JobState
 
 _BATCH_ENTRIES = (Adopted, Assigned, Done, DoubtCleared, Due, Moved, Orphaned, TransferStarted, Unassigned)
@@ -225,17 +225,18 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
         except (Bug, LookupError):
             if not segment.is_damaged:
                 raise
-    merged = [log_id_of(source) for source in imported_sources(segment) if source.term]
+    merged = [log_id_of(source) for source in imported_sources(segment) if source.term != NO_TERM]
     if not shard.lineage.is_full and not shard.is_blank:
         # Earlier releases list some of the merged shards only in the segment.
-        shard.lineage.known = {**{key: 0 for key in merged if key not in shard.lineage.known}, **shard.lineage.known}
+        unlisted = {key: UNCLAIMED for key in merged if key not in shard.lineage.known}
+        shard.lineage.known = {**unlisted, **shard.lineage.known}
     if segment.is_damaged:
         shard.last_index = 0
         # A job may be missing because of the damage, and not because it has finished. So the shard claims no entry.
-        # That includes the marks of single jobs, which have the index 0.
-        logs = [log_id for log_id, index in shard.lineage.known.items() if index]
+        # That includes the marks of single jobs, which are unclaimed too.
+        logs = [log_id for log_id, index in shard.lineage.known.items() if index != UNCLAIMED]
         origins = [origin >> INDEX_BITS for origin in shard.lineage.origins.values()]
-        shard.lineage.known = dict.fromkeys([*merged, *logs, *origins], 0)
+        shard.lineage.known = dict.fromkeys([*merged, *logs, *origins], UNCLAIMED)
         if shard.name == "delayed":  # The owner refuses to receive a recorded job again.
             transferred = shard.lineage.transferred
             transferred.origins = {job: origin for job, origin in transferred.origins.items() if job in shard}

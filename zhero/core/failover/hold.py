@@ -13,7 +13,7 @@ from enum import Enum
 
 from ..dispatch.failure_handlers import append_final
 from ..dispatch.occurrences import drop_silently
-from ..jobs.lineage import end_mark, log_id_of
+from ..jobs.lineage import UNCLAIMED, end_mark, log_id_of
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_jobs
 from ..lazy_dataclass import dataclass
@@ -223,8 +223,9 @@ def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Conta
         The jobs that stay held because the chunk, whose shard has the logs `source_logs`, is too old to decide.
     """
     shard, incoming = log.shard, {item.job: item for item in chunk.records if item.state is JobState.DOUBTFUL}
-    # The merge has listed the source's log with the index 0 if the local shard has never had it.
-    had = [key for key, index in shard.lineage.known.items() if index or key != log_id_of(source)] if incoming else ()
+    # The merge has listed the source's log as unclaimed if the local shard has never had it.
+    known = shard.lineage.known.items() if incoming else ()
+    had = [key for key, index in known if index != UNCLAIMED or key != log_id_of(source)]
     local_logs = {0, log_id_of(log.id), *had}
     newer = {job: None for job, item in incoming.items() if item.awaited_log not in local_logs}
     # A run that is known to be in progress continues, so that its result counts.

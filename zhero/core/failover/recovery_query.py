@@ -69,8 +69,8 @@ class RecoveryQuery:
         answered: The nodes that have described all that they know. One that has handed newer state off has not.
         forgetful: The nodes that have forgotten some logs, and remember neither the shard nor its primary.
         required: The members whose reply is needed however slow they are, each with the time when it was last slow.
-        expected: For each worker, the jobs that the local copy shows as assigned to it. None if the worker already
-            reports to another shard, so that its list may be incomplete.
+        expected: For each worker, the jobs that the local copy shows as assigned to it.
+        redirected: The workers that already report to another shard, so that their lists may be incomplete.
         has_forgotten: Whether a member has forgotten some of the logs that were merged into its shards.
         is_known: Whether a member remembers the shard's log, or has seen its primary recently.
         known_logs: For each queried log, the highest index that another member includes.
@@ -93,7 +93,8 @@ class RecoveryQuery:
     forgetful: set[NodeId] = field(default_factory=set[NodeId])
     is_done: bool = False
     required: dict[Incarnation, int] = field(default_factory=dict[Incarnation, int])
-    expected: dict[Incarnation, list[JobId] | None] = field(default_factory=dict[Incarnation, list[JobId] | None])
+    expected: dict[Incarnation, list[JobId]] = field(default_factory=dict[Incarnation, list[JobId]])
+    redirected: set[Incarnation] = field(default_factory=set[Incarnation])
     has_forgotten: bool = False
     is_known: bool = False
     known_logs: dict[int, int] = field(default_factory=dict[int, int])
@@ -107,8 +108,8 @@ class RecoveryQuery:
     def expect_assignments_of(self, shard: Shard) -> None:
         """Record which jobs `shard` shows as assigned. A job that its worker does not report never reached it."""
         for record in shard.jobs.records.values():
-            if record.worker is not None and (jobs := self.expected.setdefault(record.worker, [])) is not None:
-                jobs.append(record.job)
+            if record.worker is not None:
+                self.expected.setdefault(record.worker, []).append(record.job)
 
 
 OnDone = Callable[[RecoveryQuery, int], None]
@@ -191,7 +192,8 @@ class RecoveryQueries:
 
     def _record_move(self, query: RecoveryQuery, member: Incarnation, into: ShardId | None) -> None:
         if into is not None:
-            query.expected[member], current = None, self._assignments.moves.resolve(into)
+            query.redirected.add(member)
+            current = self._assignments.moves.resolve(into)
             if current != query.shard_id and current.primary in self._member_list:
                 query.moved_into = current
 

@@ -12,7 +12,16 @@ from __future__ import annotations
 from ..dispatch.duplicate_handlers import DuplicateHandlers
 from ..dispatch.occurrences import drop_silently
 from ..dispatch.replaced_calls import ReplacedCalls
-from ..jobs.lineage import INDEX_BITS, MARKS_MAX_COUNT, has_had, job_mark, log_id_of, overflow_mark, partly_known_logs
+from ..jobs.lineage import (
+    INDEX_BITS,
+    MARKS_MAX_COUNT,
+    UNCLAIMED,
+    has_had,
+    job_mark,
+    log_id_of,
+    overflow_mark,
+    partly_known_logs,
+)
 from ..jobs.transfer_merge import TransferMerge
 from ..replication.log import ShardLog
 from ..schema.entries import Imported
@@ -35,14 +44,14 @@ class ShardMerge:
         self.target = target
         self._source = source
         self._known, log_id = dict(included.known_logs), log_id_of(source)
-        self._known[log_id] = self._known.pop(log_id, 0)  # The newest log comes last.
+        self._known[log_id] = self._known.pop(log_id, UNCLAIMED)  # The newest log comes last.
         self._marks: dict[int, int] = {}
         # The local jobs that the source has had, and that no chunk has contained so far.
         self._missing: dict[JobId, int] = {}
         self._undecided: dict[JobId, None] = {}  # The jobs that one side has, and that the other may have finished.
         self._partly_known: set[int] = set()
         shard, lineage = target.shard, target.shard.lineage
-        is_included = 0 < self._known[log_id] <= lineage.known.get(log_id, 0)
+        is_included = UNCLAIMED < self._known[log_id] <= lineage.known.get(log_id, 0)
         has_diverged = not is_included and any(index and lineage.known.get(key) for key, index in self._known.items())
         self._without_origin = JobsWithoutOrigin(shard, is_included=is_included, has_diverged=has_diverged)
         self.overlaps = not self._known.keys().isdisjoint([*lineage.known, *target.arriving])
@@ -71,7 +80,7 @@ class ShardMerge:
             self._track_undecided(chunk)
         elif (log_id := log_id_of(self._source)) not in self.target.shard.lineage.known:
             # If this node dies halfway, its shard must overlap with the other copies of the source, but claim no entry.
-            first.known_logs.append((log_id, 0))
+            first.known_logs.append((log_id, UNCLAIMED))
         if first != Chunk():
             self.target.append(Imported(self._source, first))
         chunk = self._without_origin.prepare(chunk)
@@ -92,10 +101,10 @@ class ShardMerge:
 
     def _mark_unclaimed(self, chunk: Chunk) -> None:
         """Remember the merged jobs that the source's log indexes do not cover, because its journal was damaged."""
-        for job, log_id, _ in chunk.origins if 0 in self._known.values() else ():
-            if self._known.get(log_id) == 0 and job in self.target.shard:
+        for job, log_id, _ in chunk.origins if UNCLAIMED in self._known.values() else ():
+            if self._known.get(log_id) == UNCLAIMED and job in self.target.shard:
                 is_full = len(self._marks) >= MARKS_MAX_COUNT
-                self._marks[overflow_mark(log_id) if is_full else job_mark(job, log_id)] = 0
+                self._marks[overflow_mark(log_id) if is_full else job_mark(job, log_id)] = UNCLAIMED
 
     def _exclude_skipped(self, chunk: Chunk) -> None:
         """Lower the log indexes that this merge will record, so that they exclude the jobs that the merge skipped.

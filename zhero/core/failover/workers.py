@@ -142,7 +142,8 @@ def adopt_reported(
     """Make a shard match `assignments`, which is the worker's complete list of the jobs of the queried shard."""
     shard = log.shard
     reported = {assignment.run.job: assignment for assignment in assignments}
-    for job in query.expected.get(worker) or ():  # An assignment that the worker does not list never reached it.
+    expected = () if worker in query.redirected else query.expected.get(worker, ())
+    for job in expected:  # An assignment that the worker does not list never reached it.
         record = shard.jobs.records.get(job)
         if job not in reported and record is not None and record.worker == worker and shard.allows(job, Unassigned):
             if record.cancel_requested:

@@ -32,6 +32,8 @@ LOGS_MAX_COUNT = 4_096
 """The maximum number of other shards' logs that a shard remembers having merged. The oldest is forgotten first."""
 MARKS_MAX_COUNT = 1_000
 """The maximum number of jobs from one damaged journal that a shard remembers individually."""
+UNCLAIMED = 0
+"""The index in `Lineage.known` for a log that a shard has met, but of which it includes no entry for certain."""
 INDEX_BITS = 48
 INDEX_MASK = (1 << INDEX_BITS) - 1
 
@@ -63,7 +65,7 @@ def end_mark(log_id: int) -> int:
 
 def partly_known_logs(known: Mapping[int, int]) -> set[int]:
     """Return the logs of which a shard has had more jobs than `known` shows."""
-    return {log_id for log_id, index in known.items() if not index and overflow_mark(log_id) in known}
+    return {log_id for log_id, index in known.items() if index == UNCLAIMED and overflow_mark(log_id) in known}
 
 
 def origin_mark(job: JobId, origin: int) -> int:
@@ -76,7 +78,7 @@ def has_had(known: Mapping[int, int], job: JobId, origin: int) -> bool:
     log_id = origin >> INDEX_BITS
     if log_id not in known:
         return False
-    is_marked = known[log_id] == 0 and job_mark(job, log_id) in known
+    is_marked = known[log_id] == UNCLAIMED and job_mark(job, log_id) in known
     return is_marked or covers(known, origin) or origin_mark(job, origin) in known
 
 

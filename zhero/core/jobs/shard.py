@@ -46,7 +46,7 @@ from ..schema.entries import (
 )
 from ..schema.exports import RESTORE_TASK
 from ..schema.ids import NO_JOB, JobId, child_job_id, is_derived
-from ..schema.members import Incarnation, ShardName
+from ..schema.members import NO_TERM, Incarnation, ShardName
 from ..schema.payloads import NO_PARAMS
 from ..schema.records import PREFIX_BYTES, BroadcastState, Chunk, FinishedJob, InFlightBatch, JobProgress, JobRecord
 from ..schema.schedules import SCHEDULE_TASK
@@ -185,10 +185,8 @@ class Shard:
 
     def has_finished(self, job: JobId, log_id: int, index: int) -> bool:
         """Return whether the job with this origin has finished here, and has certainly not been transferred."""
-        lineage = self.lineage
-        return (
-            job not in self.jobs and index <= lineage.known.get(log_id, 0) and lineage.transferred.excludes(job, log_id)
-        )
+        has_had = index <= self.lineage.known.get(log_id, 0)
+        return has_had and job not in self.jobs and self.lineage.transferred.excludes(job, log_id)
 
     def hidden_rows(self) -> set[JobId]:
         """Return the entries of the job table that are not jobs to a user, and that listings and counts leave out."""
@@ -632,9 +630,8 @@ class Shard:
     def _apply_imported(self, entry: Imported) -> None:
         chunk = entry.chunk
         self.epoch = max(self.epoch, entry.source.term, chunk.epoch + 1)
-        if (
-            entry.source.term
-        ):  # The merged shard may have transferred jobs without a record. Otherwise it lists the log.
+        # A merged shard may have transferred jobs without a record, unless the chunk lists their log as complete.
+        if entry.source.term != NO_TERM:
             self.lineage.transferred.complete_logs.difference_update([log_id for log_id, _ in chunk.known_logs])
         self.import_chunk(chunk)
         for progress in chunk.progress:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ..schema.records import Chunk
+from .lineage import UNCLAIMED
 from .shard import Shard
 from .transferred import TransferredJobs
 
@@ -40,7 +41,9 @@ class TransferMerge:
         ours = lineage.transferred.complete_logs
         return Chunk(
             # A log that an entry lists here, but not as complete, is no longer complete.
-            known_logs=[(log_id, 0) for log_id in self._source_logs if log_id in ours and log_id not in complete],
+            known_logs=[
+                (log_id, UNCLAIMED) for log_id in self._source_logs if log_id in ours and log_id not in complete
+            ],
             transferred=[item for item in self._source.export() if not self._target.has_finished(*item)],
             complete_logs=sorted(complete - lineage.known.keys()),
         )

@@ -21,7 +21,7 @@ from ..lazy_dataclass import dataclass
 from ..limits import SUMMARY_BACKUPS_MAX_COUNT
 from ..schema.entries import Entry, Imported, PrimaryRejoined, Put, Revived, ScheduleAdvanced
 from ..schema.ids import JobId
-from ..schema.members import Incarnation, ShardId, ShardName, ShardSummary
+from ..schema.members import NO_TERM, Incarnation, ShardId, ShardName, ShardSummary
 from ..schema.messages import AppendEntries
 from ..schema.policies import Policies
 from ..schema.records import Chunk
@@ -217,8 +217,8 @@ class ShardLog:
         self.amend(Chunk(epoch=epoch))
 
     def amend(self, chunk: Chunk) -> None:
-        """Add state that comes from no other shard. The source of the entry has the term 0, which no shard has."""
-        self.append(Imported(self.id._replace(term=0), chunk))
+        """Add state that comes from no other shard."""
+        self.append(Imported(self.id._replace(term=NO_TERM), chunk))
 
     def close_gate(self) -> None:
         """Start no job until the members have been asked about everything that the shard now contains."""

@@ -116,6 +116,8 @@ class MemberUpdate:
 
 NO_PRIMARY = Incarnation(NodeId(bytes(16)), 0, 0)
 """The `target` of a held job for which no particular node is awaited."""
+NO_TERM = 0
+"""The term in a `ShardId` that names only a node, and none of its shards. The first term of a shard is 1."""
 
 
 class ShardId(NamedTuple):
