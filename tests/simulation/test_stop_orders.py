@@ -283,6 +283,8 @@ FOUND = {
     "a backup leaves in a takeover, before a blocked member has read an offer": (80008, 0, RandomOrder.in_a_cascade),
     "an outdated replica holds a job that the delayed shard has received": (4, 0, RandomOrder.with_a_new_limit),
     "the owner stops before it has confirmed a transfer": (252, 0, RandomOrder.with_a_new_limit),
+    "all nodes begin to stop during a transfer": (988, 0, RandomOrder.with_a_new_limit),
+    "an old journal shows a returned at-most-once job as assigned": (694, 0, RandomOrder.with_a_new_limit),
     "an older copy finishes a job that has become a suspect": (80179, 2, RandomOrder.in_a_cascade),
     "two copies transfer a suspect that a third one finishes": (80183, 2, RandomOrder.in_a_cascade),
     "a run fails during a handoff that never ends": (19, 0, RandomOrder.in_a_hurry),

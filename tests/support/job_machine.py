@@ -286,6 +286,7 @@ def comparable_state(shard: Shard) -> dict[str, Any]:
     """Return the comparable state of a shard. Starts are left out, because no entry records them."""
     state_by_name = {name: getattr(shard.jobs, name) for name in ("ready", "delayed", "broadcasts", "keyed", "bytes")}
     state_by_name.update(schedules=shard.schedules, occurrences=shard.occurrences)
+    state_by_name.update(transferred=shard.lineage.transferred.origins)
     for name, records in (("records", shard.jobs.peek_records()), ("dead", shard.dead)):
         state_by_name[name] = [
             replace(

@@ -77,7 +77,7 @@ class Transfers:
         self._batch: _Batch | None = None
         self._recent: deque[tuple[int, set[JobId]]] = deque()  # the jobs that have left, each batch with its expiry
         self._offsets: dict[Incarnation, tuple[int, int]] = {}  # source -> (expiry, clock offset of its last batch)
-        self._deferred: dict[Incarnation, Chunk] = {}  # the batches that wait for the gate of the delayed shard
+        self._deferred: dict[Incarnation, Chunk] = {}  # the batches that the owner cannot import yet
         self._now_ms = 0
 
     def has_just_moved(self, job: JobId) -> bool:
@@ -99,7 +99,7 @@ class Transfers:
         deferred, self._deferred = self._deferred if self._context.ownership.is_local else {}, {}
         for source, chunk in deferred.items():
             self._import(source, chunk)
-        is_possible = log.role is Role.SERVING and not self._is_cluster_stopping
+        is_possible = log.role is Role.SERVING
         if self._batch is not None and not (is_possible and self._batch.log is log):
             self._batch = None
         last_index, batch = log.last_index, self._batch
@@ -117,7 +117,7 @@ class Transfers:
 
     @property
     def _is_cluster_stopping(self) -> bool:
-        """Whether the shards stay in their journals. The owner may then lack the jobs that an earlier one has kept."""
+        """Whether all members are leaving, and this node keeps its shards in its journal."""
         peers = self._context.members.peers
         return self._context.placement.skips_graceful_leavers and all(member.is_leaving for member in peers)
 
@@ -195,11 +195,13 @@ class Transfers:
     def _import(self, source: Incarnation, chunk: Chunk) -> None:
         log, jobs = self._shards.delayed, chunk.jobs
         assert log is not None
-        if log.is_gated:  # A copy that has yet to be merged may have these jobs, under another origin.
-            self._deferred[source] = chunk
-            return
         received = log.shard.lineage.transferred.origins
         known = {*log.shard.known_jobs(jobs), *[item[0] for item in chunk.origins if received.get(item[0]) == item[1:]]}
+        # Another copy of the delayed shard may have the jobs: one that has yet to be merged, or one in the journal of
+        # an earlier owner. A second import would give them a second origin.
+        if (log.is_gated or self._is_cluster_stopping) and not known.issuperset(jobs):
+            self._deferred[source] = chunk
+            return
         if records := [replace(item, is_transferring=False) for item in chunk.records if item.job not in known]:
             # The jobs count as enqueued by this entry. Their ids are remembered like custom ids, so that a repeated
             # transfer is recognized long after they have finished.

@@ -21,7 +21,7 @@ from ..dispatch.unique import append_successors
 from ..jobs.aliases import unpack_aliases
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
-from ..schema.entries import CancelRequested, Replaced, TransferStarted
+from ..schema.entries import CancelRequested, Orphaned, Replaced, TransferStarted
 from ..schema.ids import NO_JOB, JobId
 from ..schema.records import JobProgress, JobRecord
 from ..schema.values import Header, JobState
@@ -48,6 +48,9 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
     if any(item is not None and item.state in (JobState.WAITING, JobState.COMPLETED) for item in (record, local)):
         return None  # The workflow decides when such a step runs, and with which arguments.
     has_same_params = local is not None and _rank(local)[:3] == _rank(record)[:3]
+    if local is not None and has_same_params and _has_ended_there(local, record):
+        log.append(Orphaned([job], []))  # Otherwise the job would be lost with its former worker.
+        state = JobState.READY
     if state in _WAITING:
         is_due_later = record.worker is None and (record.state is JobState.DELAYED or record.due_at_ms > now_ms)
         due_at_ms = record.due_at_ms if is_due_later else 0
@@ -56,6 +59,13 @@ def merge_changes(log: ShardLog, record: JobRecord, now_ms: int) -> JobProgress 
     elif not has_same_params:
         return None
     return JobProgress(job, record.progress_version, record.checkpoint, record.tries, record.attempt)
+
+
+def _has_ended_there(local: JobRecord, newer: JobRecord) -> bool:
+    """Return whether a reliable copy has seen the end of the run that `local` shows as assigned."""
+    # Any other job can have two runs with one attempt number, and the local one may still be in progress.
+    is_only_run = local.header.once and local.worker is not None and newer.attempt >= local.attempt
+    return is_only_run and newer.state in _WAITING and local.target is None and not local.cancel_requested
 
 
 def _replacing_header(record: JobRecord) -> Header | None:

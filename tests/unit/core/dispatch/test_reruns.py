@@ -218,7 +218,8 @@ def test_suspect_waits_for_a_node_without_the_last_copy() -> None:
     assert stats.members[0].backlog == {"hog": [0, 0, 1, 0]}
     pods.replaces = True
     pods.run_until_deaths(3)
-    assert pods.cluster.runs_of([job])[-1].peer.endswith("+")
+    pods.run(2_000)
+    assert pods.poisoned() == ["hog"]  # Another node had a copy of the job when its worker died.
 
 
 def test_suspect_runs_on_the_last_node_if_no_other_node_appears() -> None:

@@ -54,6 +54,7 @@ from zhero.core.schema.entries import (
     Put,
     RetryAt,
     ScheduleSet,
+    TransferStarted,
 )
 from zhero.core.schema.ids import JobId, NodeId
 from zhero.core.schema.journal import (
@@ -98,6 +99,8 @@ def shard_state(shard: Shard) -> tuple[object, ...]:
         sorted(remembered.keyed_ids),
         shard.queue.limiter_states.until_ms,
         shard.queue.limiter_states.histories,
+        shard.lineage.transferred.origins,
+        shard.lineage.transferred.complete_logs,
         shard.last_index,
         shard.epoch,
     )
@@ -109,6 +112,7 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
     primary, simulated = JournaledPrimary(), SimDisk(INCARNATION.node)
     jobs = [JobId(number) for number in range(1, count + 1)]
     steps = [
+        [put(count + 20, 1), TransferStarted([JobId(count + 20)]), Moved([JobId(count + 20)])],
         [put(1, count), ScheduleSet("tick", 1_000, False, 7, NOW_MS + 5)],
         [put(count + 1, 3, due_at_ms=NOW_MS + 50), put(count + 10, 1, keyed=True)],
         [Assigned(jobs[:6], INCARNATION, [RateLimiterState("send_email()", b"", NOW_MS + 9_000)])],
@@ -130,6 +134,7 @@ def test_written_shard_is_restored_after_reopening(tmp_path: Path, level: str, c
         (segment,) = recorder.journal.contents.segments
         restored = rebuilt(recorder.journal)
         assert shard_state(restored) == shard_state(primary.log.shard)
+        assert [*restored.lineage.transferred.origins] == [count + 20]
         assert (segment.last_index > 0) == (count > 20_000)
         assert [item.chunks_bytes for item in simulated.read().segments] == [segment.chunks_bytes]
         restored.check()
