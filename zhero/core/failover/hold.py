@@ -194,6 +194,8 @@ def release_unjournaled(log: ShardLog, now_ms: int) -> None:
 
 
 def _may_have_been_due(record: JobRecord, now_ms: int) -> bool:
+    if record.is_transferring:
+        return False  # Only the owner can have started the job, and it will recognize the transfer.
     # Only a replacement or a workflow can start a job before the time that this copy shows.
     return record.due_at_ms <= now_ms or record.header.unique is not None or record.header.step is not None
 

@@ -1,16 +1,23 @@
-"""The jobs of a node that returns after the cluster has forgotten its takeover wait for an operator's decision."""
+"""The holds that no merge can decide: those of a forgotten shard, and those of jobs that their primary lacks."""
 
 from __future__ import annotations
+
+from dataclasses import replace
 
 import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from tests.support.merging import SPECS, live_jobs, prepared, replace_node
+from tests.support.shard_logs import HEADER, new_log
 from zhero.core.failover import placement
+from zhero.core.failover.hold import Doubt, Hold, release_unjournaled
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.membership import swim
+from zhero.core.schema.entries import Put, TransferStarted
 from zhero.core.schema.events import JobsHeld
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.records import Chunk
 from zhero.core.schema.requests import ActionResult, DiscardFailedJob, RetryFailedJob
 
 
@@ -82,3 +89,16 @@ def test_merge_of_a_long_history_keeps_the_most_recent_logs_of_both_shards(monke
     history.absorb([(1, 1), (2, 1), (3, 1), (4, 1)])
     history.absorb([(11, 1), (12, 1), (13, 1), (14, 1)])
     assert history.known.keys() == {3, 4, 13, 14}
+
+
+@pytest.mark.parametrize("is_transferring", [False, True])
+def test_at_most_once_job_that_its_primary_lacks_is_lost_unless_it_is_being_transferred(is_transferring: bool) -> None:
+    log, job, awaited_log = new_log("a"), JobId(1), 7
+    log.append(Put(replace(HEADER, once=True), [(job, b"")], 1_000, 0))
+    if is_transferring:
+        log.append(TransferStarted([job]))
+    Hold(Doubt.MAY_HAVE_STARTED, awaited_log=awaited_log).apply_to_jobs(log, [job])
+    log.amend(Chunk(known_logs=[(lineage.end_mark(awaited_log), 1)]))
+
+    release_unjournaled(log, 2_000)
+    assert log.shard.jobs.is_live(job) is is_transferring
