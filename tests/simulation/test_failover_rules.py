@@ -1000,6 +1000,12 @@ def test_answer_of_a_peer_that_has_forgotten_its_handoff_ends_no_hold(
     script.finish()
 
 
+@pytest.mark.parametrize("seed", [10200528, 10200549], ids=["every journal lost the end", "the primary is paused"])
+def test_killed_node_may_repeat_a_job_if_nobody_knows_better(seed: int) -> None:
+    result = run_seed(seed, profile="small")
+    assert not result.violation, result.format_failure()
+
+
 def test_frozen_replica_does_not_follow_a_primary_that_has_moved_on() -> None:
     result = run_seed(9840151, profile="small")  # The replica comes from a damaged journal, and the successor has died.
     assert not result.violation, result.format_failure()

@@ -279,7 +279,22 @@ class RunChecker:
         exemption = fault_history.find_fault(involved, since_us) or fault_history.find_partitioned_owners(since_us)
         if not exemption and self._has_continued_apart(history):
             return "the last node had exited with the newer state in its journal"
+        if not exemption and self._has_restarted_after_kill(history, others):
+            return "a node was killed with a copy of the job"
         return exemption
+
+    def _has_restarted_after_kill(self, history: JobHistory, nodes: list[SimNode]) -> bool:
+        """Return whether one of the nodes has the journal of a process that was killed after the job's last start.
+
+        `stale_starts.py` checks that such a node can reach nobody who knows better.
+        """
+        disks = [node.disk for node in nodes if node.disk is not None]
+        return any(
+            process.was_killed and process.disk in disks and process.exited_at_us >= run.at_us
+            for run in history.runs[-1:]
+            for process in self._fault_history.processes
+            if process.has_exited and any(shard.known_jobs([history.job]) for shard in _copies(process))
+        )
 
     def _has_continued_apart(self, history: JobHistory) -> bool:
         """Return whether a fault has left two trusted journals, of which only one shows the job's last run or end."""
