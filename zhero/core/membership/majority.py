@@ -57,12 +57,14 @@ class _Voter:
         counts_at_ms: The time from which a new member counts towards the cluster size. It is reset to 0 when the member
             answers a ping.
         gone_since_ms: When the node stopped being a member, or None if it is still a member.
+        is_restored: Whether the node was read from the journal.
     """
 
     join_number: int
     # A new member that counted before it could answer pings might turn this node's majority into a minority.
     counts_at_ms: int = 0
     gone_since_ms: int | None = None
+    is_restored: bool = False
 
 
 class Majority:
@@ -152,7 +154,7 @@ class Majority:
         `nodes` are the former members that are recorded in the journal.
         """
         for node in nodes:
-            self._voters.setdefault(node, _Voter(UNKNOWN_JOIN_NUMBER))
+            self._voters.setdefault(node, _Voter(UNKNOWN_JOIN_NUMBER, is_restored=True))
 
     def record_grant(self, sender: Incarnation, pinged_at_ms: int, now_ms: int) -> None:
         """Record a member's reply to the ping that this node sent at `pinged_at_ms`."""
@@ -252,7 +254,10 @@ class Majority:
                 self._lease_since_ms is not None
                 and now_ms - max(voter.gone_since_ms, self._lease_since_ms) >= DEAD_VOTER_RETENTION_MS
             )
-            if is_expired or (node in last_departure and last_departure[node].state is MemberState.LEFT):
+            last = last_departure.get(node)
+            # Without a lease nothing expires, so a series of short-lived members would prevent the first one for ever.
+            is_passing = not (self._has_had_lease or voter.is_restored) and last is not None and last.is_confirmed
+            if is_expired or is_passing or (last is not None and last.state is MemberState.LEFT):
                 del self._voters[node]
 
     # --- time -----------------------------------------------------------------------------------------------------
