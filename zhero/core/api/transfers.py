@@ -77,7 +77,6 @@ class Transfers:
         self._batch: _Batch | None = None
         self._recent: deque[tuple[int, set[JobId]]] = deque()  # the jobs that have left, each batch with its expiry
         self._offsets: dict[Incarnation, tuple[int, int]] = {}  # source -> (expiry, clock offset of its last batch)
-        self._deferred: dict[Incarnation, Chunk] = {}  # the batches that the owner cannot import yet
         self._now_ms = 0
 
     def has_just_moved(self, job: JobId) -> bool:
@@ -96,9 +95,6 @@ class Transfers:
         self._now_ms, log = now_ms, self._shards.own
         while self._recent and self._recent[0][0] <= now_ms:
             self._recent.popleft()
-        deferred, self._deferred = self._deferred if self._context.ownership.is_local else {}, {}
-        for source, chunk in deferred.items():
-            self._import(source, chunk)
         is_possible = log.role is Role.SERVING
         if self._batch is not None and not (is_possible and self._batch.log is log):
             self._batch = None
@@ -113,7 +109,7 @@ class Transfers:
             self._shards.delayed.shard.queue.expects_older_jobs = (
                 is_sending or self._context.awaited_journals.is_waiting
             )
-        return is_due or log.last_index != last_index or len(deferred) > len(self._deferred)
+        return is_due or log.last_index != last_index
 
     @property
     def _is_cluster_stopping(self) -> bool:
@@ -200,8 +196,7 @@ class Transfers:
         # Another copy of the delayed shard may have the jobs: one that has yet to be merged, or one in the journal of
         # an earlier owner. A second import would give them a second origin.
         if (log.is_gated or self._is_cluster_stopping) and not known.issuperset(jobs):
-            self._deferred[source] = chunk
-            return
+            return  # The source sends the jobs again, unless a merge shows meanwhile that they have finished.
         if records := [replace(item, is_transferring=False) for item in chunk.records if item.job not in known]:
             # The jobs count as enqueued by this entry. Their ids are remembered like custom ids, so that a repeated
             # transfer is recognized long after they have finished.
