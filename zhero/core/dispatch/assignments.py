@@ -227,10 +227,12 @@ class Assignments:
         for pool in self._flows:
             self._reports.pop((shard_id, pool), None)
 
-    def _return_jobs(self, primary: Incarnation, shard_id: ShardId, jobs: list[JobId], pool: str = "") -> None:
+    def _return_jobs(
+        self, primary: Incarnation, shard_id: ShardId, jobs: list[JobId], pool: str = "", check_index: int | None = None
+    ) -> None:
         flow = self.flow_of(pool)
         window = flow.next_window(primary, accepts_jobs=self.accepts_jobs)
-        self._outbox.send_reliable(primary, ReturnJobs(shard_id, jobs, window, flow.pool.name))
+        self._outbox.send_reliable(primary, ReturnJobs(shard_id, jobs, window, flow.pool.name, check_index))
 
     def _send_started(self) -> None:
         for shard_id, jobs in self._started.items():
@@ -626,10 +628,10 @@ class Assignments:
         returned = [job for job in missing if self._rejected.get(job)]
         self._rejected.update(dict.fromkeys(returned, False))  # This primary may miss them too, so a leave lists them.
         if returned:
-            self._return_jobs(sender, message.shard_id, returned)
+            self._return_jobs(sender, message.shard_id, returned, check_index=message.check_index)
             missing = [job for job in missing if job not in returned]
         if missing:
-            self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, missing))
+            self._outbox.send_reliable(sender, AssignmentsMissing(message.shard_id, missing, message.check_index))
 
     def holds(self, job: JobId, shard_id: ShardId) -> bool:
         """Return whether `job` is assigned to this worker by the given shard.

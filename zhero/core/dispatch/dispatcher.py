@@ -46,7 +46,6 @@ from ..schema.members import Incarnation, ShardId
 from ..schema.messages import (
     AssignJobs,
     AssignmentBatch,
-    CheckAssignments,
     JobsRejected,
     NoWork,
     WindowUpdate,
@@ -57,6 +56,7 @@ from ..schema.policies import work_of
 from ..schema.records import PREFIX_BYTES, InFlightBatch, JobRecord
 from ..schema.timestamps import earliest
 from ..schema.values import SUCCEEDED, Outcome, Run, Status, WorkKey
+from .assignment_checks import AssignmentChecks
 from .assignments import Assignments
 from .balancing import RESPONSIVE_MS, STRIDE, PoolUsage, WorkerStates
 from .failure_handlers import append_final
@@ -110,6 +110,7 @@ class Dispatcher:
         self._pending_work = outbox.pending_work
         self._workers = WorkerStates()
         self.wait_times = WaitTimes()
+        self.checks = AssignmentChecks(outbox)
         self.host_limits = HostLimits(member_list, shards)
         self._pool_usage = PoolUsage(shards)
         self.reruns = Reruns(member_list, shards, outbox.pending_work, self._free_pool)
@@ -660,17 +661,18 @@ class Dispatcher:
                     lost.append((log, [job for job in jobs if not self._assignments.holds(job, log.id)]))
                 elif incarnation in self._member_list:
                     for first in range(0, len(jobs), ASSIGN_MAX_COUNT):
-                        self._outbox.send_reliable(
-                            incarnation, CheckAssignments(log.id, jobs[first : first + ASSIGN_MAX_COUNT]), 20_000
-                        )
+                        self.checks.ask(log, incarnation, jobs[first : first + ASSIGN_MAX_COUNT])
+        self.checks.keep_only(self._checked)
         return lost
 
     def handle_jobs_rejected(self, sender: Incarnation, message: JobsRejected, now_ms: int) -> None:
         """Check at once those of the listed jobs that are recorded as assigned to the sender."""
         log = self._shards.get_active(message.shard_id)
-        records = [] if log is None else [log.shard.jobs.record(job) for job in message.jobs if job not in self._unsent]
+        if log is None:
+            return
+        records = [log.shard.jobs.record(job) for job in message.jobs if job not in self._unsent]
         if jobs := [record.job for record in records if record is not None and record.worker == sender]:
-            self._outbox.send_reliable(sender, CheckAssignments(message.shard_id, jobs), 60 + 20 * len(jobs))
+            self.checks.ask(log, sender, jobs)
 
     def take_rejected(self) -> Iterator[tuple[ShardLog, list[JobId]]]:
         """Yield the jobs that this node has refused to run, but that its shards still list as assigned to it.

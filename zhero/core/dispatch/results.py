@@ -206,11 +206,12 @@ class ReportRouter:
         log = self._shards.get(message.shard_id)
         if log is None:
             return
+        jobs = self._dispatcher.checks.take_current(log, message.jobs, message.check_index)
         if log.role is not Role.SERVING:
-            for job in message.jobs:
+            for job in jobs:
                 _buffer_report(log, sender, job, None)
         else:
-            self._dispositions.handle_returned(log, sender, message.jobs, now_ms)
+            self._dispositions.handle_returned(log, sender, jobs, now_ms)
             self._dispatcher.handle_pool_full(sender, message.pool)
 
     def handle_cannot_stop(self, sender: Incarnation, message: CannotStop, now_ms: int) -> None:
@@ -222,7 +223,8 @@ class ReportRouter:
     def handle_missing(self, sender: Incarnation, message: AssignmentsMissing, now_ms: int) -> None:
         log = self._shards.get_active(message.shard_id)
         if log is not None:
-            self._dispositions.handle_missing(log, sender, message.jobs, now_ms)
+            jobs = self._dispatcher.checks.take_current(log, message.jobs, message.check_index)
+            self._dispositions.handle_missing(log, sender, jobs, now_ms)
 
     # --- finished jobs ------------------------------------------------------------------------------------------------
 

@@ -228,12 +228,14 @@ class ReturnJobs:
     Attributes:
         window: The maximum number of jobs that the primary is allowed to assign to the worker at one time. None means
             the number of jobs that the worker can run at once.
+        check_index: That of the `CheckAssignments` to which this message replies, or None.
     """
 
     shard_id: ShardId
     jobs: list[JobId]
     window: int | None
     pool: str = ""
+    check_index: int | None = None
 
 
 @dataclass(slots=True)
@@ -300,10 +302,15 @@ class WorkAvailable:
 
 @dataclass(slots=True)
 class CheckAssignments:
-    """Ask a worker whether it still has these jobs. The primary sends this if no result has arrived for a long time."""
+    """Ask a worker whether it still has these jobs. The primary sends this if no result has arrived for a long time.
+
+    Attributes:
+        check_index: The last index of the shard's log, which the reply repeats. None in zhero 0.3.0.
+    """
 
     shard_id: ShardId
     jobs: list[JobId]
+    check_index: int | None = None
 
 
 @dataclass(slots=True)
@@ -320,6 +327,7 @@ class AssignmentsMissing:
 
     shard_id: ShardId
     jobs: list[JobId]
+    check_index: int | None = None
 
 
 # --- failover and handoff ---------------------------------------------------------------------------------------------
