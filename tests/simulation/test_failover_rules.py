@@ -1006,11 +1006,6 @@ def test_killed_node_may_repeat_a_job_if_nobody_knows_better(seed: int) -> None:
     assert not result.violation, result.format_failure()
 
 
-def test_members_that_die_before_the_first_quorum_lease_do_not_prevent_it() -> None:
-    result = run_seed(10000245, profile="small")
-    assert not result.violation, result.format_failure()
-
-
 def test_frozen_replica_does_not_follow_a_primary_that_has_moved_on() -> None:
     result = run_seed(9840151, profile="small")  # The replica comes from a damaged journal, and the successor has died.
     assert not result.violation, result.format_failure()

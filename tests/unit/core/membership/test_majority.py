@@ -285,6 +285,22 @@ def test_half_of_the_members_form_a_majority_if_they_include_the_oldest_member(
     assert grant(majority, *range(2, 2 + grant_count), at_ms=1_000) is has_lease
 
 
+@pytest.mark.parametrize(
+    ("is_confirmed", "is_restored", "has_lease"), [(True, False, True), (False, False, False), (True, True, False)]
+)
+def test_members_that_are_killed_before_the_first_lease_count_only_if_the_journal_lists_them(
+    is_confirmed: bool, is_restored: bool, has_lease: bool
+) -> None:
+    majority, member_list = majority_of(3)
+    passing = [member(number) for number in (4, 5, 6)]
+    majority.restore_voters([info.incarnation.node for info in passing if is_restored])
+    for number, info in enumerate(passing, 4):
+        added = member_list.add(MemberUpdate(info, MemberState.ALIVE, 0, number), 0)
+        majority.update_lease(number)
+        member_list.remove(added, MemberState.DEAD, number, is_confirmed=is_confirmed)
+    assert grant(majority, 2, at_ms=1_000) is has_lease
+
+
 def test_lease_expires_unless_other_members_renew_it() -> None:
     majority, _ = majority_of(3)
     assert grant(majority, 2, at_ms=1_000)
