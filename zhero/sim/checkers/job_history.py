@@ -270,6 +270,9 @@ class JobHistories:
         for _, entry in step.entries:
             if isinstance(entry, Done):
                 self._successors.update(pair for pair in entry.successors if pair[1])
+                for call, at_us in self.pending_calls.values() if entry.successors else ():
+                    if isinstance(call, CancelJob):  # The call can take effect after its id has changed jobs.
+                        self._request_cancel_of_successors(call.job, at_us)
             for record in entry.chunk.records if isinstance(entry, Imported) else ():
                 if record.state is JobState.DOUBTFUL and record.job in self.jobs:
                     self.jobs[record.job].was_in_doubt = True
