@@ -6,6 +6,7 @@ When a defect is fixed, remove its marker, move the test to `test_scripted.py`, 
 
 from __future__ import annotations
 
+from tests.simulation.test_stop_orders import RandomOrder
 from tests.support.scripts import Script, known_failure
 from zhero.core.schema.values import TaskSpec
 from zhero.sim.tasks import SimTask
@@ -27,3 +28,8 @@ def test_due_time_is_kept_when_the_owner_dies_right_after_a_long_suspension() ->
     script.wait_until(lambda: script.owners() == ["b"])
     script.wait(seconds=30)
     script.expect(script.has_succeeded(job), "P6: a delayed job is late", job)
+
+
+@known_failure("P3: the limit all() is exceeded", reason="a merge releases the permit of a run that is in progress")
+def test_limit_holds_when_a_merge_finishes_a_running_job() -> None:
+    RandomOrder(1555, 2).run(RandomOrder.with_a_new_limit)

@@ -154,18 +154,12 @@ class LimitChecker:
         exemption = (
             fault_history.find_fault(live_nodes, since_us)
             or fault_history.find_partitioned_owners(since_us)
-            or self._find_excused_repeat(usage)
             or ("the owner and its backups may have died" if may_be_lost else "")
             or ("the queue of a dead owner was given up" if not self._given_up.isdisjoint(usage.awaiting_retry) else "")
         )
         if not exemption:
             raise InvariantViolation(f"P3: {message}", job)
         count_exemption(self._coverage, "P3: a concurrency limit or strict order was violated", exemption)
-
-    def _find_excused_repeat(self, usage: _LimitUsage) -> str:
-        """Name the fault for which a run in progress repeats a finished job. A merge has released its permit."""
-        histories = [self._histories.jobs[job] for job, _ in usage.runs]
-        return max([item.runs[-1].exemption for item in histories if item.is_finished and item.runs], default="")
 
     def on_run_end(self, run: Run, node: SimNode, report: RunReport, at_us: int) -> None:
         """Stop counting a job against its concurrency limits, because it has finished running."""
