@@ -1001,7 +1001,7 @@ def test_answer_of_a_peer_that_has_forgotten_its_handoff_ends_no_hold(
 
 
 @pytest.mark.parametrize("seed", [10200528, 10200549], ids=["every journal lost the end", "the primary is paused"])
-def test_killed_node_may_repeat_a_job_if_nobody_knows_better(seed: int) -> None:
+def test_killed_node_may_repeat_a_job_if_no_running_node_has_its_outcome(seed: int) -> None:
     result = run_seed(seed, profile="small")
     assert not result.violation, result.format_failure()
 

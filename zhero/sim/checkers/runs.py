@@ -284,10 +284,10 @@ class RunChecker:
         return exemption
 
     def _has_restarted_after_kill(self, history: JobHistory, nodes: list[SimNode]) -> bool:
-        """Return whether one of the nodes has the journal of a process that was killed after the job's last start.
-
-        `stale_starts.py` checks that such a node can reach nobody who knows better.
-        """
+        """Return whether one of the nodes restarted after a kill with the job, and no running node has its outcome."""
+        running = [node for node in self._fault_history.processes if not node.has_exited and node.loop.is_running]
+        if any(history.job in shard.results for node in running for shard in _copies(node)):
+            return False
         disks = [node.disk for node in nodes if node.disk is not None]
         return any(
             process.was_killed and process.disk in disks and process.exited_at_us >= run.at_us
