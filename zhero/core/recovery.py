@@ -233,7 +233,7 @@ def rebuild_shard(segment: StoredSegment, limits: Limits) -> Shard:
     if segment.is_damaged:
         shard.last_index = 0
         # A job may be missing because of the damage, and not because it has finished. So the shard claims no entry.
-        # That includes the marks of single jobs, which are unclaimed too.
+        # The marks of single jobs are already unclaimed, and are dropped here.
         logs = [log_id for log_id, index in shard.lineage.known.items() if index != UNCLAIMED]
         origins = [origin >> INDEX_BITS for origin in shard.lineage.origins.values()]
         shard.lineage.known = dict.fromkeys([*merged, *logs, *origins], UNCLAIMED)
