@@ -34,7 +34,7 @@ core.engine
 concurrency cron
 cluster codec runtime.batching runtime.clock runtime.mailbox
 runtime.payload_registry
-views runtime.callers runtime.journal runtime.alarm runtime.lookups
+views runtime.callers runtime.journal runtime.alarm runtime.lookups runtime.slowness
 channel
 settings runtime.execution runtime.inbox runtime.log_limit runtime.network
 runtime.preloader

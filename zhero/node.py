@@ -47,7 +47,7 @@ from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
 from .runtime.inbox.files import Inbox
 from .runtime.inbox.reader import InboxReader
-from .runtime.journal.data_dir import DataDir, lock_free_slot
+from .runtime.journal.data_dir import DataDir, lock_free_slot, shared_directory_id
 from .runtime.lifecycle import Lifecycle
 from .runtime.network.network import NetworkConfig
 from .runtime.node_channel import NodeChannel
@@ -129,6 +129,8 @@ class Node(Hub):
             name "*" stands for all other queues. By default, all queues share the `workers` slots.
         backups: How many other nodes (0 to 2) must store a replica of a job before the job is accepted. A cluster with
             fewer other nodes uses those that it has. Defaults to 1.
+        wait_for_replica: Whether an enqueue call waits for the replicas even if all members share this node's data
+            directory. By default, it then returns as soon as the journal has the job.
         accept_timeout: How long an enqueue call waits for replication before it raises `NotAccepted`. Defaults to 10.
         drain_timeout: How long running jobs may take to finish during a graceful shutdown. Defaults to 25.
         solo_after: How long the node tries to reach other nodes before it works alone. Defaults to 30 with `join`, and
@@ -194,6 +196,7 @@ class Node(Hub):
         workers: int | None = None,
         queues: Mapping[str, int] | str | None = None,
         backups: int | None = None,
+        wait_for_replica: bool | None = None,
         accept_timeout: float | timedelta | str | None = None,
         drain_timeout: float | timedelta | str | None = None,
         solo_after: float | timedelta | str | None = None,
@@ -446,6 +449,10 @@ class Node(Hub):
             and config.uses_journal_slot
             and can_run_recovery_nodes(setup.network_config, driver.endpoint, majority=config.limits.majority)
         )
+        directory_id = 0
+        if data_directory is not None and recovers_journals:
+            directory_id = shared_directory_id(data_directory.folder.parent, setup.zone)
+        driver.set_directory_id(directory_id)
         inbox = None if data_directory is None or config.data_dir is None else Inbox(config.data_dir)
         awaits_inbox = inbox is not None and inbox.has_entries()
         with self._tasks_lock:
@@ -453,7 +460,7 @@ class Node(Hub):
             driver.start(self._specs(), awaits_local_journals=recovers_journals, awaits_inbox=awaits_inbox)
         running_nodes.append(self)
         if recovers_journals:
-            self._adoption = adoption = JournalAdopter(setup, config.slots, config.durability, driver)
+            self._adoption = adoption = JournalAdopter(setup, config.slots, config.durability, driver, directory_id)
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.stop
             driver.lookups.is_recovering = adoption.is_recovering
@@ -698,7 +705,7 @@ class Node(Hub):
         elif isinstance(engine_event, PeerOutdated) and engine_event.is_fatal:
             self._lifecycle.fail(f"node {engine_event.member.name} runs {UNSUPPORTED_RELEASE}")
         elif isinstance(engine_event, PeerDied | PeerLeft) and self._adoption is not None:
-            self._adoption.scan_soon()
+            self._adoption.handle_departure(engine_event.member.pid, has_died=isinstance(engine_event, PeerDied))
 
     # --- sending calls ------------------------------------------------------------------------------------------------
 

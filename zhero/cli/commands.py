@@ -97,6 +97,12 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
     for folder, contents in _orphaned_journals(args, view):
         print_notice(f"no node uses the journal in {folder}: start one more node to recover {contents} from it")
     for member in view.members:
+        if member.slow:
+            cause, advice = "its process is busy with other code", "calls that need this node wait for it"
+            if member.slow_task:
+                cause = f"the task {member.slow_task} holds its GIL or blocks its event loop"
+                advice = 'give that task executor="process"'
+            print_notice(f"{member.name} is slow, so the cluster prefers other nodes: {cause}; {advice}")
         if member.fenced:
             print_notice(
                 f"{member.name} sees no majority of the cluster: it neither starts nor accepts jobs until it can "

@@ -373,6 +373,7 @@ class Draining:
                 member.is_lagging,
                 member.full_percent > FULL_PERCENT,
                 not member.info.durable_disk,
+                member.is_slow,
                 member.join_number,
                 member.incarnation,
             ),

@@ -21,7 +21,7 @@ Answers that are already known are returned at once.
 
 The path of a job:
 
-1. `call(Enqueue)` appends a `Put` entry. When the backups have acknowledged it, the caller gets its answer.
+1. `call(Enqueue)` appends a `Put` entry. When it is committed or accepted locally, the caller gets its answer.
 2. `process_pending` assigns the job to this node (a `Start` effect) or to another (an `AssignJobs` message).
 3. The worker's engine receives `handle_started` and `handle_finished`, and reports both to the primary.
 4. The primary appends `Done`. When that entry is replicated, the callers that wait get the result.
@@ -155,6 +155,7 @@ class Engine:
         local = context.members.local
         local.shards = summarize(context.shards)
         local.is_taking_over = self._pending_work.cluster and not context.placement.takeover.is_idle
+        local.transfer_room = self._components.calls.transfers.room_per_member()
         return context.membership.make_heartbeat(now_ms, slots, context.replicas.full_percent())
 
     @property
@@ -307,6 +308,21 @@ class Engine:
         self._components.draining.become_recovery_node()
         self._context.awaited_journals.are_shared = True
 
+    def set_directory_id(self, directory_id: int) -> None:
+        """Identify the directory in which this node keeps its journal and recovers those of dead nodes.
+
+        Members with equal ids accept jobs locally (see `api/local_acceptance.py`). If the journal is no longer in that
+        directory, set 0 before the next call of `handle_persisted`.
+        """
+        self._context.members.local.directory_id = directory_id
+
+    @property
+    def relies_on_journal(self) -> bool:
+        """Whether a completed write may cause a job to be accepted locally."""
+        own, delayed = self._context.shards.own, self._context.shards.delayed
+        is_waiting = 0 in own.commit_waiters or (delayed is not None and 0 in delayed.commit_waiters)
+        return is_waiting and self._context.members.local.directory_id != 0
+
     def await_local_journals(self) -> None:
         """Start no jobs in a new cluster while other journals on this host may have newer state.
 
@@ -361,6 +377,12 @@ class Engine:
     def handle_disk_space(self, now_ms: int) -> list[Effect]:
         """Record that the journal can write again after its disk was full."""
         return self._cluster_input(now_ms, self._context.journal.handle_disk_space)
+
+    def set_slow(self, is_slow: bool, task: str, now_ms: int) -> list[Effect]:
+        """Set whether the application keeps this node from answering promptly, and the responsible task or ""."""
+        local = self._context.members.local
+        local.is_slow, local.slow_task = is_slow, task
+        return self._cluster_input(now_ms, lambda: None)
 
     def set_capacity(
         self, count: int, now_ms: int, ahead: int = 0, waiting: int = 0, pool: str = ANY_QUEUE, *, more: bool = False
@@ -667,7 +689,7 @@ class JobPipeline:
             self._dispatch(now_ms, may_dispatch, is_single)
             must_repeat |= self._announce_finished(now_ms)
             must_repeat |= self._replicate(now_ms)
-        self._pacing.must_flush = False
+        self._pacing.must_flush = self._pacing.must_write = False
         if self._pending_work.assignments:
             self._context.assignments.process_pending(self._context.dispatcher.has_local_work)
         if self._context.scheduler.skipped:
@@ -752,12 +774,12 @@ class JobPipeline:
         if pending_work.cluster:
             return self._context.replication.process_pending(now_ms)
         must_repeat = False
+        must_flush = self._pacing.must_flush or not self._pacing.has_postponed
         for log in logs:
-            if self._pacing.must_flush or not self._pacing.has_postponed:
-                if log.unsent_entries:
-                    self._context.replication.flush(log, now_ms)
-                if log.unjournaled_entries:
-                    pending_work.journal = True
+            if must_flush and log.unsent_entries:
+                self._context.replication.flush(log, now_ms)
+            if (must_flush or self._pacing.must_write) and log.unjournaled_entries:
+                pending_work.journal = True
             if log.shard.queue.uncommitted.queues:
                 must_repeat |= log.release_committed()
         return must_repeat

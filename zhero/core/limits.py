@@ -39,6 +39,7 @@ class Limits:
         waiters_max_count: How many callers may wait for results. Further callers are refused.
         answer_max_bytes: The maximum size of one part of a job listing. A longer listing is sent in several parts.
         backups: How many other members store a replica of each shard, if the cluster has enough members.
+        wait_for_replica: Whether an enqueue call waits for the backups even if they share this node's data directory.
         accept_timeout_ms: How long an enqueue call waits for replication.
         solo_after_ms: How long a node waits for unresponsive peers before it works alone.
         join_timeout_ms: How long a starting node waits for silent seeds before it founds a cluster. None if the node
@@ -72,6 +73,7 @@ class Limits:
     waiters_max_count: int = 1_000_000
     answer_max_bytes: int = 256 * 1024
     backups: int = 1
+    wait_for_replica: bool = False
     accept_timeout_ms: int = 10_000
     solo_after_ms: int = SOLO_AFTER_MS
     join_timeout_ms: int | None = None

@@ -87,12 +87,19 @@ class JournalAdopter:
     """A background task of a regular node that finds orphaned journals under `roots`, and recovers their jobs."""
 
     def __init__(
-        self, setup: DriverSetup, roots: Callable[[], Iterable[Path]], durability: str, driver: Driver
+        self,
+        setup: DriverSetup,
+        roots: Callable[[], Iterable[Path]],
+        durability: str,
+        driver: Driver,
+        directory_id: int = 0,
     ) -> None:
         self._setup = setup
         self._roots = roots
         self._durability = durability
         self._driver = driver
+        self._directory_id = directory_id
+        self._dead_pids: set[int] = set()  # the members whose journals may have jobs that were accepted locally
         self._rng = Random()
         self._retry_at: dict[Path, float] = {}
         self._recovery_nodes: list[_RecoveryNode] = []
@@ -107,8 +114,10 @@ class JournalAdopter:
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
         self._expect_recovery()
 
-    def scan_soon(self) -> None:
-        """Bring the next scan forward. Call this when a member has left or died."""
+    def handle_departure(self, pid: int, *, has_died: bool) -> None:
+        """Bring the next scan forward, because the member in the process `pid` has left or died."""
+        if has_died:
+            self._dead_pids.add(pid)
         self._scan_requested.set()
         self._expect_recovery()
 
@@ -178,8 +187,14 @@ class JournalAdopter:
                 holders = await in_thread("zhero-journals", partial(last_holders, self._roots()))
                 if self._is_recovered(holders):
                     self._recovering_until = -math.inf
+                    self._dead_pids.clear()
                     self._driver.handle_local_journals_open()
                     return
+                # A suspended process keeps its lock for as long as it likes, and may have the only copy of a job.
+                alive = {status.member.pid for status in self._driver.alive_members()}
+                self._dead_pids = self._dead_pids.intersection(holders.values()) - alive
+                if self._dead_pids:
+                    self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(scan_interval_s(REPEAT_S, len(holders), self._rng)):
                         await self._stopping.wait()
@@ -260,14 +275,15 @@ class JournalAdopter:
             has_job_listeners=lambda: False,
             open_journal=partial(open_journal_in, data_dir.folder, config.cluster, self._durability),
         )
-        return _RecoveryNode(data_dir, setup)
+        return _RecoveryNode(data_dir, setup, self._directory_id)
 
 
 class _RecoveryNode:
     """A temporary node that opens the journal of a stopped node and passes its jobs to other members."""
 
-    def __init__(self, data_dir: DataDir, setup: DriverSetup) -> None:
+    def __init__(self, data_dir: DataDir, setup: DriverSetup, directory_id: int) -> None:
         self.folder = data_dir.folder
+        self._directory_id = directory_id
         self._data_dir = data_dir
         self._stack = AsyncExitStack()
         self._driver = Driver(replace(setup, on_event=self._handle_event), {}, _errors_only_logger())
@@ -278,6 +294,7 @@ class _RecoveryNode:
         LOG.info("· recovering orphaned journal path=%s", self._data_dir.folder)
         try:
             await self._driver.open(self._stack)
+            self._driver.set_directory_id(self._directory_id)
             self._driver.start_as_recovery_node()
             self._is_open = True
         except (ZheroError, OSError) as error:

@@ -154,6 +154,10 @@ class Driver:
         stack.callback(network.leave)
         stepper.timers.heartbeat_thread.start()
 
+    def set_directory_id(self, directory_id: int) -> None:
+        """See `Engine.set_directory_id`. Call this between `open` and `start`."""
+        self._engine.set_directory_id(directory_id if self._journal is not None else 0)
+
     def start_as_recovery_node(self) -> None:
         """Start a temporary node that hands the jobs in a stopped node's journal over to other members.
 

@@ -1,7 +1,8 @@
 """Delay the answer "unknown job" while orphaned journals are being recovered, because the job may be in one of them.
 
 A *lookup* is a call that refers to a job by its id. A lookup that finds its job is answered at once. A lookup that
-finds nothing is repeated until the recovery is over.
+finds nothing is repeated until the recovery is over. That includes a lookup that began before a node died, because a
+job that was accepted locally may be only in that node's journal.
 """
 
 from __future__ import annotations
@@ -40,12 +41,17 @@ REPEAT_S = 0.2
 
 @dataclass(slots=True)
 class _Lookup:
-    """A lookup that is being repeated. `is_last_try` is set once the recovery has finished."""
+    """An unanswered lookup.
+
+    Attributes:
+        is_last_try: Whether no recovery was in progress when the call was last submitted.
+        until_s: When to stop repeating the call, or None until it has first found nothing.
+    """
 
     call: Call
     repeat: Callable[[], None]
-    until_s: float
-    is_last_try: bool = False
+    is_last_try: bool
+    until_s: float | None = None
 
 
 class HeldLookups:
@@ -71,8 +77,8 @@ class HeldLookups:
 
     def on_call(self, caller: Hashable, call: Call, repeat: Callable[[], None]) -> None:
         """Record a job lookup that is about to be passed to the engine. `repeat` submits the same lookup again."""
-        if caller not in self.pending and self._may_be_incomplete():
-            self.pending[caller] = _Lookup(call, repeat, time.monotonic() + RECOVERY_WAIT_S)
+        if caller not in self.pending and (self.is_recovering is not None or self.expects_jobs):
+            self.pending[caller] = _Lookup(call, repeat, not self._may_be_incomplete())
 
     def on_frame(self, frame: Frame, receive: Callable[[Frame, bool], None]) -> None:
         """Record the lookups in a client's frame. `receive` passes a frame to the engine."""
@@ -85,6 +91,8 @@ class HeldLookups:
 
     def without_held_answers(self, send: Send) -> Send:
         frame = send.frame
+        if not frame.messages:  # Members send each other mostly reliable messages.
+            return send
         remaining: list[Message] = []
         for message in frame.messages:
             if not isinstance(message, ClientResponse):
@@ -102,9 +110,10 @@ class HeldLookups:
         lookup = self.pending.get(caller)
         if lookup is None:
             return answer
-        if lookup.is_last_try or not _found_nothing(answer):
+        if not _found_nothing(answer) or (lookup.is_last_try and not self._may_be_incomplete()):
             del self.pending[caller]
             return answer
+        lookup.until_s = lookup.until_s or time.monotonic() + RECOVERY_WAIT_S
         if time.monotonic() >= lookup.until_s:
             del self.pending[caller]
             job = getattr(lookup.call, "key", "") or f"{getattr(lookup.call, 'job', 0):032x}"

@@ -33,6 +33,7 @@ from .lookups import LOOKUPS, HeldLookups
 from .network.heartbeat_thread import HeartbeatThread
 from .network.network import Network
 from .preloader import Preloader
+from .slowness import CpuUsage, Slowness
 from .timers import Timers
 
 if TYPE_CHECKING:
@@ -80,6 +81,8 @@ class Stepper:
         self._is_idle = False  # the engine has no pending calls, and no effect is being applied
         self._capacities: list[tuple[str, int, int]] = []
         self._unwritten: list[Persist] = []
+        self._slowness, self._cpu_usage = Slowness(), CpuUsage()
+        self._task_on_loop = ""  # the task that the heartbeat thread has last seen running on the loop
         self.events = EventSink(engine, setup, logger)
         self.lookups = HeldLookups()
         self.callers = Callers(self._submit, self.wake, self._abandon, setup.not_running_error, clock.now_ms)
@@ -101,6 +104,7 @@ class Stepper:
             logger,
             describe_running=self.executor.describe_current_job,
             on_mark=self._on_heartbeat_tick,
+            on_check=self._note_task_on_loop,
             on_failure=setup.on_failure,
             stuck_after_ms=setup.stuck_after_ms,
         )
@@ -141,7 +145,7 @@ class Stepper:
         if not self.is_running:  # a preload can end after the node has stopped
             return
         engine, now_ms = self._engine, self._clock.now_ms()
-        if (self.lookups.is_recovering is not None or self.lookups.expects_jobs) and type(call) in LOOKUPS:
+        if type(call) in LOOKUPS:
             self.lookups.on_call(ref, call, partial(self._submit, ref, call))
         was_idle, self._is_idle = self._is_idle, False
         effects = engine.call(ref, call, now_ms, more=type(call) is not Leave)
@@ -176,17 +180,40 @@ class Stepper:
         # Do not schedule `step` here. For most writes, the job is already running or no caller waits for the write.
         if self.is_running:
             now_ms, more = self._clock.now_ms(), self._step_handle is not None
-            if not self._apply_effects(self._engine.handle_persisted(ticket, now_ms, more=more)):
+            if not self._apply_effects(self._report_written(ticket, now_ms, more=more)):
                 self.timers.alarm.check_soon(now_ms)
             self._is_idle = not more
+
+    def _report_written(self, ticket: int, now_ms: int, *, more: bool) -> list[Effect]:
+        assert self._journal is not None
+        if self._engine.relies_on_journal and not self._journal.is_in_place:
+            self._engine.set_directory_id(0)
+            self.events.limited_log.warn(
+                f"! journal was deleted or moved path={self._journal.folder}: this node's jobs now survive only "
+                "through their replicas; restart the node to get a new journal"
+            )
+        return self._engine.handle_persisted(ticket, now_ms, more=more)
 
     def _on_heartbeat_tick(self, next_in_s: float) -> None:
         if not self.is_running:
             return
         self.timers.on_heartbeat_tick(next_in_s)
+        self._sample_slowness()
         if self._step_handle is not None:
             self._step_handle.cancel()
         self.step(check_deadline=True)
+
+    def _sample_slowness(self) -> None:
+        slowness, thread = self._slowness, self.timers.heartbeat_thread
+        before = slowness.is_slow, slowness.task
+        are_threads_busy, task = self._cpu_usage.sample(self.executor.tasks_by_thread())
+        slowness.add_sample(thread.lags_ms[-1], are_threads_busy, task or self._task_on_loop)
+        if (slowness.is_slow, slowness.task) != before:
+            self._apply_effects(self._engine.set_slow(slowness.is_slow, slowness.task, self._clock.now_ms()))
+
+    def _note_task_on_loop(self) -> None:
+        run = self.executor.runner.coroutines.current_run
+        self._task_on_loop = "" if run is None else run.header.task
 
     # --- steps --------------------------------------------------------------------------------------------------------
 
@@ -291,5 +318,5 @@ class Stepper:
                 written = persist.ticket
         if not written:
             return False
-        effects = self._engine.handle_persisted(written, self._clock.now_ms(), more=self._engine.has_more)
+        effects = self._report_written(written, self._clock.now_ms(), more=self._engine.has_more)
         return self._apply_effects(effects)

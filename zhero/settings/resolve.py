@@ -103,6 +103,8 @@ class Settings:
         queues: The named queues that this node serves, with the slots of each. If set, `workers` is their sum.
         backups: The number of other members that must have a replica of a job before it is accepted, if the cluster has
             that many.
+        wait_for_replica: Whether an enqueue call waits for the replicas even if all members share this node's data
+            directory. By default, it then returns as soon as the journal has the job.
         accept_timeout: The time in seconds that an enqueue call waits for replication.
         join: The endpoints of the nodes to join. If a host name has several addresses, all of them are tried. If the
             list is empty, the node joins the nodes that the same user runs on this host.
@@ -169,6 +171,7 @@ class Settings:
     workers: int = _setting(fields.integer(0, WORKERS_MAX), 8)
     queues: Mapping[str, int] = _setting(fields.QUEUES, {})
     backups: int = _setting(fields.integer(0, BACKUPS_MAX), _ENGINE.backups)
+    wait_for_replica: bool = _setting(fields.FLAG, False)
     accept_timeout: float = _setting(fields.duration(0.1, _HOUR_S), _ENGINE.accept_timeout_ms / 1000)
     join: tuple[str, ...] = _setting(fields.ENDPOINTS, ())
     advertise: str | None = _setting(fields.ADVERTISE)
@@ -252,6 +255,7 @@ class Settings:
             crash_delay_ms=math.ceil(self.crash_delay * 1000),
             id_ttl_ms=math.ceil(self.id_ttl * 1000),
             backups=self.backups,
+            wait_for_replica=self.wait_for_replica,
             accept_timeout_ms=math.ceil(self.accept_timeout * 1000),
             # The longer default is for finding the cluster. A node that has found it need not wait as long for former
             # peers, which a container platform never brings back.

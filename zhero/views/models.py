@@ -289,6 +289,8 @@ class MemberView:
             reach a majority of the members.
         answered: Whether the member replied to the query. If not, other members supplied this snapshot's data.
         queues: The slots of each queue that the member serves. "*" stands for all queues that are not listed.
+        slow: Whether the member's process is so busy that the cluster prefers other members for its work.
+        slow_task: The task whose jobs make the member slow, or None if no task is the cause.
     """
 
     id: str
@@ -309,6 +311,8 @@ class MemberView:
     fenced: bool = False
     answered: bool = True
     queues: Mapping[str, int] = field(default_factory=dict[str, int], hash=False)
+    slow: bool = False
+    slow_task: str | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """Return the member as a JSON-compatible dict."""
@@ -337,6 +341,8 @@ def to_member_view(status: MemberStatus, me: Incarnation | None = None, silent: 
         fenced=status.fenced,
         answered=member.name not in silent,
         queues={name or "*": slots for name, slots in (status.pools or {"": status.slots}).items() if slots},
+        slow=status.slow,
+        slow_task=status.slow_task or None,
     )
 
 

@@ -221,6 +221,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         "WORKERS": "",
         "QUEUES": "default:8, video:1",
         "BACKUPS": "2",
+        "WAIT_FOR_REPLICA": "true",
         "ACCEPT_TIMEOUT": "1.5",
         "JOIN": "tcp://10.0.0.7:7040, tcp://web-2:7040",
         "ADVERTISE": "tcp://web-1:9000",
@@ -261,6 +262,7 @@ def test_environment_can_set_every_setting(project: Path, monkeypatch: pytest.Mo
         ("workers", 9),
         ("queues", {"default": 8, "video": 1}),
         ("backups", 2),
+        ("wait_for_replica", True),
         ("accept_timeout", 1.5),
         ("join", ("tcp://10.0.0.7:7040", "tcp://web-2:7040")),
         ("advertise", "tcp://web-1:9000"),
@@ -303,6 +305,7 @@ def test_paths_in_a_settings_file_are_relative_to_that_file(project: Path, monke
         cluster = "shop"
         queues = { default = 8, video = 1 }
         backups = 0
+        wait_for_replica = true
         accept_timeout = 3
         join = ["tcp://10.0.0.7:7040"]
         advertise = "tcp://203.0.113.5:9000"

@@ -168,7 +168,6 @@ class Admission:
         Returns:
             A pair `(answer, number of new jobs)`. Do not send the answer until the jobs are replicated.
         """
-        self._outbox.pacing.record_enqueue(now_ms)
         new = self._new_jobs(call.jobs)
         if not new:
             return Accepted([*map(_ID, call.jobs)], call.keyed), 0

@@ -86,12 +86,12 @@ class Calls:
         replies = self._replies = Replies(context, lambda caller, answer: self.routing.correct_refusal(caller, answer))
         routing = self.routing = Routing(context, self._try_locally, self._has_job, replies.send)
         jobs = self.jobs = JobCalls(context, routing, replies)
-        enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies)
+        self.transfers = Transfers(context, self.reroute)
+        enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies, self.transfers)
         dynamic_schedules = DynamicScheduleCalls(context, admission, routing, replies)
         schedules = ScheduleCalls(context, replies)
         cluster = self.cluster = ClusterCalls(context, inspection, exports, task_tables, routing, replies)
         self.history = HistoryCalls(context.members, cluster.gather)
-        self.transfers = Transfers(context, self.reroute)
         self._restores = Restores(context, admission, replies, task_tables)
         # The first step for a call from this process or a client. It may forward the call to other members.
         self._entry_handlers: dict[type[Any], Callable[[Caller, Any, int], None]] = {

@@ -1,27 +1,33 @@
 """The handler of `Enqueue` calls, which chooses the shard for new jobs.
 
-An ordinary job goes to this node's own shard. A job that needs cluster-wide coordination goes to the *delayed shard*,
-on the owner. A job needs coordination if it has a delay, a custom id, a rate or concurrency limit, a deduplication
-rule, a schedule or workflow steps.
+| job | shard |
+|---|---|
+| has a custom id, a deduplication rule, strict ordering, a schedule or workflow steps | the owner's *delayed shard* |
+| has a delay, or a rate or concurrency limit | the delayed shard, unless the caller can be spared that wait |
+| any other | this node's own shard |
 
-The caller receives `Accepted` once the job is replicated. A merged call that needs coordination carries the jobs of
-many callers to the owner, which gives each job the answer that it would have got alone.
+The caller receives `Accepted` once the job is replicated, or accepted locally (see `local_acceptance.py`). A merged
+call carries the jobs of many callers, and each job gets the answer that it would have got alone.
 """
 
 from __future__ import annotations
 
 from ..limits import LARGE_BYTES, MIB
 from ..replication.log import ShardLog
+from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.effects import Caller
 from ..schema.merged_enqueues import check_merged, single_call, split_by_delay
+from ..schema.payloads import params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
 from ..schema.schedules import check_periodic_enqueue
 from ..schema.workflows import WORKFLOW_TASK
 from .admission import Admission
 from .context import Context
 from .flows import has_at_most_once_job, total_params_bytes
+from .local_acceptance import is_journal_enough
 from .replies import Replies
 from .routing import Routing
+from .transfers import Transfers
 
 RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
@@ -32,13 +38,16 @@ RELAYED_CHUNKED_MAX_BYTES = 1024 * MIB
 class EnqueueCalls:
     """The handler of `Enqueue` calls."""
 
-    def __init__(self, context: Context, admission: Admission, routing: Routing, replies: Replies) -> None:
+    def __init__(
+        self, context: Context, admission: Admission, routing: Routing, replies: Replies, transfers: Transfers
+    ) -> None:
         self._context = context
         self._member_list = context.members
         self._shards = context.shards
         self._admission = admission
         self._routing = routing
         self._replies = replies
+        self._transfers = transfers
 
     def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Validate an enqueue call, and store its jobs on this node or forward the call to the owner.
@@ -48,21 +57,11 @@ class EnqueueCalls:
         refused = (call.merged and check_merged(call)) or self._admission.validate(call)
         if refused is None and type(caller) is tuple:
             refused = self._admission.check_client(call.jobs)
-        spec = self._member_list.specs.get(call.task)
         if refused is not None and refused.reason is Refusal.UNKNOWN_TASK and self._may_not_know_all_tasks():
             self._routing.route(caller, call, now_ms, to_owner=True)
         elif refused is not None:
             self._replies.send(caller, refused)
-        elif (
-            call.delay_ms
-            or call.keyed
-            or call.is_resent  # only the owner recognizes a call that another node has submitted before
-            or call.unique is not None
-            or call.steps
-            or call.task == WORKFLOW_TASK
-            or (spec is not None and spec.is_periodic and not call.is_extra)
-            or (spec is not None and call.task in self._shards.own.shard.queue.coordinated_tasks)
-        ):
+        elif (needs_owner := self._needs_owner(call)) or call.delay_ms or self._has_limits(call):
             size = _relayed_bytes(call) - self._chunked_bytes(call)
             is_batch = len(call.jobs) > 1 or len(call.steps) > 1
             if not self._context.ownership.is_local and size > RELAYED_MAX_BYTES and is_batch:
@@ -71,21 +70,77 @@ class EnqueueCalls:
                     "it also holds workflows, unique jobs and jobs with limits: enqueue fewer jobs in each call"
                 )
                 self._replies.send(caller, Refused(Refusal.TOO_LARGE, text))
+            elif not needs_owner and self._bypasses_owner(call):
+                self._accept(self._shards.own, caller, call, now_ms)
             else:
                 self._routing.route(caller, call, now_ms, to_owner=True)
         elif self._admission.is_draining and self._can_relay(call):
             # In this node's shard, each job would need a handoff of its own.
             self._routing.route(caller, call, now_ms, to_owner=True)
         else:
-            answer, log = self._store(self._shards.own, call, now_ms)
-            self._replies.accept(log, caller, answer, self._backups_for(call), now_ms)
+            self._accept(self._shards.own, caller, call, now_ms)
+
+    def _needs_owner(self, call: Enqueue) -> bool:
+        """Return whether the answer to a call, or the order of its jobs, depends on the calls of other nodes."""
+        # Only the owner recognizes a call that another node has submitted before.
+        if call.keyed or call.is_resent or call.unique is not None or call.steps or call.task == WORKFLOW_TASK:
+            return True
+        if self._starts_schedule(call):
+            return True
+        if not self._has_limits(call):
+            return False
+        policy = self._shards.own.shard.queue.policies[call.task]
+        is_permit = call.task.startswith(TAKE_TASK_PREFIX)
+        return is_permit or policy.unique is not None or any(limit.in_order for limit in policy.limits)
+
+    def _has_limits(self, call: Enqueue) -> bool:
+        """Return whether the call's task has limits or a deduplication rule, so that only the owner starts its jobs."""
+        return call.task in self._shards.own.shard.queue.coordinated_tasks
+
+    def _bypasses_owner(self, call: Enqueue) -> bool:
+        """Decide whether this node's own shard takes delayed or limited jobs, because that answers the caller sooner.
+
+        A delayed job then stays in that shard, like a retry. A job with limits is transferred to the owner.
+        """
+        ownership, own, delayed = self._context.ownership, self._shards.own, self._shards.delayed
+        owner = None if ownership.owner is None else self._member_list.get(ownership.owner)
+        if self._can_accept_locally(own, call):
+            is_sooner = not (ownership.is_local and delayed is not None and self._can_accept_locally(delayed, call))
+        else:  # The caller waits for a backup in any case.
+            is_sooner = owner is not None and owner is not self._member_list.local and not owner.is_responsive
+        if not is_sooner or self._admission.is_draining:
+            return False
+        count, size = len(call.jobs), params_bytes(call.jobs)
+        if self._admission.check_capacity(count, size, own) is not None:
+            return False  # The owner may have the capacity that this node lacks.
+        return not self._has_limits(call) or (owner is not None and self._transfers.reserve(owner, count, size))
+
+    def _can_accept_locally(self, log: ShardLog, call: Enqueue) -> bool:
+        if not is_journal_enough(self._context, log) or not (backups := self._backups_for(call)):
+            return False
+        has_room = log.unreplicated.has_room(log.commit_index(backups), len(call.jobs), params_bytes(call.jobs))
+        return has_room and not self._needs_owner(call)
+
+    def _accept(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
+        """Store the jobs of a valid call in a local shard, and answer when they are safe."""
+        is_local = self._can_accept_locally(log, call)
+        self._context.outbox.pacing.record_enqueue(now_ms, is_local=is_local)
+        answer: Accepted | EnqueueResults | Refused
+        if call.merged is not None and (call.delay_ms or log.name == "delayed"):
+            answer, holders = self._store_merged(log, caller, call, now_ms)
+        else:
+            answer, holder = self._store(log, call, now_ms)
+            holders = [holder]
+        if is_local and type(answer) is not Refused:
+            log.unreplicated.add(log.last_index, len(call.jobs), params_bytes(call.jobs))
+        self._replies.accept(holders, caller, answer, self._backups_for(call), now_ms, is_local=is_local)
 
     def foresee_refusal(self, call: Enqueue) -> Refused | None:
         """Return the refusal that `enqueue` would send now for one new job, or None if none is certain.
 
         This method changes nothing and iterates over nothing that changes, so any thread may call it.
         """
-        members, own = self._member_list, self._shards.own
+        members = self._member_list
         if call.keyed:  # The call is accepted in any state if the job exists.
             return None
         if call.task not in members.specs:  # This dict is briefly incomplete while it is rebuilt.
@@ -95,7 +150,7 @@ class EnqueueCalls:
         if refused is None or refused.reason is Refusal.NO_MAJORITY:
             return refused
         # The owner may have the capacity that this node lacks, and a duplicate of a unique job needs none.
-        needs_owner = call.delay_ms or call.unique or call.steps or call.task in own.shard.queue.coordinated_tasks
+        needs_owner = call.delay_ms or call.unique or call.steps or self._has_limits(call)
         return None if needs_owner or self._admission.is_draining else refused
 
     def _chunked_bytes(self, call: Enqueue) -> int:
@@ -127,20 +182,17 @@ class EnqueueCalls:
         """
         log = self._shards.delayed
         assert log is not None
-        if call.merged is not None:
-            self._enqueue_merged(log, caller, call, now_ms)
-        elif (refused := self._validate_at_owner(call)) is not None:
+        # The jobs of a merged call are validated one by one.
+        if (refused := self._validate_at_owner(call) if call.merged is None else check_merged(call)) is not None:
             self._replies.send(caller, refused)
         else:
-            answer, log = self._store_at_owner(log, call, now_ms)
-            self._replies.accept(log, caller, answer, self._backups_for(call), now_ms)
+            self._accept(log, caller, call, now_ms)
 
-    def _enqueue_merged(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
-        """Store the jobs of a merged call, and answer with a result for each. A refusal affects only its own job."""
+    def _store_merged(
+        self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int
+    ) -> tuple[EnqueueResults | Refused, list[ShardLog]]:
+        """Store the jobs of a merged call, like `_store`. A refusal affects only its own job."""
         admission = self._admission
-        if (refused := check_merged(call)) is not None:
-            self._replies.send(caller, refused)
-            return
         results, logs = EnqueueResults([], [], []), dict[ShardLog, None]()
         for part in split_by_delay(call):
             if admission.can_put_together(part) and admission.validate(part) is None:
@@ -155,7 +207,7 @@ class EnqueueCalls:
             for index, (requested, _) in enumerate(part.jobs):
                 single = single_call(part, index)
                 refused = self._validate_at_owner(single)
-                answer, holder = (refused, log) if refused is not None else self._store_at_owner(log, single, now_ms)
+                answer, holder = (refused, log) if refused is not None else self._store(log, single, now_ms)
                 if isinstance(answer, Refused):
                     results.refusals.append((len(results.jobs), answer))
                     results.jobs.append(requested)
@@ -166,11 +218,10 @@ class EnqueueCalls:
                 logs[holder] = None
         # An owner that has stopped has stored nothing, and the call must go to its successor.
         if leaving := [refused for _, refused in results.refusals if refused.reason is Refusal.LEAVING]:
-            self._replies.send(caller, leaving[0])
-            return
+            return leaving[0], []
         corrected = self._routing.correct_refusal(caller, results)
         assert isinstance(corrected, EnqueueResults)
-        self._replies.accept_merged([*logs], caller, corrected, self._backups_for(call), now_ms)
+        return corrected, [*logs]
 
     def _validate_at_owner(self, call: Enqueue) -> Refused | None:
         if call.is_in_doubt and has_at_most_once_job(call, self._member_list.specs) and self._admission.is_new(call):
@@ -181,13 +232,10 @@ class EnqueueCalls:
         spec = self._member_list.specs.get(call.task)
         return spec is not None and spec.is_periodic and not call.is_extra
 
-    def _store_at_owner(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, ShardLog]:
-        if self._starts_schedule(call):
-            return self._enqueue_periodic(call, now_ms), log
-        return self._store(log, call, now_ms)
-
     def _store(self, log: ShardLog, call: Enqueue, now_ms: int) -> tuple[Accepted | Refused, ShardLog]:
         """Append the jobs of an enqueue call to the log. Return the answer, and the log that has the jobs."""
+        if self._starts_schedule(call):
+            return self._enqueue_periodic(call, now_ms), log
         answer, count = self._admission.put(log, call, now_ms)
         self._context.waiters.by_task[call.task]["enqueued"] += 1 if count and call.steps else count
         for step in call.steps if count else ():

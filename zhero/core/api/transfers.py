@@ -2,7 +2,8 @@
 
 A job without limits waits on the node that accepted it. When a deploy gives its task a limit or a deduplication rule,
 only the owner can decide when the job may start, so the job is *misplaced*. So is a job that is suspected of killing
-its workers (`jobs/crashes.py`). The primary (the source) moves the misplaced jobs, one batch at a time:
+its workers (`jobs/crashes.py`), and a new job with limits that was accepted without the owner (`enqueue_calls.py`). The
+primary (the source) moves the misplaced jobs, one batch at a time:
 
 1. The source appends `TransferStarted`. From then on, no primary of this shard starts or cancels these jobs, because
    the owner may already have them.
@@ -24,6 +25,8 @@ from functools import partial
 from ..failover.hold import Doubt, Hold
 from ..jobs.lineage import log_id_of
 from ..lazy_dataclass import dataclass
+from ..limits import SPARE_CAPACITY_PERCENT
+from ..membership.member_list import Member
 from ..replication.log import ShardLog
 from ..replication.roles import Role
 from ..schema.effects import Caller
@@ -42,6 +45,10 @@ BATCH_COUNT = 200
 """The maximum number of jobs in one transfer. The owner accepts a batch even if it is full."""
 BATCH_BYTES = 128 * 1024
 """The approximate size at which a batch is complete. A batch has at most `BATCH_COUNT` jobs."""
+ROOM_MAX_COUNT = 1_000
+"""The maximum number of new jobs with limits that wait in a node's own shard for their transfer."""
+ID_MEMORY_PERCENT = 10
+"""The share of the owner's memory of custom ids above which it grants no room. Each transferred job takes one id."""
 RESEND_MS = 1_000
 RECENT_MS = 2_000
 """How long the source reports a transferred job as moving, and how long the owner keeps the source's clock offset."""
@@ -87,6 +94,29 @@ class Transfers:
         """Return the time at which `process_pending` must run again, or None."""
         send_at_ms = None if self._batch is None else self._batch.send_at_ms
         return earliest(send_at_ms, self._recent[0][0]) if self._recent else send_at_ms
+
+    # --- new jobs -----------------------------------------------------------------------------------------------------
+
+    def room_per_member(self) -> int:
+        """Return how many new jobs each member may accept for this owner. The owner cannot refuse them afterwards."""
+        context, log = self._context, self._shards.delayed
+        if log is None or not context.members.others:
+            return 0
+        limits, spare_percent = context.limits, SPARE_CAPACITY_PERCENT - context.replicas.full_percent()
+        room = min(
+            spare_percent * min(limits.jobs_max, limits.jobs_max_bytes // BATCH_BYTES) // 100,
+            ID_MEMORY_PERCENT * limits.ids_max_count // 100
+            - log.shard.results.keyed_id_count
+            - len(log.shard.jobs.keyed),
+        )
+        return max(0, min(ROOM_MAX_COUNT, room // len(context.members.others)))
+
+    def reserve(self, owner: Member, count: int, size: int) -> bool:
+        """Take room at the owner for `count` new jobs with `size` bytes. Return False if there is not enough."""
+        if size > BATCH_BYTES or len(self._shards.own.shard.queue.misplaced) + count > owner.transfer_room:
+            return False
+        owner.transfer_room -= count
+        return True
 
     # --- source -------------------------------------------------------------------------------------------------------
 

@@ -47,6 +47,7 @@ class WorkerState:
         has_offered: Whether the worker has offered slots and is waiting for a reply.
         responsive_until_ms: The time until which the dispatcher waits for this worker to take its share of jobs.
         reverses_shards: Whether the worker's next jobs come from the delayed shard first, and not from the own shard.
+        is_slow: Whether the worker is slow. It then gets only the jobs for which no other worker has capacity.
     """
 
     virtual_time: int
@@ -55,6 +56,7 @@ class WorkerState:
     has_offered: bool = False
     responsive_until_ms: int = 0
     reverses_shards: bool = False
+    is_slow: bool = False
 
 
 class WorkerStates(dict[WorkerKey, WorkerState]):
@@ -71,7 +73,8 @@ class WorkerStates(dict[WorkerKey, WorkerState]):
         """Return the candidate that has received the fewest jobs per slot. `candidates` must not be empty."""
         first, *others = candidates
         for worker in others:
-            if (self[worker].virtual_time, worker) < (self[first].virtual_time, first):
+            state, best = self[worker], self[first]
+            if (state.is_slow, state.virtual_time, worker) < (best.is_slow, best.virtual_time, first):
                 first = worker
         return first
 

@@ -402,6 +402,7 @@ class Dispatcher:
             for pool in member.pool_list:
                 if not wanted.isdisjoint(pool.eligible_work) and (capacity := self._free_capacity(member, pool)) > 0:
                     capacities[pool.key] = capacity
+                    self._workers[pool.key].is_slow = member.is_slow
         self._workers.limit_lag()
         return capacities
 
@@ -430,7 +431,11 @@ class Dispatcher:
         must_wait = False
         for other in self._workers.lagging_workers(key, capacities, now_ms):
             member = self._member_list.get(other[0])
-            if member is not None and not member.is_lagging and self._assigned_count(member, other[1]):
+            if (
+                member is not None
+                and not (member.is_lagging or member.is_slow)
+                and self._assigned_count(member, other[1])
+            ):
                 must_wait = True
                 self._fairness_wait_until_ms = earliest(
                     self._fairness_wait_until_ms, self._workers[other].responsive_until_ms

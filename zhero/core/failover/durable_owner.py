@@ -1,12 +1,13 @@
-"""Moving the delayed shard to a member whose disk can store it.
+"""Moving the delayed shard to a member that can store and serve it better.
 
 The delayed shard holds the state that lives longest: delayed jobs, schedules and workflows. Whichever node has become
-its owner by an election or a takeover, the shard moves by a handoff (see `handoff.py`) in two cases:
+its owner by an election or a takeover, the shard moves by a handoff (see `handoff.py`) in three cases:
 
 - A node with a durable disk asks an owner that has none. The request comes from the successor, because only the
   successor knows that it has recovered its journal and can accept the shard at once.
 - An owner whose disk is full gives the shard to a member with space. Otherwise it would refuse the delayed, limited and
   unique jobs of the whole cluster.
+- A slow owner gives the shard to a backup that is responsive, and whose disk is at least as durable.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ FULL_DISK_WAIT_MS = 10_000
 
 
 class DurableOwner:
-    """The component that requests the delayed shard for this node, and that gives it to a member with a better disk."""
+    """The component that requests the delayed shard for this node, and that gives it to a better member."""
 
     def __init__(self, context: FailoverContext, handoffs: Handoffs, ownership: Ownership) -> None:
         self._context = context
@@ -46,7 +47,7 @@ class DurableOwner:
         self._hand_off_at_ms = 0
 
     def process_pending(self, now_ms: int, *, is_settled: bool) -> None:
-        """Request the delayed shard or give it away, if the disks call for that.
+        """Request the delayed shard or give it away, if another member would be the better owner.
 
         Args:
             is_settled: Whether no failover or recovery is in progress on this node.
@@ -55,8 +56,9 @@ class DurableOwner:
         if self._was_full and not is_full:
             self._has_space_at_ms = now_ms + FULL_DISK_WAIT_MS
         self._was_full = is_full
-        if is_full and is_settled and log is not None and now_ms >= self._hand_off_at_ms and self._can_hand_off(log):
-            self._leave_full_disk(log, now_ms)
+        is_unfit = is_full or self._members.local.is_slow
+        if is_unfit and is_settled and log is not None and now_ms >= self._hand_off_at_ms and self._can_hand_off(log):
+            self._give_away(log, now_ms, is_full=is_full)
         self._request(self._shard_to_request() if is_settled else None, now_ms)
 
     # --- the successor ------------------------------------------------------------------------------------------------
@@ -96,14 +98,17 @@ class DurableOwner:
         if is_settled and _is_ready(self._members.members[sender]) and not self._members.local.info.durable_disk:
             self._handoffs.hand_off(log, sender, now_ms)
 
-    def _leave_full_disk(self, log: ShardLog, now_ms: int) -> None:
-        """Hand the delayed shard off to a member that has space for it, if there is one."""
-        candidates: list[tuple[bool, bool, int, Incarnation]] = []
+    def _give_away(self, log: ShardLog, now_ms: int, *, is_full: bool) -> None:
+        """Hand the delayed shard off to a member that has space for it and is a better owner, if there is one."""
+        candidates: list[tuple[bool, bool, bool, int, Incarnation]] = []
         for member in self._members.peers:
             has_replica = self._context.replication.has_full_replica(log, member.incarnation)
             has_space = member.full_percent <= (FULL_PERCENT if has_replica else SPARE_CAPACITY_PERCENT)
-            if has_space and member.heartbeat_count and not member.is_silent and _is_ready(member):
-                rank = not member.info.durable_disk, not has_replica, member.join_number
+            # A slow node would take long to send the shard. The ranking soon gives a responsive member a replica.
+            is_faster = has_replica and not member.is_slow
+            is_better = is_full or (is_faster and member.info.durable_disk >= self._members.local.info.durable_disk)
+            if is_better and has_space and member.heartbeat_count and not member.is_silent and _is_ready(member):
+                rank = not member.info.durable_disk, not has_replica, member.is_slow, member.join_number
                 candidates.append((*rank, member.incarnation))
         if candidates:
             self._hand_off_at_ms = now_ms + REQUEST_INTERVAL_MS

@@ -191,7 +191,7 @@ class JobQueue:
         self.host_limits = {task: limits for task, limits in host_limits.items() if limits}
         if outdated:
             self._requeue(outdated)
-            self._find_misplaced_retries()
+            self._find_misplaced_delayed()
         if self.limiter is not None:
             self.limiter.update_limits()
             for job in self._jobs.recorded_jobs() if outdated else ():
@@ -404,6 +404,8 @@ class JobQueue:
     def enqueue_delayed(self, due_at_ms: int, jobs: list[JobId]) -> None:
         for job in jobs:
             self.due.push(due_at_ms, job)
+        if self.coordinated_tasks and not self._keeps_jobs:
+            self.misplaced.update({job: None for job in jobs if self._is_misplaced(self._jobs.header_of(job))})
         self.prune_if_needed()
 
     def rename_member(self, old: Incarnation, new: Incarnation) -> None:
@@ -593,6 +595,8 @@ class JobQueue:
         stale: list[JobId] = []
         for job in self.misplaced:
             found, record = self._jobs.lookup(job), self._records.get(job)
+            if (packed := self._jobs.delayed.get(job)) is not None:
+                found = self._jobs.headers.header_of(packed), packed[PREFIX_BYTES:]
             is_marked = record is not None and record.is_transferring
             is_waiting = self._jobs.state(job) in (JobState.READY, JobState.DELAYED)
             if found is not None and is_waiting and (is_marked or self._is_misplaced(found[0], record)):
@@ -616,9 +620,15 @@ class JobQueue:
         if self.can_dispatch and (is_retry or record.is_transferring):
             self.misplaced[record.job] = None
 
-    def _find_misplaced_retries(self) -> None:
-        for record in () if self._keeps_jobs else self._records.values():
+    def _find_misplaced_delayed(self) -> None:
+        if self._keeps_jobs:
+            return
+        for record in self._records.values():
             self.note_if_misplaced(record)
+        header_of = self._jobs.headers.header_of
+        for job, packed in self._jobs.delayed.items() if self.coordinated_tasks else ():
+            if self._is_misplaced(header_of(packed)):
+                self.misplaced[job] = None
 
     # --- unique jobs --------------------------------------------------------------------------------------------------
 

@@ -222,6 +222,7 @@ class FailureDetector:
             self._member_list.set_slots(member, heartbeat.slots, heartbeat.pools)
             or not member.heartbeat_count
             or heartbeat.full_percent != member.full_percent
+            or heartbeat.is_slow != member.is_slow
             or member.is_lagging
         ):
             self._outbox.pending_work.cluster = True
@@ -231,6 +232,7 @@ class FailureDetector:
         member.was_reached = True
         member.busy, member.is_listener_paused = heartbeat.busy, heartbeat.paused
         member.loop_lag_ms, member.full_percent = heartbeat.age_ms, heartbeat.full_percent
+        member.is_slow, member.slow_task = heartbeat.is_slow, heartbeat.slow_task
         if heartbeat.age_ms > self._profile.lag_ms:
             member.lagged_at_ms = now_ms
         # A loop that is blocked repeatedly reports little lag in between. Hold the flag for a while, because each

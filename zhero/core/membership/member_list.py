@@ -109,6 +109,8 @@ class Member:
         clock_measured_at_ms: When that offset was last updated.
         shards: The member's shards at its last heartbeat.
         is_taking_over: Whether the member had a replica without a primary at its last heartbeat.
+        directory_id, is_slow, slow_task: See `Heartbeat`.
+        transfer_room: What remains of the room for transfers that the member's last heartbeat has granted.
     """
 
     info: MemberInfo
@@ -144,6 +146,10 @@ class Member:
     clock_measured_at_ms: int = 0
     shards: tuple[ShardSummary, ...] = ()
     is_taking_over: bool = False
+    directory_id: int = 0
+    transfer_room: int = 0
+    is_slow: bool = False
+    slow_task: str = ""
 
     def __post_init__(self) -> None:
         self.set_pools([ANY_QUEUE])
@@ -157,6 +163,11 @@ class Member:
     def pool_slots(self) -> PoolSlots:
         """The slots of each pool, in the form that is sent to other members."""
         return () if [*self.pools] == [ANY_QUEUE] else tuple([(name, pool.slots) for name, pool in self.pools.items()])
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether the member is expected to answer promptly."""
+        return self.state is MemberState.ALIVE and not (self.is_lagging or self.is_silent or self.is_slow)
 
     def is_older_than(self, other: Member) -> bool:
         """Return whether this member joined the cluster before `other`."""

@@ -353,6 +353,10 @@ class Membership:
             at_ms=now_ms,
             full_percent=full_percent,
             pools=local.pool_slots,
+            directory_id=local.directory_id,
+            transfer_room=local.transfer_room,
+            is_slow=local.is_slow,
+            slow_task=local.slow_task,
         )
         heartbeat.protocol, heartbeat.shards, heartbeat.is_taking_over = PROTOCOL, local.shards, local.is_taking_over
         return Frame(local.incarnation, None, [heartbeat])
@@ -364,6 +368,7 @@ class Membership:
             self._outbox.emit(PeerMisbehaved(member.incarnation, "the peer sent a heartbeat with out-of-range values"))
             return
         member.shards, member.is_taking_over = heartbeat.shards, heartbeat.is_taking_over
+        member.directory_id, member.transfer_room = heartbeat.directory_id, heartbeat.transfer_room
         self.detector.handle_heartbeat(member, heartbeat, now_ms)
         if not self._swim.has_left:
             self._responsiveness.handle_heartbeat(member, self.heartbeat_ms)
@@ -493,6 +498,8 @@ class Membership:
             degraded=degraded if is_local else 0,
             fenced=is_local and not self.majority.has_lease,
             pools={name: pool.slots for name, pool in member.pools.items()},
+            slow=member.is_slow,
+            slow_task=member.slow_task,
         )
 
     # --- time -----------------------------------------------------------------------------------------------------

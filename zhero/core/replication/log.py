@@ -3,7 +3,7 @@
 When the primary appends an entry, the log numbers it and applies it to the shard immediately. The entry is *committed*
 once the requested number of backups have acknowledged it. If the cluster is too small for that, all other members must
 acknowledge it. If the node has a journal, the entry must also be in the journal. Until the commit, the entry's jobs are
-not dispatched, and replies to callers wait (`ShardLog.when_committed`).
+not dispatched, and replies to callers wait (`ShardLog.when_committed`), except as `api/local_acceptance.py` allows.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from ..schema.values import RunReport
 from ..schema.versions import next_generation
 from .handed_off import HandedOffLogs
 from .roles import Role, checked_transition
+from .unreplicated import UnreplicatedJobs
 
 
 @dataclass(slots=True)
@@ -116,6 +117,7 @@ class ShardLog:
         "shard",
         "snapshots",
         "unjournaled_entries",
+        "unreplicated",
         "unsent_entries",
     )
 
@@ -142,6 +144,7 @@ class ShardLog:
         self.journaled_index: int | None = None  # index of the last entry in the journal; None without a journal
         self.journaled_id: ShardId | None = None  # the id under which the journal has stored the shard
         self.unjournaled_entries: list[Entry] = []  # not yet passed to the journal
+        self.unreplicated = UnreplicatedJobs()
         self.journal_is_late = False  # if true, commits do not wait for the journal
         self.commit_waiters: dict[int, deque[tuple[int, Callable[[], None]]]] = {}  # replica count -> (index, callback)
         shard.queue.waits_for_commit = True
@@ -292,11 +295,11 @@ class ShardLog:
 
         The primary may assign an uncommitted job to this backup, because the backup receives the job's entry first.
         """
-        # Such an assignment is safe, because the backup receives the job's log entry before the assignment.
         if len(self.backups) != 1 or min(replica_count, self.peer_count) != 1:
             return None
         ((incarnation, backup),) = self.backups.items()
-        is_complete = backup.acked_index >= 0 and backup.result_chunks is None
+        # If this node died, an accepted job that is assigned only in its journal would lose its place in the queue.
+        is_complete = backup.acked_index >= self.unreplicated.last_index and backup.result_chunks is None
         return incarnation if is_complete and not self.is_strict else None
 
     def when_committed(self, replica_count: int, callback: Callable[[], None]) -> None:
@@ -347,9 +350,8 @@ class ShardLog:
 
     def release_all(self) -> None:
         """Run all callbacks that are waiting for a commit. Call this after the shard has moved to another primary."""
-        for commit_waiters in self.commit_waiters.values():
-            while commit_waiters:
-                commit_waiters.popleft()[1]()
+        while commit_waiters := next(filter(None, self.commit_waiters.values()), None):  # A callback may add another.
+            commit_waiters.popleft()[1]()
 
 
 class LocalShards:

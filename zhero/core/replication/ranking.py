@@ -3,7 +3,7 @@
 The backups are chosen one at a time. `BackupRanking._rank` lists the criteria in order of importance. The most
 important criterion for a healthy member is its distance from the other copies: another zone, and then another host. A
 durable disk comes next. If no copy would be on a durable disk although a member has one, that member gets an additional
-replica, so that neither goal is given up for the other.
+replica, so that neither goal is given up for the other. Among members that are equally safe, one that is not slow wins.
 
 A backup that does not acknowledge an entry passes through two stages:
 
@@ -252,6 +252,7 @@ class BackupRanking:
             # The neighbours of a silent backup have probably failed with it.
             _max_closeness(member, (*choice.silent, *choice.stalled)) if is_new else 0,
             not member.info.durable_disk,
+            member.is_slow,
             is_new,
         )
 
@@ -282,7 +283,7 @@ def _placement(member: Member) -> tuple[str, str, bool]:
 
 def _is_healthy(backup: Member, choice: BackupChoice) -> bool:
     is_late = any(backup is other for other in (*choice.silent, *choice.stalled))
-    return not (is_late or backup.is_leaving or backup.full_percent > FULL_PERCENT)
+    return not (is_late or backup.is_slow or backup.is_leaving or backup.full_percent > FULL_PERCENT)
 
 
 def _max_closeness(member: Member, others: Iterable[Member]) -> Closeness:

@@ -49,6 +49,12 @@ class Heartbeat:
         shards: The shards whose primary is the sender.
         is_taking_over: Whether the sender has a replica that has lost its primary and is waiting for a takeover.
         pools: How `slots` is divided between named queues.
+        directory_id: Identifies the directory in which the sender keeps its journal and recovers those of dead nodes.
+            0 if there is no such directory.
+        transfer_room: How many new jobs each member may accept on behalf of the sender's delayed shard, until the next
+            heartbeat (see `api/transfers.py`).
+        is_slow: Whether the sender's application keeps it from answering promptly (see `runtime/slowness.py`).
+        slow_task: The task whose jobs make the sender slow, or "".
     """
 
     number: int
@@ -65,6 +71,10 @@ class Heartbeat:
     shards: tuple[ShardSummary, ...] = ()
     is_taking_over: bool = False
     pools: PoolSlots = ()
+    directory_id: int = 0
+    transfer_room: int = 0
+    is_slow: bool = False
+    slow_task: str = ""
 
 
 @dataclass(slots=True)

@@ -562,6 +562,7 @@ class MemberStatus:
         degraded: The number of the member's jobs that have too few replicas.
         fenced: The member cannot reach a majority, and starts no jobs.
         pools: The number of slots in each of the member's slot pools, by name.
+        slow, slow_task: See `Heartbeat`.
     """
 
     member: MemberInfo
@@ -577,6 +578,8 @@ class MemberStatus:
     degraded: int = 0
     fenced: bool = False
     pools: dict[str, int] = field(default_factory=dict[str, int])
+    slow: bool = False
+    slow_task: str = ""
 
 
 @dataclass(slots=True)

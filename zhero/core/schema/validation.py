@@ -121,6 +121,8 @@ def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
     """Return whether all numbers in the heartbeat are in range."""
     if len(heartbeat.shards) > 2 or any(len(item.backups) > SUMMARY_BACKUPS_MAX_COUNT for item in heartbeat.shards):
         return False
+    if len(heartbeat.slow_task) > NAME_MAX_LENGTH:
+        return False
     return are_valid_pools(heartbeat.pools) and are_valid_numbers(
         *[summary.jobs for summary in heartbeat.shards],
         heartbeat.number,
@@ -131,6 +133,8 @@ def is_valid_heartbeat(heartbeat: Heartbeat) -> bool:
         heartbeat.at_ms,
         heartbeat.full_percent,
         heartbeat.protocol,
+        heartbeat.directory_id,
+        heartbeat.transfer_room,
     )
 
 

@@ -207,6 +207,10 @@ class Executor:
         text = format_thread(active.code) if isinstance(active.code, int) else format_coroutine(active.code)
         return text or "No stack is available: the job has just started or finished."
 
+    def tasks_by_thread(self) -> dict[int, str]:
+        """Return the task of each job that is running in a thread, by the thread's identifier."""
+        return {item.code: item.run.header.task for item in self.active.values() if isinstance(item.code, int)}
+
     def describe_current_job(self) -> str | None:
         """Describe the job that is executing on the event loop right now, or return None. Any thread may call this."""
         run = self.runner.coroutines.current_run

@@ -17,12 +17,15 @@ import errno
 import os
 import socket
 import stat
+import sys
 from collections.abc import Iterable, Iterator, Sequence
+from hashlib import blake2b
 from pathlib import Path
 
 from ...cluster.files import try_lock, write_atomically
 from ...diagnostics.logger import LOG
 from ...errors import DataDirInvalid, DataDirLocked
+from .wal import system_boot_id
 
 SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
@@ -103,6 +106,26 @@ class DataDir:
 
     def close(self) -> None:
         os.close(self._lock)
+
+
+def shared_directory_id(root: Path, zone: str) -> int:
+    """Return a number that two processes have in common only if they use the same `root`, or 0 if it is unknown.
+
+    A path or a host name proves nothing, and the contents of a directory can be copied. The inode in the running
+    kernel identifies the directory itself. The processes must also fail together, so they must share their container
+    and their zone, and they must be able to read each other's journals.
+    """
+    try:
+        root_stat = root.stat()
+        container = os.readlink("/proc/self/ns/pid") if sys.platform == "linux" else ""
+    except OSError:
+        return 0
+    # Without a boot id, the time of the directory's creation distinguishes two machines with the same name.
+    machine = system_boot_id() or getattr(root_stat, "st_birthtime", None)
+    if not machine:
+        return 0
+    identity = machine, socket.gethostname(), container, os.getuid(), root_stat.st_dev, root_stat.st_ino, zone
+    return int.from_bytes(blake2b(repr(identity).encode(errors="replace"), digest_size=6).digest())
 
 
 def private_opener(path: str, flags: int) -> int:

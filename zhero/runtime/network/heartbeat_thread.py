@@ -42,6 +42,7 @@ class HeartbeatThread:
         warn_ms: Time for which the loop must be blocked before a warning is logged.
         on_mark: Called on the event loop in each heartbeat interval, when the heartbeats of the other members are due.
             The argument is the number of seconds until the next call.
+        on_check: Called in the thread each time that it checks the mark.
         stuck_after_ms: If the event loop is blocked for longer than this, the thread stops publishing heartbeats.
         gate: The component that authenticates incoming connections. The thread runs it between heartbeats.
         on_failure: Called if the thread ends unexpectedly, after an error or because the event loop was closed. The
@@ -59,6 +60,7 @@ class HeartbeatThread:
         on_failure: Callable[[], None],
         stuck_after_ms: int,
         warn_ms: int = BLOCKED_WARN_MS,
+        on_check: Callable[[], None] = lambda: None,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._publisher = publisher
@@ -66,6 +68,7 @@ class HeartbeatThread:
         self._log = logger
         self._describe_running = describe_running
         self._on_mark = on_mark
+        self._on_check = on_check
         self._on_failure = on_failure
         self._stuck_after_ms = stuck_after_ms
         self._warn_s = warn_ms / 1000
@@ -164,6 +167,7 @@ class HeartbeatThread:
                 self._publish(now)
                 published_at, is_urgent = now, False
                 publish_at = time.monotonic() + seconds_until_publish(self._interval_s)
+            self._on_check()
             warned_mark = self._warn_if_blocked(now, warned_mark)
             # Running the gate in this thread lets handshakes complete while the loop is blocked. The gate returns in
             # time even during a flood of connections, so heartbeats are not delayed.

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from zhero.errors import DataDirInvalid, DataDirLocked
-from zhero.runtime.journal.data_dir import DATABASE_FILE, DataDir, lock_free_slot, unlocked_slots
+from zhero.runtime.journal.data_dir import DATABASE_FILE, DataDir, lock_free_slot, shared_directory_id, unlocked_slots
 from zhero.runtime.journal.journal import Journal
 
 
@@ -168,3 +168,28 @@ def test_data_directory_is_refused_if_its_parent_is_a_regular_file(tmp_path: Pat
         DataDir(tmp_path / "file" / "data")
     with pytest.raises(DataDirInvalid, match="can't use"):
         lock_free_slot(tmp_path / "file", [])
+
+
+def test_directory_id_follows_the_directory_and_not_its_path_or_contents(tmp_path: Path) -> None:
+    root, link, copy = tmp_path / "root", tmp_path / "link", tmp_path / "copy"
+    DataDir(root / "0").close()
+    link.symlink_to(root)
+    shutil.copytree(root, copy)
+    original = shared_directory_id(root, "")
+    assert shared_directory_id(link, "") == original != 0
+    assert original not in (shared_directory_id(copy, ""), shared_directory_id(root, "east"))
+    root.rename(tmp_path / "moved")
+    assert shared_directory_id(root, "") == 0
+    root.mkdir()
+    assert shared_directory_id(root, "") != original
+
+
+@pytest.mark.parametrize(
+    ("source", "other"),
+    [("system_boot_id", lambda: b"another machine"), ("os.readlink", lambda _: "pid:[1]"), ("os.getuid", lambda: -1)],
+)
+def test_directory_id_differs_between_machines_containers_and_users(tmp_path, monkeypatch, source, other) -> None:
+    original = shared_directory_id(tmp_path, "")
+    with monkeypatch.context() as patch:
+        patch.setattr(f"zhero.runtime.journal.data_dir.{source}", other)
+        assert shared_directory_id(tmp_path, "") != original

@@ -1,0 +1,188 @@
+"""Real processes that share a data directory: an enqueue waits for no other process, and a kill loses no job."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+import zhero
+from tests.support.waiting import PATIENCE_S, until
+from zhero.cli.main import main
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+
+WORKER = """
+import asyncio, os, sys, threading, time
+import zhero
+
+def record(n):
+    with open("ran", "a") as file:
+        file.write(f"{n}\\n")
+    return n
+
+@zhero.task(result_ttl=600)
+async def plain(n: int) -> int:
+    return record(n)
+
+@zhero.task(result_ttl=600, max_running=1)
+async def limited(n: int) -> int:
+    return record(n)
+
+@zhero.task
+async def padding(data: bytes) -> None: ...
+
+@zhero.task
+def spin() -> None:
+    while not os.path.exists("enough"):
+        sum(range(10_000))
+
+@zhero.task
+async def block() -> None:
+    while not os.path.exists("enough"):
+        time.sleep(0.3)
+        await asyncio.sleep(0.01)
+
+def enqueue(n):
+    task, options = [(plain, {}), (plain, {"run_in": 0.2}), (limited, {})][n % 3]
+    os.write(1, f"{node.enqueue_sync(task, {'n': n}, **options).id} {n}\\n".encode())
+
+node = zhero.Node([plain, limited, padding, spin, block], name=sys.argv[1], data_dir="auto")
+node.start()
+print("started", flush=True)
+for line in sys.stdin:
+    if line == "pad\\n":
+        for _ in range(8):
+            padding.enqueue_sync(bytes(900_000))
+    else:
+        threading.Thread(target=enqueue, args=[int(line)], daemon=True).start()
+"""
+
+
+class Workers:
+    """The worker processes of one project, which enqueue a job for each line of their input."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.processes = []
+        self.count = 0
+
+    async def start(self, name, **environment):
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with open(self.folder / "log", "ab") as log:
+            command = sys.executable, "worker.py", name
+            process = await asyncio.create_subprocess_exec(*command, env=os.environ | environment, stderr=log, **pipes)
+        self.processes.append(process)
+        assert await self.answer(process) == "started"
+        return process
+
+    def submit(self, process):
+        self.count += 1
+        process.stdin.write(b"%d\n" % self.count)
+
+    async def answer(self, process, within_s=PATIENCE_S):
+        """Return the next line of a worker's output, or None if there is none in time."""
+        try:
+            return (await asyncio.wait_for(process.stdout.readline(), within_s)).decode().strip()
+        except TimeoutError:
+            return None
+
+    async def suspend_unneeded(self, other, caller):
+        """Suspend `other` as soon as `caller` has learned enough about it to accept every kind of job locally."""
+
+        async def is_unneeded():
+            other.send_signal(signal.SIGSTOP)
+            for _ in range(3):
+                self.submit(caller)
+                if await self.answer(caller, 0.3) is None:
+                    other.send_signal(signal.SIGCONT)
+                    assert await self.answer(caller)
+                    return False
+            return True
+
+        await until(is_unneeded)
+
+    def runs(self):
+        file = self.folder / "ran"
+        return Counter(map(int, file.read_text().split() if file.exists() else []))
+
+
+@pytest.fixture
+async def workers(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "shop"\n')
+    (tmp_path / "worker.py").write_text(WORKER)
+    workers = Workers(tmp_path)
+    yield workers
+    for process in workers.processes:
+        if process.returncode is None:
+            process.kill()
+        await process.communicate()
+
+
+@pytest.mark.parametrize("kills", [1, pytest.param(100, marks=[pytest.mark.release, pytest.mark.timeout(1_800)])])
+async def test_kill_right_after_a_local_acceptance_loses_no_job(workers, kills):
+    backup = await workers.start("backup")
+    async with zhero.Client() as client:
+        for number in range(kills):
+            caller = await workers.start(f"caller-{number}")
+            await workers.suspend_unneeded(backup, caller)
+            # The backup reads its socket when it resumes. Fill the link, so that only the journal has the next jobs.
+            caller.stdin.write(b"pad\n")
+            jobs = {}
+            for _ in range(30):
+                workers.submit(caller)
+                job, n = (await workers.answer(caller)).split()
+                jobs[job] = int(n)
+            caller.kill()
+            results = [asyncio.ensure_future(client.result(job)) for job in list(jobs)[-6:]]
+            backup.send_signal(signal.SIGCONT)
+            assert await asyncio.wait_for(asyncio.gather(*results), PATIENCE_S) == list(jobs.values())[-6:]
+            await until(lambda: len(workers.runs()) == workers.count)
+            assert {workers.runs()[n] for n in jobs.values()} == {1}
+        assert not (await client.status()).losses
+
+
+@pytest.mark.parametrize("reason", ["deleted", "setting"])
+async def test_enqueue_waits_for_the_replica_if_the_journal_is_not_enough(workers, reason):
+    backup = await workers.start("backup")
+    caller = await workers.start("caller")
+    waiting = caller if reason == "deleted" else await workers.start("waiting", ZHERO_WAIT_FOR_REPLICA="true")
+    await workers.suspend_unneeded(backup, caller)
+    if reason == "deleted":
+        shutil.rmtree(workers.folder / ".zhero")
+    else:
+        caller.send_signal(signal.SIGSTOP)
+    workers.submit(waiting)
+    assert await workers.answer(waiting, 0.5) is None
+    for process in (backup, caller):
+        process.send_signal(signal.SIGCONT)
+    assert await workers.answer(waiting)
+    assert ("journal was deleted or moved" in (workers.folder / "log").read_text()) == (reason == "deleted")
+
+
+@pytest.mark.parametrize("task", [pytest.param("spin", marks=pytest.mark.release), "block"])
+async def test_ownership_leaves_a_node_that_a_task_keeps_busy(workers, capsys, task):
+    await workers.start("busy")
+    async with zhero.Client() as client:
+        await client.enqueue(task)
+
+        async def is_running():
+            return (await client.status()).queues["processing"]
+
+        await until(is_running)
+        await workers.start("idle")
+
+        async def has_moved():
+            status = await client.status()
+            return status.owner.name == "idle" and [item.slow_task for item in status.members if item.slow] == [task]
+
+        await until(has_moved)
+    await asyncio.to_thread(main, ["status"])
+    assert f"busy is slow, so the cluster prefers other nodes: the task {task} holds" in capsys.readouterr().err

@@ -1,0 +1,254 @@
+"""When all members share a data directory, an enqueue call waits only for the local journal."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from zhero.core.api import transfers
+from zhero.core.limits import Limits
+from zhero.core.replication import unreplicated
+from zhero.core.schema.constraints import LimitSpec, UniqueRule
+from zhero.core.schema.journal import DiskFault
+from zhero.core.schema.merged_enqueues import merge_calls
+from zhero.core.schema.messages import AppendEntries
+from zhero.core.schema.payloads import NO_PARAMS
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    CancelJob,
+    Enqueue,
+    EnqueueResults,
+    Leave,
+    Refusal,
+    Refused,
+)
+from zhero.core.schema.values import TaskSpec
+
+LIMITED = TaskSpec("limited", result_ttl_ms=60_000, limits=(LimitSpec("limited()", running=1),))
+ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered()", running=1, in_order=True),))
+UNIQUE = TaskSpec("unique", unique=UniqueRule())
+SPECS = (LIMITED, ORDERED, UNIQUE)
+
+
+def shared_cluster(names="ab", limits=None, **directory_ids) -> Cluster:
+    """Return a cluster whose owner is "a", and whose members share one directory unless they are given another."""
+    cluster = form_cluster(*names, disks=True, limits=limits, specs=SPECS)
+    assert cluster.peers["a"].is_owner
+    for name, peer in cluster.peers.items():
+        peer.engine.set_directory_id(directory_ids.get(name, 1))
+    cluster.run(1_000)
+    return cluster
+
+
+def alone(cluster: Cluster, name: str) -> Peer:
+    """Suspend all other peers, and return this one."""
+    for other in cluster.peers.values():
+        other.stopped = other.name != name
+    return cluster.peers[name]
+
+
+def resume(cluster: Cluster) -> None:
+    for peer in cluster.peers.values():
+        peer.stopped = False
+
+
+def is_accepted(peer: Peer, task="t", count=1, params=NO_PARAMS, **options) -> bool:
+    ref = peer.ask(Enqueue(task, [(peer.cluster.new_id(), params) for _ in range(count)], **options))
+    peer.cluster.run(50)
+    return isinstance(peer.replies.get(ref), Accepted)
+
+
+def recover_journal(cluster: Cluster, name: str, seed: str) -> None:
+    """Pass the journal of a killed peer to the cluster, as a recovery node does."""
+    recovery = cluster.start(f"{name}-journal", seed, disk=cluster.peers[name].disk, slots=0, is_recovery_node=True)
+    cluster.until(lambda: recovery.engine.is_stable)
+    recovery.ask_and_wait(Leave(5_000))
+    recovery.running = False
+
+
+@pytest.mark.parametrize("name", "ab")
+@pytest.mark.parametrize(("task", "delay_ms"), [("t", 0), ("once", 0), ("t", 300), ("limited", 0), ("limited", 300)])
+def test_job_is_accepted_while_the_others_are_suspended_and_starts_after_replication(name, task, delay_ms):
+    cluster = shared_cluster()
+    peer = alone(cluster, name)
+    jobs = peer.put(task, 2, delay_ms)
+    cluster.run(50)
+    assert peer.answer == Accepted(jobs)
+    cluster.run(500)
+    assert not cluster.runs_of(jobs)
+    resume(cluster)
+    cluster.run(1_000)
+    assert sorted(item.run.job for item in cluster.runs_of(jobs)) == jobs
+
+
+def test_job_is_not_accepted_before_the_journal_has_it():
+    cluster = shared_cluster()
+    peer = alone(cluster, "b")
+    peer.write_duration_ms = 200
+    assert not is_accepted(peer)
+    cluster.run(200)
+    assert isinstance(peer.answer, Accepted)
+
+
+@pytest.mark.parametrize("name", "ab")
+@pytest.mark.parametrize(
+    "call", [{"task": "unique"}, {"task": "ordered"}, {"keyed": True}, {"unique": UniqueRule()}, {"is_resent": True}]
+)
+def test_call_that_depends_on_other_calls_waits_for_the_owner_and_its_replica(name, call):
+    cluster = shared_cluster()
+    peer = alone(cluster, name)
+    assert not is_accepted(peer, **call)
+    resume(cluster)
+    cluster.run(50)
+    assert isinstance(peer.answer, Accepted)
+
+
+@pytest.mark.parametrize("directory_ids", [{"c": 2}, {"c": 0}, {"b": 0}, {"a": 0, "b": 0, "c": 0}])
+def test_job_waits_for_a_replica_unless_every_member_shares_the_directory(directory_ids):
+    assert not is_accepted(alone(shared_cluster("abc", **directory_ids), "b"))
+
+
+def test_setting_restores_the_wait_for_a_replica():
+    assert not is_accepted(alone(shared_cluster(limits=Limits(wait_for_replica=True)), "b"))
+
+
+@pytest.mark.parametrize("problem", ["deleted", "late", "full", "failed"])
+def test_job_waits_for_a_replica_if_the_journal_fails_during_the_write(problem):
+    cluster = shared_cluster(limits=Limits(journal_wait_ms=100))
+    peer = alone(cluster, "b")
+    peer.can_write = problem == "deleted"
+    jobs = peer.put("t")
+    if problem == "deleted":
+        peer.engine.set_directory_id(0)
+    elif problem != "late":
+        peer.do(lambda now_ms: peer.engine.handle_persist_failed(DiskFault[problem.upper()], "", now_ms))
+    cluster.run(500)
+    assert peer.answer is None
+    resume(cluster)
+    cluster.run(50)
+    assert peer.answer == Accepted(jobs)
+
+
+@pytest.mark.parametrize("bound", [("UNREPLICATED_MAX_COUNT", 4), ("UNREPLICATED_MAX_BYTES", 4 * len(NO_PARAMS))])
+def test_unreplicated_jobs_are_bounded(monkeypatch, bound):
+    monkeypatch.setattr(unreplicated, *bound)
+    cluster = shared_cluster()
+    for _ in range(2):
+        peer = alone(cluster, "b")
+        assert [is_accepted(peer, count=2) for _ in range(3)] == [True, True, False]
+        resume(cluster)
+        cluster.run(200)
+
+
+@pytest.mark.parametrize("name", "ab")
+@pytest.mark.parametrize(("task", "delay_ms"), [("t", 0), ("once", 0), ("t", 500), ("limited", 0)])
+def test_jobs_that_are_only_in_a_killed_nodes_journal_run_once_and_in_order(name, task, delay_ms):
+    cluster = shared_cluster()
+    other = "a" if name == "b" else "b"
+    cluster.cut(name, other)
+    jobs = []
+    for _ in range(3):
+        jobs += cluster.peers[name].put(task, 2, delay_ms)
+        cluster.run(20)
+        assert isinstance(cluster.peers[name].answer, Accepted)
+    cluster.kill(name)
+    cluster.heal()
+    cluster.run(500)
+    assert not cluster.runs_of(jobs)
+    recover_journal(cluster, name, other)
+    cluster.run(10_000)
+    assert [item.run.job for item in cluster.runs_of(jobs)] == jobs
+
+
+def test_merged_delayed_calls_keep_their_own_delays():
+    cluster = shared_cluster()
+    peer = alone(cluster, "b")
+    jobs = [cluster.new_id(), cluster.new_id()]
+    peer.ask(merge_calls([Enqueue("t", [(job, NO_PARAMS)], delay_ms=1) for job in jobs], [2_000, 500]))
+    cluster.run(50)
+    assert peer.answer == EnqueueResults(jobs, [], [])
+    resume(cluster)
+    cluster.run(1_000)
+    assert [item.run.job for item in cluster.runs_of(jobs)] == jobs[1:]
+
+
+@pytest.mark.parametrize("task", ["t", "limited"])
+def test_delayed_job_can_be_cancelled_from_any_node(task):
+    cluster = shared_cluster()
+    (job,) = cluster.peers["b"].put(task, 1, 2_000)
+    assert cluster.peers["a"].ask_and_wait(CancelJob(job)) == ActionResult(True)
+    cluster.run(3_000)
+    assert not cluster.runs_of([job])
+
+
+def test_delayed_job_moves_to_the_owner_when_a_deploy_gives_its_task_a_limit():
+    cluster = shared_cluster()
+    a, b = cluster.peers.values()
+    (job,) = b.put("t", 1, 60_000)
+    cluster.run(100)
+    assert job in b.engine.shards.own.shard
+    for peer in (a, b):
+        peer.define(replace(T, limits=ORDERED.limits))
+    cluster.run(1_000)
+    assert job in a.engine.shards.delayed.shard
+
+
+def test_limit_holds_for_jobs_that_were_accepted_without_the_owner():
+    cluster = shared_cluster("abc")
+    jobs = [job for peer in cluster.peers.values() for job in peer.put("limited", 3)]
+    most = 0
+    while len(cluster.runs_of(jobs)) < len(jobs):
+        cluster.run(1)
+        most = max(most, sum(len(peer.executing) for peer in cluster.peers.values()))
+    assert (most, cluster.peers["b"].outcomes(jobs)) == (1, {"succeeded": len(jobs)})
+
+
+def test_jobs_that_wait_for_their_transfer_are_bounded(monkeypatch):
+    monkeypatch.setattr(transfers, "ROOM_MAX_COUNT", 4)
+    peer = alone(shared_cluster(), "b")
+    assert [is_accepted(peer, "limited", count=3) for _ in range(2)] == [True, False]
+
+
+def test_jobs_with_limits_do_not_overfill_the_owner():
+    cluster = shared_cluster(limits=Limits(jobs_max=20))
+    for peer in cluster.peers.values():
+        peer.run_duration_ms = 1_000_000
+    accepted = [is_accepted(cluster.peers["b"], "limited") for _ in range(30)]
+    answer = cluster.peers["b"].answer
+    assert (sum(accepted), isinstance(answer, Refused) and answer.reason) == (20, Refusal.QUEUE_FULL)
+
+
+def test_transferred_jobs_leave_the_memory_of_ids_to_custom_ids():
+    cluster = shared_cluster(limits=Limits(ids_max_count=50))
+    a, b = cluster.peers.values()
+    for _ in range(30):
+        assert is_accepted(b, "limited")
+        cluster.run(200)
+    assert 0 < a.engine.shards.delayed.shard.results.keyed_id_count < 10
+
+
+def test_delayed_job_does_not_wait_for_a_slow_owner_on_another_disk():
+    cluster = form_cluster("a", "b", "c")
+    a, b, _ = cluster.peers.values()
+    a.blocked_since_ms = cluster.now_ms
+    b.put("t")
+    cluster.run(2_000)
+    assert is_accepted(b, delay_ms=60_000)
+
+
+def test_steady_load_is_replicated_in_batches():
+    cluster = shared_cluster()
+    peer = cluster.peers["b"]
+    for other in cluster.peers.values():
+        other.run_duration_ms = 1_000_000
+    peer.write_duration_ms = 1
+    cluster.frames.clear()
+    for _ in range(200):
+        peer.put("t")
+        cluster.run(1)
+    cluster.run(100)
+    assert sum(isinstance(answer, Accepted) for answer in peer.replies.values()) == 200
+    assert len(cluster.sent(AppendEntries)) < 100

@@ -1,0 +1,40 @@
+"""The bound on the jobs that a shard has accepted without a replica (see `api/local_acceptance.py`)."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from ..limits import MIB
+
+UNREPLICATED_MAX_COUNT = 10_000
+"""The maximum number of locally accepted jobs that a shard has not replicated yet. Further jobs wait for a replica."""
+UNREPLICATED_MAX_BYTES = 16 * MIB
+"""The maximum total size of the arguments of those jobs."""
+
+
+class UnreplicatedJobs:
+    """Counts the locally accepted jobs of one shard until their log entries are committed.
+
+    Attributes:
+        last_index: The log index of the latest such job, or 0.
+    """
+
+    __slots__ = ("_bytes", "_calls", "_count", "last_index")
+
+    def __init__(self) -> None:
+        self._calls: deque[tuple[int, int, int]] = deque()  # the log index, the number of jobs, and their size
+        self._count = self._bytes = self.last_index = 0
+
+    def has_room(self, commit_index: int, count: int, size: int) -> bool:
+        """Return whether `count` more jobs with `size` bytes fit, now that the log is committed up to this index."""
+        while self._calls and self._calls[0][0] <= commit_index:
+            _, committed_count, committed_bytes = self._calls.popleft()
+            self._count -= committed_count
+            self._bytes -= committed_bytes
+        return self._count + count <= UNREPLICATED_MAX_COUNT and self._bytes + size <= UNREPLICATED_MAX_BYTES
+
+    def add(self, index: int, count: int, size: int) -> None:
+        self._calls.append((index, count, size))
+        self.last_index = index
+        self._count += count
+        self._bytes += size
