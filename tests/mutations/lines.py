@@ -64,6 +64,16 @@ LINES: dict[str, LineMutation] = {
         "backup.acked_index = log.last_index",
         "far",
     ),
+    "a job is accepted locally before the journal has it": LineMutation(
+        "P1",
+        "api.replies",
+        "log.when_committed(0, partial(self._handle_journaled, log, backups, finish))",
+        "finish()",
+        "shared",
+    ),
+    "a job is accepted locally although a member has another disk": LineMutation(
+        "P1", "api.local_acceptance", "if member.directory_id != directory_id:", "if False:", "shared"
+    ),
     "backups are chosen without regard to zones": LineMutation(
         "P1", "replication.ranking", "            closeness(member, copies[0]),\n", "", "zones"
     ),

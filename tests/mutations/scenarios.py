@@ -97,6 +97,7 @@ SCENARIOS = {
     "zones": ZONES,
     "routed": DEATHS,
     "batched": DEATHS,
+    "shared": CALM,
 }
 FEATURES: dict[str, tuple[Feature, ...]] = {
     "calendar": ("cron",),
@@ -104,12 +105,13 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
     "flowing": ("flows",),
     "zones": ("zones",),
     "batched": ("batching",),
+    "shared": ("shared",),
     "routed": ("queues", "expiry", "handlers"),
     "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),
     "changing": ("unique", "checkpoints", "pauses", "deploys", "schedules"),
 }
 """The optional features that each scenario enables."""
-DISKS = {"absent": DiskScenario(), "zones": DiskScenario(share=0.6)}
+DISKS = {"absent": DiskScenario(), "zones": DiskScenario(share=0.6), "shared": DiskScenario(share=0.8)}
 """The disks of the scenarios that have some."""
 
 

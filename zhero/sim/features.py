@@ -36,6 +36,8 @@ Feature = Literal[
     "expiry",
     "handlers",
     "batching",
+    "shared",
+    "slow",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -45,10 +47,12 @@ _SHARES = (0.0, 0.25, 0.4, 0.6, 0.9)
 """The probabilities with which a seed may use each feature."""
 _ZONES_PROBABILITY = 0.5
 """The probability that a cluster of several hosts has zones."""
-ADDED_FEATURES: tuple[Feature, ...] = ("queues", "expiry", "handlers", "batching")
+ADDED_FEATURES: tuple[Feature, ...] = ("queues", "expiry", "handlers", "batching", "shared", "slow")
 """Features that are drawn separately, so that they do not change which other features a seed uses."""
 _ADDED_PROBABILITY = 0.3
 """The probability that a seed with other features also uses one of `ADDED_FEATURES`."""
+_SHARED_PROBABILITY = 0.5
+"""The further probability that nodes with disks share their data directory, which is the default on one host."""
 _MODEL_PROBABILITY = 0.5
 """The probability that a single node without a disk uses no feature, so that the model can check every step."""
 
@@ -142,10 +146,14 @@ def draw_features(seed: int, scenario: Scenario, *, has_disks: bool, is_majority
     ]
     if features:
         features.extend(item for item in ADDED_FEATURES if Random(f"{item} of {seed}").random() < _ADDED_PROBABILITY)
+    if has_disks and Random(f"shared directory of {seed}").random() < _SHARED_PROBABILITY:
+        features.append("shared")
     if scenario.hosts > 1 and Random(f"use of zones of {seed}").random() < _ZONES_PROBABILITY:
         features.append("zones")
     if scenario.idle or (scenario.nodes == 1 and not has_disks and rng.random() < _MODEL_PROBABILITY):
         return ()
     # Only a node with a journal can return with old state. In majority mode, replaced nodes would cost the majority.
     allows_absences = has_disks and not is_majority and scenario.nodes <= ABSENCE_MAX_NODES
-    return tuple(feature for feature in features if feature != "absences" or allows_absences)
+    is_one_host = has_disks and not is_majority and scenario.nodes > 1 and not {"zones", "absences"} & {*features}
+    allowed = {"absences": allows_absences, "shared": is_one_host}
+    return tuple(feature for feature in features if allowed.get(feature, True))

@@ -38,6 +38,7 @@ from .faults.deploys import DEPLOY_EVERY_MS, Deployer
 from .faults.injector import FaultInjector
 from .faults.killers import KillerJob
 from .faults.liveness import LivenessPhase
+from .faults.neighbours import Neighbours
 from .faults.outages import OutageInjector
 from .features import ALL_FEATURES, Feature, draw_features
 from .processes.address import SimAddress, draw_zones
@@ -50,6 +51,7 @@ from .trace import InvariantViolation, TraceStep
 from .workload import SimOptions, Workload
 
 CLUSTER = "sim"
+DIRECTORY_ID = 1
 DISK_PROBABILITY = 1 / 3
 """The fraction of randomly generated simulations whose nodes have disks."""
 DiskMode = Literal["some", "all", "none"]
@@ -120,6 +122,9 @@ class Simulation:
             features = draw_features(seed, scenario, has_disks=has_disks, is_majority=is_majority)
         wanted = () if scenario.idle else (*(features or ()), *required_features)
         self.features: tuple[Feature, ...] = tuple(feature for feature in ALL_FEATURES if feature in wanted)
+        # Nodes in different zones never share a directory, and no node recovers journals in majority mode.
+        may_share = self.disks is not None and "zones" not in self.features and not options.limits.majority
+        self.shares_directory = may_share and "shared" in self.features
         self._absence_ms = self.disk_rng.choice(ABSENCES_MS) if "absences" in self.features else 0
         self.profile = PROFILES[scenario.profile]
         self.start_ms = 1_700_000_000_000 + rng.randrange(1_000_000_000)
@@ -146,7 +151,9 @@ class Simulation:
         self.disk_history = DiskHistory(all_have_journals=self.disks is not None and self.disks.share == 1)
         if not is_single_node:
             self.cluster_checker = ClusterChecker(
-                *(self.workload.sim_tasks, options.limits, scenario, self.network, self.coverage), self.disk_history
+                *(self.workload.sim_tasks, options.limits, scenario, self.network, self.coverage),
+                self.disk_history,
+                shares_directory=self.shares_directory,
             )
         self.observer: SimObserver = _AllObservers(self)
         self.addresses = self._draw_addresses()
@@ -154,6 +161,7 @@ class Simulation:
         self.faults = FaultInjector(self)
         self.outages = OutageInjector(self)
         self.deployer = Deployer(self)
+        self.neighbours = Neighbours(self, self.faults)
         self.killer = KillerJob(self, self.faults) if "killers" in self.features and not scenario.calm else None
         self.generates_load = generates_load
         self._has_callers = generates_load and not scenario.idle
@@ -283,8 +291,8 @@ class Simulation:
             return self.cluster_checker.jobs_count()
         return sum(len(node.job_model.state.jobs) for node in self.nodes)
 
-    def start_at(self, address: SimAddress) -> SimNode:
-        """Start a new process at an address and return it."""
+    def start_at(self, address: SimAddress, *, is_recovery_node: bool = False) -> SimNode:
+        """Start a new process at an address and return it. A recovery node has no tasks, workers or callers."""
         rng, scenario = self.rng, self.scenario
         if address.node is not None:
             address.past_nodes.append(address.node)
@@ -296,9 +304,9 @@ class Simulation:
             address.name,
             address.clock,
             self.workload.sim_tasks,
-            address.seeds,
+            [other.endpoint for other in self.addresses if other.live_node] if is_recovery_node else address.seeds,
             node_id=node_id,
-            workers=address.workers,
+            workers=0 if is_recovery_node else address.workers,
             advertised=address.advertised,
             disk=address.disk,
             has_join="join" in self.features,
@@ -307,9 +315,15 @@ class Simulation:
             shared_host=address.shared_host,
             durable_disk=address.durable_disk,
             # A node learns of an older local node only through the discovery directory.
-            has_older_node=scenario.has_discovery
-            and any(other.endpoint in address.seeds for other in self.addresses if other.live_node),
+            has_older_node=is_recovery_node
+            or (
+                scenario.has_discovery
+                and any(other.endpoint in address.seeds for other in self.addresses if other.live_node)
+            ),
+            is_recovery_node=is_recovery_node,
         )
+        if self.shares_directory and address.disk is not None:
+            node.engine.set_directory_id(DIRECTORY_ID)
         address.node = node
         self.membership_checker.register(node)
         if self.cluster_checker is not None:
@@ -318,8 +332,8 @@ class Simulation:
             node, self.workload, rng, self.call_later, self._call_interval_ms, self.coverage
         )
         node.on_reply = local_caller.on_reply
-        node.start(address.specs)
-        if self._has_callers and self.now_us < self._load_ends_us:
+        node.start([] if is_recovery_node else address.specs)
+        if self._has_callers and self.now_us < self._load_ends_us and not is_recovery_node:
             local_caller.start()
         return node
 
@@ -430,6 +444,7 @@ class Simulation:
         if self.generates_load:
             self.faults.start()
             self.outages.start()
+            self.neighbours.start()
             self._repeat_during_load(0 if self.scenario.calm else self._zone_outage_ms, self._kill_zone)
             for address in self.addresses[self.scenario.nodes : self.scenario.nodes + self.scenario.late_nodes]:
                 self.call_later(self.rng.randint(3_000_000, 15_000_000), partial(self._start_late_node, address))
@@ -495,7 +510,8 @@ class Simulation:
             client.stop()
 
     def _no_node_is_stalled(self) -> bool:
-        return not any(node.loop.is_stalled or node.observed.is_leaving for node in self.live_nodes)
+        nodes = self.live_nodes
+        return not any(node.loop.is_stalled or node.observed.is_leaving or node.is_recovery_node for node in nodes)
 
     def check_liveness(self) -> None:
         """Heal all faults, then check that the nodes agree on membership and finish all accepted jobs.
@@ -516,7 +532,7 @@ class Simulation:
             self.repeat_while(lambda: self.now_us < self._load_ends_us, action, mean_ms, self.rng)
 
     def pick_live_address(self) -> SimAddress | None:
-        addresses = [address for address in self.addresses if address.live_node is not None]
+        addresses = [item for item in self.addresses if item.live_node and not item.live_node.is_recovery_node]
         return self.rng.choice(addresses) if addresses else None
 
     def _kill_zone(self) -> None:
@@ -531,7 +547,7 @@ class Simulation:
         specs = self.workload.draw_reloaded_specs()
         self.coverage["task removed"] += len(specs) < len(self.workload.sim_tasks)
         if self.rng.random() < 0.3:
-            for node in self.live_nodes:
+            for node in [node for node in self.live_nodes if not node.is_recovery_node]:
                 node.define(specs)
         elif address is not None and address.live_node is not None:
             address.live_node.define(specs)

@@ -67,6 +67,8 @@ class ClusterChecker:
         network: SimNetwork,
         coverage: Counter[str],
         disk_history: DiskHistory,
+        *,
+        shares_directory: bool = False,
     ) -> None:
         specs = [sim_task.spec for sim_task in sim_tasks]
         failover_us = fault_window_us(scenario)
@@ -75,7 +77,9 @@ class ClusterChecker:
         self.definitions = definitions = DefinitionHistory()
         self.copies = JobCopies()
         self.run_checker = RunChecker(histories, fault_history, scenario, limit_checker, coverage)
-        self.precondition_checker = PreconditionChecker(histories, fault_history, scenario)
+        self.precondition_checker = PreconditionChecker(
+            histories, fault_history, scenario, coverage, shares_directory=shares_directory
+        )
         self.occurrence_checker = OccurrenceChecker(
             sim_tasks, limit_checker.backups, definitions, histories, fault_history, scenario, coverage
         )

@@ -112,6 +112,8 @@ class JobHistory:
         parent: The id of the broadcast that created this job, if any.
         number: For a periodic task, the sequence number of the scheduled run. Otherwise 0.
         acceptor: The first node that replied that the job was accepted.
+        journaled_by: The addresses of the primaries that have written the job's `Put` entry to their journals.
+        is_accepted_locally: Whether the job was accepted while it had no replica, because a shared directory had it.
         pending_count: The number of enqueue calls for the job that were not refused. A `NOT_ACCEPTED` reply does not
             count as a refusal, because the job may have been stored anyway.
         cancel_requested_us: The time of the first cancel call.
@@ -145,6 +147,8 @@ class JobHistory:
     enqueues: list[ObservedEnqueue] = field(default_factory=list[ObservedEnqueue])
     acceptor: SimNode | None = None
     accepted_us: int = 0
+    journaled_by: set[str] = field(default_factory=set[str])
+    is_accepted_locally: bool = False
     pending_count: int = 0
     runs: list[ObservedRun] = field(default_factory=list[ObservedRun])
     finishes: list[ObservedFinish] = field(default_factory=list[ObservedFinish])
@@ -469,7 +473,7 @@ class JobHistories:
         return self.default_backups if requested is None else requested
 
     def on_written(self, node: SimNode, persists: Iterable[Persist], at_us: int) -> None:
-        """Record the time at which a job's primary has written to its journal that the job has finished."""
+        """Record that a job's primary has written to its journal that the job was enqueued, or has finished."""
         assert node.disk is not None
         for persist in persists:
             for step in persist.ops:
@@ -479,6 +483,9 @@ class JobHistories:
                     for job in entry.jobs if isinstance(entry, Done) else ():
                         if job in self.jobs:
                             self.jobs[job].recorded_us = at_us
+                    for job, _ in entry.jobs if isinstance(entry, Put) else ():
+                        if job in self.jobs:
+                            self.jobs[job].journaled_by.add(node.address)
 
     def enqueued_jobs(self) -> Iterator[JobHistory]:
         """Return the jobs that callers enqueued. Jobs that schedules and broadcasts created are left out."""

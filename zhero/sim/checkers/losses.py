@@ -91,9 +91,11 @@ class LossChecker:
             return False
         backups = self._histories.backups(history)
         disk_history = self._fault_history.disk_history
+        damaged = disk_history.addresses_that_may_have_lost(history)
+        if history.is_accepted_locally and not damaged.isdisjoint(history.journaled_by):
+            return True  # The shared disk has failed, on which a replica would have been too.
         if not disk_history.all_have_journals:
             return self._fault_history.may_be_lost(backups, history.stored_since_us)
-        damaged = disk_history.addresses_that_may_have_lost(history)
         return bool(damaged) and (
             len(damaged) > backups or self._fault_history.may_be_lost(backups, history.stored_since_us)
         )

@@ -12,6 +12,8 @@ wait for the harm.
 
 from __future__ import annotations
 
+from collections import Counter
+
 from ...core.replication.roles import Role
 from ...core.schema.effects import Emit, Start
 from ...core.schema.entries import Imported, Orphaned
@@ -30,7 +32,17 @@ from .runs import fault_window_us
 class PreconditionChecker:
     """A checker that verifies that a primary waits until it is safe to accept a job, start it or declare it lost."""
 
-    def __init__(self, histories: JobHistories, fault_history: FaultHistory, scenario: Scenario) -> None:
+    def __init__(
+        self,
+        histories: JobHistories,
+        fault_history: FaultHistory,
+        scenario: Scenario,
+        coverage: Counter[str],
+        *,
+        shares_directory: bool,
+    ) -> None:
+        self._coverage = coverage
+        self._shares_directory = shares_directory
         self._histories = histories
         self._fault_history = fault_history
         self._fault_window_us = fault_window_us(scenario)
@@ -92,24 +104,47 @@ class PreconditionChecker:
             raise InvariantViolation(f"P1: a job of {primaries[0].address} started before it was replicated", run.job)
 
     def on_accepted(self, node: SimNode, answer: Accepted, at_us: int) -> None:
-        """Check that a job is replicated before it is accepted. For a batch, check only the last job.
+        """Check that a job is replicated before it is accepted, or is in a journal that all members can recover.
+
+        For a batch, check only the last job.
 
         Raises:
             InvariantViolation: Only the primary has the job, although backups have long been available.
         """
+        for history in filter(None, map(self._histories.jobs.get, answer.jobs)):
+            if self._is_in_shared_journal(history) and not self._has_replica(history):
+                history.is_accepted_locally = True
+                self._coverage["job accepted locally"] += 1
         history = self._histories.jobs.get(answer.jobs[-1]) if answer.jobs else None
         if history is None or len(history.enqueues) != 1 or node.engine.shards.find_job(history.job) is None:
             return
+        if history.is_accepted_locally:
+            return
         if self._lacks_replica(history, node, at_us):
             raise InvariantViolation(f"P1: {node.address} accepted a job before it was replicated", history.job)
+
+    def _is_in_shared_journal(self, history: JobHistory) -> bool:
+        """Return whether a job needs no replica: it is in a shared directory, and no other call depends on it."""
+        if not (self._shares_directory and history.journaled_by and history.enqueues) or history.group or history.steps:
+            return False
+        primaries = [node for node in self._live_nodes() if node.address in history.journaled_by]
+        members = {item.member.incarnation for node in primaries for item in node.engine.members(node.clock.now_ms())}
+        has_diskless_member = any(node.disk is None and node.incarnation in members for node in self._live_nodes())
+        return not (has_diskless_member or history.enqueues[-1].call.keyed)
+
+    def _live_nodes(self) -> list[SimNode]:
+        return [process for process in self._fault_history.processes if not process.has_exited]
+
+    def _has_replica(self, history: JobHistory) -> bool:
+        return any(history.job in replica.shard for node in self._live_nodes() for _, replica in node.engine.replicas)
 
     def _lacks_replica(self, history: JobHistory, primary: SimNode, at_us: int) -> bool:
         """Return whether a job that has never run exists only on its primary, although a backup was available."""
         if history.runs or history.parent or not self._histories.backups(history):
             return False
-        live_nodes = [process for process in self._fault_history.processes if not process.has_exited]
-        if any(history.job in replica.shard for process in live_nodes for _, replica in process.engine.replicas):
+        if self._has_replica(history):
             return False
+        live_nodes = self._live_nodes()
         since_us = at_us - self._fault_window_us
         is_stable = all(
             0 <= process.joined_at_us < since_us and not process.observed.is_leaving for process in live_nodes

@@ -25,6 +25,7 @@ class FaultTarget(SimEnvironment, Protocol):
     disks: DiskScenario | None
     workload: Workload
     generates_load: bool
+    shares_directory: bool
     addresses: list[SimAddress]
     clients: list[SimClient]
     disk_history: DiskHistory
@@ -36,7 +37,7 @@ class FaultTarget(SimEnvironment, Protocol):
 
     def pick_live_address(self) -> SimAddress | None: ...
 
-    def start_at(self, address: SimAddress) -> SimNode: ...
+    def start_at(self, address: SimAddress, *, is_recovery_node: bool = False) -> SimNode: ...
 
     def repeat_while(
         self, condition: Callable[[], bool], action: Callable[[], None], mean_ms: int, rng: Random

@@ -152,6 +152,7 @@ class SimNode:
         has_older_node: Whether another node of the cluster was already running on this host. See `Engine`.
         pools: The node's slot pools. By default, one pool serves all queues.
         shared_host: See `SimAddress`.
+        is_recovery_node: See `Engine.become_recovery_node`.
     """
 
     def __init__(
@@ -172,6 +173,7 @@ class SimNode:
         has_join: bool = False,
         pools: SimPools | None = None,
         shared_host: int | None = None,
+        is_recovery_node: bool = False,
     ) -> None:
         rng, options = simulation.rng, simulation.options
         self.address = address
@@ -212,6 +214,8 @@ class SimNode:
         has_journal = disk is not None
         # The checkers expect a node to work alone after `solo_after_ms`.
         limits = replace(options.limits, join_timeout_ms=options.limits.solo_after_ms) if has_join else options.limits
+        if is_recovery_node:
+            limits = replace(limits, journal_wait_ms=0)
         if "batching" in simulation.features:
             limits = replace(limits, warm_up_count=0, repeated_params_bytes=0)
         self.engine = Engine(
@@ -226,6 +230,9 @@ class SimNode:
             codec=CODEC,
             pools=pools.names,
         )
+        self.is_recovery_node = is_recovery_node
+        if is_recovery_node:
+            self.engine.become_recovery_node()
         self._wall_offset_ms = 0  # wall clock minus engine clock, as last reported to the engine
         self._journal_thread = self._open_journal(disk)
         self.joined_at_us = simulation.now_us if self.engine.has_joined else -1
@@ -425,6 +432,10 @@ class SimNode:
         """Resume the process if it is suspended or blocked, and cancel a crash that is about to be injected."""
         self._effects_left = None
         self.loop.wake_up()
+
+    def set_slow(self, *, is_slow: bool) -> None:
+        """Report to the engine whether the application keeps the node from answering promptly."""
+        self._submit_input("slow", is_slow, lambda now_ms: self.engine.set_slow(is_slow, "", now_ms))
 
     def suspend(self) -> None:
         """Suspend the process for a moment, during which the simulation can skip any amount of time."""
