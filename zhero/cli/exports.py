@@ -12,7 +12,7 @@ from ..channel import channel_of
 from ..client import Client
 from ..errors import ConfigError
 from ..exports.contents import Contents, Progress, no_progress
-from ..exports.file_format import export_lines, parse_export, read_export, write_export
+from ..exports.file_format import export_lines, read_export, write_export
 from ..exports.from_cluster import contents_of_cluster
 from ..exports.from_journals import StoppedCluster, list_jobs, read_stopped_cluster
 from ..exports.restore import restore
@@ -97,10 +97,7 @@ def _import(args: argparse.Namespace) -> None:
             return await restore(channel_of(client).ask, contents, progress, paused=args.paused)
 
     progress = _ProgressLines()
-    if args.file == STANDARD_STREAM:
-        contents = parse_export(sys.stdin.buffer, "standard input", progress)
-    else:
-        contents = read_export(Path(args.file), progress)
+    contents = read_export(sys.stdin.buffer if args.file == STANDARD_STREAM else Path(args.file), progress)
     summary = asyncio.run(upload())
     if summary.is_repeated:
         print(f"the cluster has already imported this export: nothing was added{' or paused' if args.paused else ''}")

@@ -10,10 +10,11 @@ import json
 import os
 import tempfile
 from collections.abc import Iterable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import IO, Any, Literal, cast
 from zlib import crc32
 
 from ..core.schema.exports import RestorePart
@@ -27,12 +28,14 @@ from ..errors import ExportInvalid
 from ..runtime.journal.data_dir import sync_directory
 from .contents import Contents, ExportedJob, ExportedSchedule, Origin, Progress, is_dynamic_schedule
 from .json_values import converter_for
+from .text_lines import text_lines
 
 FORMAT, VERSION = "zhero-export", 2
 """Version 2 adds `called_at_ms`, `never_expires` and `defaults`. A file without them has version 1, for 0.3.0."""
 BATCH_COUNT = 500
 """The number of lines that are validated together, and between two progress reports."""
 _CHECKSUM_KEY = b',"crc32":'
+_NO_HEADER = "not the header of a zhero export, which has one JSON object on each line"
 
 State = Literal["ready", "delayed", "doubtful", "waiting", "completed", "dead"]
 
@@ -187,49 +190,54 @@ def _encode(kind: str, line: object) -> bytes:
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
-def read_export(file: Path, progress: Progress) -> Contents:
-    """Read and validate a whole export file.
+def read_export(file: Path | IO[bytes], progress: Progress) -> Contents:
+    """Read and validate a whole export, from a file or from the stream of the standard input.
 
     Raises:
         ExportInvalid: A line is damaged, or the file is incomplete.
         OSError: The file cannot be read.
     """
-    with file.open("rb") as stream:
-        return parse_export(stream, str(file), progress)
+    name = str(file) if isinstance(file, Path) else "standard input"
+    with closing(text_lines(file.open("rb") if isinstance(file, Path) else file)) as lines:
+        return parse_export(lines, name, progress)
 
 
 def parse_export(lines: Iterable[bytes], name: str, progress: Progress) -> Contents:
     """Parse and validate the lines of the export file `name`. See `read_export`."""
     reader = _Reader(name)
-    for number, text in enumerate(lines, 1):
-        reader.add(number, text)
-        if not number % BATCH_COUNT:
-            reader.validate_jobs()
-            progress("checking", number, 0)
-    return reader.finish()
+    try:
+        for text in lines:
+            reader.add(text)
+            if not reader.number % BATCH_COUNT:
+                reader.validate_jobs()
+                progress("checking", reader.number, 0)
+        return reader.finish()
+    except ValueError as error:
+        reader.validate_jobs()  # Report the first damaged line.
+        raise reader.error(reader.number, str(error)) from None
+    except MemoryError:
+        raise reader.error(reader.number, "the export does not fit into the memory of this process") from None
 
 
 class _Reader:
     def __init__(self, name: str) -> None:
         self._name = name
         self._contents: Contents | None = None
-        self._number = 0
+        self.number = 1  # of the line that is being read
+        self._count = 0  # of the lines that are not blank
         self._has_ended = False
         self._unchecked: list[tuple[int, JobRecord]] = []  # each with its line number
         self._headers: dict[Header, Header] = {}  # Equal options share one object, as they do in a shard.
 
-    def _error(self, number: int, reason: str) -> ExportInvalid:
+    def error(self, number: int, reason: str) -> ExportInvalid:
         return ExportInvalid(f"{self._name}, line {number}: {reason}; nothing was imported", line=number)
 
-    def add(self, number: int, text: bytes) -> None:
-        self._number = number
-        if self._has_ended:
-            raise self._error(number, "the export has already ended on the previous line")
-        try:
-            self._add_line(_decode(text, is_first=self._contents is None))
-        except ValueError as error:
-            self.validate_jobs()  # Report the first damaged line.
-            raise self._error(number, str(error)) from None
+    def add(self, text: bytes) -> None:
+        if not text.isspace():
+            _require(not self._has_ended, "the export has already ended on an earlier line")
+            self._count += 1
+            self._add_line(_decode(text.lstrip(), is_first=self._contents is None))
+        self.number += 1
 
     def _add_line(self, line: object) -> None:
         contents = self._contents
@@ -241,7 +249,7 @@ class _Reader:
             _require(line.id not in contents.jobs, "an earlier line has the same id")
             record = self._record(line)
             contents.jobs[line.id] = ExportedJob(record, line.origin)
-            self._unchecked.append((self._number, record))
+            self._unchecked.append((self.number, record))
         elif isinstance(line, _ScheduleLine):
             timing = line.task, line.frequency_ms, line.fixed_rate, line.number, line.due_at_ms
             state = ScheduleState(*timing, line.running, line.is_stopped, line.cron, line.is_new)
@@ -253,7 +261,7 @@ class _Reader:
             contents.pauses.append(Pause(line.task, line.where, line.at_ms, line.until_ms, defaults=line.defaults))
             _require(is_valid_restore_part(RestorePart([], contents.pauses[-1:])))
         elif isinstance(line, _EndLine):
-            _require(line.lines == self._number, f"lines were added or removed: the export had {line.lines}")
+            _require(line.lines == self._count, f"lines were added or removed: the export had {line.lines}")
             self._has_ended = True
         else:
             raise ValueError("a second header: import each export from a file of its own")
@@ -282,12 +290,13 @@ class _Reader:
         unchecked, self._unchecked = self._unchecked, []
         if not _are_valid([record for _, record in unchecked]):
             number = next(number for number, record in unchecked if not _are_valid([record]))
-            raise self._error(number, "a value is out of range, or does not fit the state of the job")
+            raise self.error(number, "a value is out of range, or does not fit the state of the job")
 
     def finish(self) -> Contents:
         self.validate_jobs()
-        if self._contents is None or not self._has_ended:
-            raise self._error(self._number + 1, "the file is truncated: the line that ends an export is missing")
+        if self._contents is None:
+            raise ValueError("the file is empty")
+        _require(self._has_ended, "the file is truncated: the line that ends an export is missing")
         return self._contents
 
 
@@ -305,13 +314,16 @@ def _are_valid(records: list[JobRecord]) -> bool:
 def _decode(text: bytes, *, is_first: bool) -> object:
     try:
         raw = json.loads(text)
-    except (ValueError, RecursionError):
-        raise ValueError("not valid JSON" if text.endswith(b"\n") else "the line is truncated") from None
-    _require(type(raw) is dict, "not a JSON object")
+    except (ValueError, RecursionError) as error:
+        reason = "not UTF-8: save the file as UTF-8" if isinstance(error, UnicodeError) else "not valid JSON"
+        raise ValueError(
+            _NO_HEADER if is_first else reason if text.endswith(b"\n") else "the line is truncated"
+        ) from None
+    _require(type(raw) is dict, _NO_HEADER if is_first else "not a JSON object")
     fields = cast("dict[str, Any]", raw)
     kind = fields.pop("type", None)
     if is_first:
-        _require(kind == "header" and fields.get("format") == FORMAT, "not the header of a zhero export")
+        _require(kind == "header" and fields.get("format") == FORMAT, _NO_HEADER)
         version = fields.get("version")
         is_newer = type(version) is int and version > VERSION
         _require(not is_newer, f"the format has version {version}, but this zhero reads version {VERSION}: upgrade")

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import bz2
+import gzip
+import io
 import json
+import lzma
 import stat
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +21,7 @@ from zhero.core.schema.records import JobRecord, ScheduleState
 from zhero.core.schema.values import Failure, Header, JobState, Outcome, Pause, Status
 from zhero.core.schema.workflows import StepInput, StepSpec
 from zhero.errors import ExportInvalid
-from zhero.exports import file_format
+from zhero.exports import file_format, text_lines
 from zhero.exports.contents import Contents, ExportedJob, ExportedSchedule, no_progress
 from zhero.exports.file_format import export_lines, parse_export, read_export, write_export
 
@@ -166,3 +171,111 @@ def test_pause_of_a_default_value_needs_version_2() -> None:
     lines = list(export_lines(contents, no_progress))
     assert json.loads(lines[0])["version"] == 2
     assert parse_export(lines, "jobs.jsonl", no_progress) == contents
+
+
+DATA = b"".join(LINES)
+WINDOWS_TEXT = DATA.decode().replace("\n", "\r\n")
+SAVED_FORMS = {
+    "byte order mark": DATA.decode().encode("utf-8-sig"),
+    "CRLF": WINDOWS_TEXT.encode(),
+    "CRLF twice": DATA.replace(b"\n", b"\r\r\n"),
+    "CR": DATA.replace(b"\n", b"\r"),
+    "UTF-16": WINDOWS_TEXT.encode("utf-16"),
+    "UTF-16 without a mark": WINDOWS_TEXT.encode("utf-16-be"),
+    "blank lines": b"\n" + DATA.replace(b"\n", b"\n \t\n"),
+    "indented": b"  " + DATA.replace(b"\n", b" \n  "),
+    "no final line feed": DATA.rstrip(),
+    "gzip": gzip.compress(DATA),
+    "gzip in two parts": gzip.compress(DATA[:1]) + gzip.compress(DATA[1:]),
+    "gzip of UTF-16": gzip.compress(WINDOWS_TEXT.encode("utf-16")),
+}
+
+
+class Pipe(io.RawIOBase):
+    """A stream that returns `data` in parts of `part_bytes`, and then repeats the byte `filler` without end."""
+
+    def __init__(self, data: bytes, filler: bytes = b"", part_bytes: int = 65_536) -> None:
+        self._data, self._filler, self._part_bytes = io.BytesIO(data), filler, part_bytes
+        self.read_bytes = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: memoryview) -> int:
+        size = min(len(buffer), self._part_bytes)
+        part = self._data.read(size) or self._filler * size
+        buffer[: len(part)] = part
+        self.read_bytes += len(part)
+        return len(part)
+
+
+@pytest.mark.parametrize("form", SAVED_FORMS)
+def test_export_is_read_however_it_was_saved(form: str, tmp_path: Path) -> None:
+    file = tmp_path / "jobs"
+    file.write_bytes(SAVED_FORMS[form])
+    assert read_export(file, no_progress) == CONTENTS
+    assert read_export(io.BufferedReader(Pipe(SAVED_FORMS[form], part_bytes=1)), no_progress) == CONTENTS
+
+
+WRONG_FILES = [
+    (b"", 1, "the file is empty"),
+    (b"id,task\n1,send\n", 1, "not the header of a zhero export"),
+    (json.dumps([json.loads(line) for line in LINES]).encode(), 1, "one JSON object on each line"),
+    (json.dumps(json.loads(LINES[0]), indent=2).encode(), 1, "one JSON object on each line"),
+    (b"PK\x03\x04\x14\x00", 1, "a ZIP archive"),
+    (bz2.compress(DATA), 1, "bzip2"),
+    (lzma.compress(DATA, preset=0), 1, "xz"),
+    (gzip.compress(tarfile.TarInfo("jobs.jsonl").tobuf() + DATA), 1, "a tar archive"),
+    (b"SQLite format 3\x00", 1, "--data-dir"),
+    (gzip.compress(DATA)[:-3], 1, "the gzip file is truncated or damaged"),
+    (gzip.compress(DATA)[:-8] + bytes(8), 1, "the gzip file is truncated or damaged"),
+    (gzip.compress(DATA)[:10] + b"\xff" * 20, 1, "the gzip file is truncated or damaged"),
+    (DATA.decode().encode("utf-16")[:-1], len(LINES), "ends within a character"),
+    (b"\n\n" + b"".join(edited(4, due_at_ms=-1)), 6, "out of range"),
+    (b"".join([*LINES[:3], b"\n", *LINES[4:]]), len(LINES), "lines were added or removed"),
+    (b"".join(edited(4, options={"task": "caf?"})).replace(b"caf?", b"caf\xe9"), 4, "save the file as UTF-8"),
+]
+
+
+@pytest.mark.parametrize(("data", "number", "reason"), WRONG_FILES, ids=[reason for _, _, reason in WRONG_FILES])
+def test_wrong_file_is_refused_by_name(data: bytes, number: int, reason: str, tmp_path: Path) -> None:
+    file = tmp_path / "jobs"
+    file.write_bytes(data)
+    with pytest.raises(ExportInvalid, match=reason) as raised:
+        read_export(file, no_progress)
+    assert str(raised.value).startswith(f"{file}, line {number}: ")
+
+
+@pytest.mark.parametrize(
+    ("start", "filler", "reason", "max_mib"),
+    [
+        (b"", b"\0", "line 1: the file has binary data", 5),
+        (b"\n[", b"1", "line 2: the line is too long", 3),
+        (DATA[:300], b"\0", "line 3: the file has binary data", 2),
+        (LINES[0], b"A", "line 2: the line is too long", 10),
+    ],
+    ids=["zeros", "array", "zeros after a crash", "endless job"],
+)
+def test_endless_line_is_refused_early(
+    start: bytes, filler: bytes, reason: str, max_mib: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(text_lines, "LINE_MAX_BYTES", 8 << 20)
+    pipe = Pipe(start, filler)
+    with pytest.raises(ExportInvalid, match=f"standard input, {reason}"):
+        read_export(io.BufferedReader(pipe), no_progress)
+    assert pipe.read_bytes < max_mib << 20
+
+
+def test_job_with_large_arguments_is_read() -> None:
+    record = JobRecord(JobId(1), Header("plain"), bytes(3 << 20), AT_MS, JobState.READY)
+    contents = Contents(AT_MS, jobs={record.job: ExportedJob(record, None)})
+    assert read_export(io.BytesIO(b"".join(export_lines(contents, no_progress))), no_progress) == contents
+
+
+def test_export_that_exhausts_the_memory_is_refused() -> None:
+    def lines() -> Iterator[bytes]:
+        yield LINES[0]
+        raise MemoryError
+
+    with pytest.raises(ExportInvalid, match="line 2: the export does not fit into the memory"):
+        parse_export(lines(), "jobs.jsonl", no_progress)
