@@ -17,7 +17,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import CLUSTER_PATTERN, NAME_MAX_LENGTH
 from ..core.schema.queues import QUEUES_MAX_COUNT
 from .queues import parse_queues
-from .units import number_or_text, parse_duration, parse_integer, parse_size
+from .units import FLAGS, number_or_text, parse_duration, parse_integer, parse_size
 
 AUTO, NO_DATA = "auto", "none"
 """The special values of the `data_dir` setting.
@@ -30,7 +30,10 @@ JOIN_MAX_COUNT = 100
 
 _STRING = {"type": "string"}
 _STRINGS = {"anyOf": [_STRING, {"type": "array", "items": _STRING}]}
-_FLAGS = {"1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
+_DOUBTFUL_PATH = re.compile(
+    r"""(?:auto|none|null|true|false|yes|no|on|off|0|1|:?memory:?)\Z|[\s"']|(?![./]).*\$[{\w]|.*\s\Z""", re.IGNORECASE
+)
+"""Matches a keyword, and what a template or a file of variables leaves behind: quotes, a CR or a variable's name."""
 
 
 class InvalidSetting(Exception):
@@ -94,7 +97,7 @@ def flag_or(kind: Kind, if_true: float) -> Kind:
             raise InvalidSetting(f"true, false, or {error}") from None
 
     schema = {**kind.schema, "type": [*kind.schema["type"], "boolean"]}
-    return Kind(parse, schema, lambda text: _FLAGS.get(text.lower(), kind.from_text(text)))
+    return Kind(parse, schema, lambda text: FLAGS.get(text.strip().lower(), kind.from_text(text)))
 
 
 def choice(*choices: str) -> Kind:
@@ -183,12 +186,17 @@ def _allow(raw: object, base: Path) -> tuple[str, ...]:
 
 
 def _path(raw: object, base: Path) -> Path:
-    if isinstance(raw, str | Path) and str(raw):
+    if isinstance(raw, str | Path) and str(raw) and "\0" not in str(raw):
         try:
             return base / Path(raw).expanduser()
         except RuntimeError:  # `~user` names an unknown user.
             pass
     raise InvalidSetting("a path")
+
+
+def is_doubtful_path(raw: object) -> bool:
+    """Return whether a text that a setting has read as a path was probably meant as something else."""
+    return isinstance(raw, str) and raw != AUTO and _DOUBTFUL_PATH.match(raw) is not None
 
 
 def _paths(raw: object, base: Path) -> tuple[Path, ...]:
@@ -217,7 +225,7 @@ def _split_commas(text: str) -> list[str]:
 
 LABEL = Kind(_label, _STRING)
 CLUSTER = Kind(_cluster, {**_STRING, "pattern": f"^{CLUSTER_PATTERN}$"})
-FLAG = Kind(_flag, {"type": "boolean"}, lambda text: _FLAGS.get(text.lower(), text))
+FLAG = Kind(_flag, {"type": "boolean"}, lambda text: FLAGS.get(text.strip().lower(), text))
 QUEUES = Kind(
     _queues, {"anyOf": [_STRING, {"type": "object", "additionalProperties": {"type": "integer", "minimum": 1}}]}
 )

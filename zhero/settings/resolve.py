@@ -14,6 +14,7 @@ too, so that a misspelled setting cannot silently fall back to its default.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import math
 import os
 import re
@@ -46,6 +47,7 @@ from ..core.limits import (
     SUCCESSOR_WAIT_MS,
     Limits,
 )
+from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import closest_match
 from ..errors import ConfigError
 from ..views.redaction import redact_keys
@@ -328,6 +330,8 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
         except InvalidSetting as error:
             value_text = "" if name == "secret" else f" = {raw!r}"
             raise ConfigError(f"{name}{value_text} ({origins[name]}): must be {error}") from None
+        if isinstance(values[name], Path) and fields.is_doubtful_path(raw):
+            _warn_of_path(name, f"{raw!r} ({origins[name]})")
     _choose_slots(values, origins, sources)
     if is_reloader():
         _isolate_reloader(values, origins)
@@ -370,6 +374,13 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
     _require_secret_for_remote_access(settings)
     _check_advertised_port(settings)
     return settings
+
+
+@functools.cache  # A process resolves its settings several times.
+def _warn_of_path(name: str, given: str) -> None:
+    # The path stays in use, because it may already hold a journal.
+    keywords = ' The only keywords are "auto" and "none".' if name == "data_dir" else ""
+    LOG.warning("! %s = %s is used as a path.%s If you mean that, begin it with ./", name, redact_keys(given), keywords)
 
 
 def _choose_slots(values: dict[str, Any], origins: dict[str, str], sources: list[_SettingsSource]) -> None:
@@ -614,6 +625,8 @@ def _read_toml(file: Path) -> dict[str, Any]:
         return tomllib.loads(text)
     except FileNotFoundError:
         return {}
+    except RecursionError:
+        raise ConfigError(f"cannot read settings from {file}: its values are nested too deeply") from None
     except (OSError, ValueError) as error:  # Invalid TOML raises a ValueError too.
         raise ConfigError(f"cannot read settings from {file}: {error}") from error
 

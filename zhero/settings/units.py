@@ -15,25 +15,32 @@ UNITS_MS = {
     **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60_000),
     **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3_600_000),
     **dict.fromkeys(("d", "day", "days"), 86_400_000),
+    **dict.fromkeys(("w", "week", "weeks"), 604_800_000),
 }
-_DURATION = re.compile(r"(\d+(?:\.\d+)?) ?([a-z]+)")
-_SIZE = re.compile(r"(\d{1,9}(?:\.\d+)?) ?([KMGT])(i?)B", re.IGNORECASE)
+FLAGS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+"""The spellings of a boolean, in lower case."""
+_DURATION_PART = re.compile(r" ?(\d+(?:\.\d+)?) ?([A-Za-z]+)")
+_DURATION = re.compile(f"(?:{_DURATION_PART.pattern})+")
+# "512M" is not a size, because Docker means a power of 1024 by it, and Kubernetes a power of 1000.
+_SIZE = re.compile(r"(\d{1,15}(?:\.\d+)?) ?([KMGT]?)(?:((?<=[KMGT])i)B?|B)", re.IGNORECASE | re.ASCII)
 
 
 def parse_duration(value: object) -> float | None:
-    """Return the seconds for a number of seconds, a `timedelta`, or a text with a unit such as "90s" or "2d"."""
+    """Return the seconds for a number of seconds, a `timedelta`, or a text with units such as "90s" or "1h30m"."""
     if isinstance(value, timedelta):
         return value.total_seconds()
-    if isinstance(value, str) and (found := _DURATION.fullmatch(value)) and found[2] in UNITS_MS:
-        return float(found[1]) * UNITS_MS[found[2]] / 1000
+    if isinstance(value, str) and _DURATION.fullmatch(value.strip()):
+        parts = _DURATION_PART.findall(value)
+        if all(unit != "M" and unit.lower() in UNITS_MS for _, unit in parts):  # "M" often means months.
+            return sum(float(number) * UNITS_MS[unit.lower()] for number, unit in parts) / 1000
     return value if isinstance(value, int | float) and not isinstance(value, bool) else None
 
 
 def parse_size(value: object) -> int | None:
     """Return the bytes for an integer, or for a text with a unit such as "512MiB" or "2GB"."""
-    if isinstance(value, str) and (found := _SIZE.fullmatch(value)):
+    if isinstance(value, str) and (found := _SIZE.fullmatch(value.strip())):
         number, prefix, is_binary = found.groups()
-        return round(float(number) * float((1024 if is_binary else 1000) ** ("KMGT".index(prefix.upper()) + 1)))
+        return round(float(number) * float((1024 if is_binary else 1000) ** " KMGT".index(prefix.upper() or " ")))
     return parse_integer(value)
 
 

@@ -20,11 +20,11 @@ from typing import Any, NoReturn
 from uuid import UUID
 
 from ..codec.annotations import AnnotationScope, alternatives_of, classes_of
+from ..settings.units import FLAGS
 
-_BOOLEANS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 PARSERS: dict[type, Callable[[str], Any]] = {
     NoneType: lambda text: {"null": None, "none": None}[text.lower()],
-    bool: lambda text: _BOOLEANS[text.lower()],
+    bool: lambda text: FLAGS[text.lower()],
     int: int,
     float: float,
     Decimal: Decimal,

@@ -404,7 +404,7 @@ def test_pause_command_sends_the_argument_filter_and_duration_to_the_node(
     assert "no reply from web-2: these members may still start jobs" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("duration", ["0", "1w", "-1h", "h", "9999999d"])
+@pytest.mark.parametrize("duration", ["0", "1y", "-1h", "h", "9999999d"])
 def test_pause_with_invalid_duration_is_a_usage_error(duration: str, capsys: Capture) -> None:
     assert main(["pause", "add", f"--for={duration}"]) == 2
     assert "not a duration such as 90s, 10m" in capsys.readouterr().err

@@ -517,6 +517,7 @@ INVALID_VALUES: list[tuple[str, object, str]] = [
     ("crash_delay", 0, "a number of seconds from 0.1"),
     ("id_ttl", 0, "a number of seconds from 1"),
     ("runtime_dir", 7, "a path"),
+    ("data_dir", "a\0b", "a path"),
     ("runtime_dir", "~no-such-user/x", "a path"),
     ("insecure", "yes", "true or false"),
     ("insecure", 1, "true or false"),
@@ -543,6 +544,35 @@ def test_invalid_value_in_a_file_names_the_file(project: Path) -> None:
     (project / "pyproject.toml").write_text('[tool.zhero]\nworkers = "8"\n')
     message = error_for()
     assert message.startswith(f"workers = '8' ([tool.zhero] in {project / 'pyproject.toml'}): must be a whole number")
+
+
+def test_deeply_nested_file_is_refused_by_name(project: Path) -> None:
+    (project / "zhero.toml").write_text("workers = " + "[" * 5_000 + "]" * 5_000)
+    assert error_for().startswith(f"cannot read settings from {project / 'zhero.toml'}: ")
+
+
+@pytest.mark.parametrize("text", ["None", "false", "AUTO", "0", "auto\r", '"auto"', "$STATE/jobs", "${STATE}"])
+def test_data_dir_that_looks_like_a_keyword_is_used_with_one_warning(
+    text: str, project: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("ZHERO_DATA_DIR", text)
+    assert resolve().data_dir == resolve().data_dir == project / text
+    (message,) = caplog.messages
+    assert f"data_dir = {text!r} (ZHERO_DATA_DIR) is used as a path" in message
+
+
+@pytest.mark.parametrize("value", ["auto", "none", "./None", "notes", "my data", "./$x", Path("false")])
+def test_ordinary_data_dir_gives_no_warning(value: object, caplog: pytest.LogCaptureFixture) -> None:
+    resolve(data_dir=value)
+    assert not caplog.messages
+
+
+def test_variables_of_a_file_with_crlf_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, text in {"WORKERS": "4", "INSECURE": "yes", "HISTORY": "1", "MAX_BYTES": "1Gi", "ID_TTL": "1w"}.items():
+        monkeypatch.setenv(f"ZHERO_{name}", f"{text}\r")
+    found = resolve()
+    assert (found.workers, found.insecure, found.max_bytes) == (4, True, 1 << 30)
+    assert found.history == found.id_ttl == 7 * 86_400
 
 
 def test_unknown_argument_gets_a_suggestion() -> None:
