@@ -298,3 +298,4 @@ async def test_journal_is_listed_without_a_node_and_without_sensitive_values() -
     assert SECRET not in jobs + failed + await command("jobs", "--data-dir", "data")
     assert json.loads(await command("jobs", "--data-dir", "data", "--json", "--text", SECRET)) == []
     assert "remove --join" in await command("jobs", "--data-dir", "data", "--join", "tcp://127.0.0.1:1", code=2)
+    assert "did you mean 'failing'?" in await command("jobs", "failng", "--data-dir", "data")

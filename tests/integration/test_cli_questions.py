@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import gzip
+import io
 import json
 import re
+import shlex
 import subprocess
 import sys
 import time
@@ -98,6 +101,42 @@ def test_failures_are_grouped_and_then_retried_or_discarded(node: zhero.Node, cl
     until_sync(lambda: sorted(job.attempt for job in node.failed_jobs_sync().values()) == [1, 2, 2, 2])
     assert cli("discard", "--error", groups[0]["ERROR"]) == "3 jobs discarded\n"
     assert [job["params"]["order"] for job in json.loads(cli("failed", "--json"))] == [4711]
+
+
+def test_part_of_an_id_is_answered_with_the_whole_id(node: zhero.Node, cli: Cli) -> None:
+    job = finished(node, 1, "disk full")
+    for command in ("retry", "discard", "cancel", "job"):
+        assert f"did you mean {job.id}?" in cli(command, job.id[:8], code=1)
+    finished(node, 2, "disk full")
+    assert f"`zhero search {job.id[:8]}` lists the jobs" in cli("retry", job.id[:8], code=1)
+    assert "never existed" in cli("retry", "abcdef012345", code=1)
+
+
+def test_mistyped_task_gets_a_suggestion(node: zhero.Node, cli: Cli, caplog: pytest.LogCaptureFixture) -> None:
+    for command in ("jobs", "failed", "history", "durations", "retry --all", "discard --all"):
+        caplog.clear()
+        cli(*command.split(), "charg")
+        assert "no member has this task; did you mean 'charge'?" in caplog.text
+    for command in ("enqueue", "pause", "resume", "stop-task"):
+        assert "did you mean 'charge'?" in cli(command, "charg", code=2)
+
+
+def test_suggested_command_can_be_pasted_into_a_shell(node: zhero.Node, cli: Cli) -> None:
+    job = node.enqueue_sync(receipt, {"order": 1, "error": "disk full"}, id="order 1|a>b")
+    with suppress(zhero.JobFailed):
+        job.result_sync(10)
+    (command,) = re.findall("`zhero (.*)`", cli("job", "order 1|a>b"))
+    assert shlex.split(command) == ["retry", "order 1|a>b"]
+
+
+def test_compressed_export_is_imported_from_standard_input(
+    node: zhero.Node, cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.enqueue_sync(receipt, {"order": 1}, run_in=3600)
+    file = tmp_path / "jobs.jsonl"
+    cli("export", str(file))
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(gzip.compress(file.read_bytes()))))
+    assert "skipped 1 job that the cluster already has" in cli("import", "-")
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ succeeded. Exceptions propagate to `main`, which prints them.
 from __future__ import annotations
 
 import argparse
+import shlex
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -118,13 +119,14 @@ async def status(client: Client, args: argparse.Namespace) -> bool:
         print_notice(f"{loss.node} died at {format_time(loss.at)} with {jobs}: {loss.explanation}")
     for task in view.missing:
         print_notice(
-            f"jobs are waiting for {task}, but no member defines it: was the task renamed? (`zhero jobs --name {task}`)"
+            f"jobs are waiting for {task}, but no member defines it: was the task renamed? "
+            f"(`zhero jobs --name {shlex.quote(task)}`)"
         )
     for queue in view.named_queues.values():
         if queue.is_unserved:
             print_notice(
                 f"jobs are waiting in the queue {queue.name}, but no member that has their task serves it: add it to "
-                f"the `queues` of a node (`zhero jobs --queue {queue.name}`)"
+                f"the `queues` of a node (`zhero jobs --queue {shlex.quote(queue.name)}`)"
             )
     for task in view.mixed:
         print_notice(
@@ -281,7 +283,8 @@ async def _why_not_retried(client: Client, job_id: str) -> str:
     if view.state != "dead":
         return f"it is not in the list of failed jobs: its state is {view.state}"
     if view.name != WORKFLOW_TASK:
-        return f"a duplicate of it takes its place; `zhero jobs --name {view.name}` lists the unfinished jobs"
+        command = f"zhero jobs --name {shlex.quote(view.name)}"
+        return f"a duplicate of it takes its place; `{command}` lists the unfinished jobs"
     jobs = [job for step in (await client.workflow(job_id)).steps for job in step.elements or (step,)]
     if lost := [job.id for job in jobs if job.state == "failed"]:
         return f"only lost at-most-once steps have failed; check them, and retry them by id: {', '.join(lost)}"

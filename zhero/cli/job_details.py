@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import re
+import shlex
 from collections.abc import Iterator
+from contextlib import suppress
 
 from ..client import Client
+from ..core.schema.search import ID_PART_MIN_LENGTH
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..diagnostics.logger import printable
-from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobTimedOut
+from ..errors import JobCancelled, JobCrashed, JobDiscarded, JobFailed, JobLost, JobNotFound, JobTimedOut, ZheroError
 from ..views.models import AttemptView, JobView
 from .job_text import format_progress, format_reason, format_value, return_value, shorten, state_label
 from .output import format_duration, format_time, printable_lines, report_if_failed, show_fields, show_json
@@ -54,6 +58,18 @@ async def job(client: Client, args: argparse.Namespace) -> bool:
 async def run_again(client: Client, args: argparse.Namespace) -> bool:
     print((await client.run_again(args.id)).id)
     return True
+
+
+async def explain_missing_job(client: Client, job_id: str, error: JobNotFound) -> JobNotFound:
+    """Return `error`, or a better one if `job_id` is only a part of a generated id."""
+    if re.fullmatch(f"[0-9a-f]{{{ID_PART_MIN_LENGTH},31}}", job_id):
+        with suppress(ZheroError):  # The search only improves a message.
+            found = await client.search(job_id, limit=2)
+            if job_id not in found and (ids := [other for other in found if job_id in other]):
+                # The jobs of one process share the beginning of their ids, so a command never accepts a part.
+                hint = f"`zhero search {job_id}` lists the jobs" if len(found) > 1 else f"did you mean {ids[0]}?"
+                return JobNotFound(f"{job_id} is only a part of a job id, and the whole id is needed: {hint}")
+    return error
 
 
 async def _show_outcome(client: Client, args: argparse.Namespace) -> None:
@@ -106,7 +122,7 @@ def _describe_state(job: JobView) -> Iterator[str]:
         if job.ended_at is not None:
             yield f"at {format_time(job.ended_at)}"
         if job.state == "dead":
-            yield f"(`zhero retry {job.id}` runs it again)"
+            yield f"(`zhero retry {shlex.quote(job.id)}` runs it again)"
     elif job.node is not None:
         yield f"on {job.node}"
         if job.started_at is not None:

@@ -27,13 +27,14 @@ from ..client import Client
 from ..cluster.identity import make_key_file
 from ..cluster.secrets import generate as generate_key
 from ..cluster.secrets import make_secret_file
-from ..errors import ConfigError, NotReached, TaskError, ZheroError
+from ..errors import ConfigError, JobNotFound, NotReached, TaskError, ZheroError
 from ..settings import resolve as settings
 from ..settings.schema import schema
 from .commands import COMMANDS
 from .completion import completion_script
 from .doctor import doctor
 from .generate import generate
+from .job_details import explain_missing_job
 from .output import print_notice, show_json, show_table
 from .parser import build_parser, connection_settings
 from .run import run
@@ -102,7 +103,10 @@ def _run_command(args: argparse.Namespace, parser: argparse.ArgumentParser) -> b
 
 async def _run_client_command(args: argparse.Namespace) -> bool:
     async with Client(args.cluster, **connection_settings(args)) as client:
-        return await COMMANDS[args.command](client, args)
+        try:
+            return await COMMANDS[args.command](client, args)
+        except JobNotFound as error:
+            raise await explain_missing_job(client, getattr(args, "id", None) or "", error) from None
 
 
 def _show_config(*, as_json: bool) -> None:

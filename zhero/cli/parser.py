@@ -13,9 +13,10 @@ import re
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, cast
+from typing import Any, Literal, NoReturn, cast
 
 from ..cluster.directory import PORT_MAX
 from ..core.limits import DURATION_MAX_MS, FREQUENCY_MIN_MS
@@ -25,6 +26,7 @@ from ..diagnostics.spelling import closest_match
 from ..settings.units import number_or_text, parse_duration
 from ..views.redaction import redact_keys
 from .output import print_notice
+from .times import lacks_date, parse_time
 
 DEFAULT_LIST_COUNT = 50
 """The number of jobs that a table lists unless `--limit` is given."""
@@ -49,6 +51,8 @@ class Parser(argparse.ArgumentParser):
             command.error(problem)
         if args.command in ("pause", "resume") and args.queue is not None and args.params:
             command.error("-p selects jobs of a task, and cannot be used with --queue")
+        if getattr(args, "task_filter", None) is not None:
+            args.name = args.task_filter
         counts = Counter[str](name for name, _ in getattr(args, "params", ()))
         for name in [name for name, count in counts.items() if count > 1]:
             print_notice(f"-p {name} is given more than once, and only its last value is used")
@@ -164,7 +168,7 @@ def _add_job_queries(add: _AddCommand) -> None:
     grouping.add_argument("--group", action="store_true", help="count the failed jobs by task and error")
     grouping.add_argument("--error", type=_parse_text, help=f"list {_ERROR_HELP}")
     for command in (jobs, failed):
-        command.add_argument("--name", metavar="TASK", help="list only jobs of this task")
+        _add_task_filter(command, "list only jobs of this task")
         command.add_argument("--text", default="", help="list only jobs whose arguments or error contain this text")
         help_text = f"maximum number of jobs; default: {DEFAULT_LIST_COUNT}, or all with --json"
         command.add_argument("--limit", type=_parse_count, metavar="COUNT", help=help_text)
@@ -188,7 +192,7 @@ def _add_history_queries(add: _AddCommand) -> None:
         command.add_argument("--after", metavar="CURSOR", help="continue after the previous page")
     help_text = "show the counts, wait times and run times of tasks over time, and which tasks got slower"
     durations = add("durations", help_text, "zhero durations --since 1d")
-    durations.add_argument("name", nargs="?", metavar="TASK", help="show each minute or hour of this task")
+    _add_task_filter(durations, "show each minute or hour of this task")
     _add_time_range(durations, timedelta(hours=1), "; default: 1h")
     help_text = "length of each period; default: minute for up to six hours, otherwise hour"
     durations.add_argument("--step", choices=("minute", "hour"), help=help_text)
@@ -204,7 +208,7 @@ def _add_job_actions(add: _AddCommand) -> None:
         command = add(name, help_text, f"zhero {name} {example_id}")
         target = command.add_mutually_exclusive_group()
         target.add_argument("id", nargs="?", metavar="ID", help=_JOB_ID_HELP)
-        target.add_argument("--all", metavar="TASK", help=f"{name} all failed jobs of this task")
+        target.add_argument("--all", type=_parse_text, metavar="TASK", help=f"{name} all failed jobs of this task")
         target.add_argument("--held", action="store_true", help=f"{name} all held jobs, whose state is doubtful")
         help_text = f"{name} the failed jobs whose arguments or error contain this text"
         command.add_argument("--text", type=_parse_text, help=help_text)
@@ -311,7 +315,7 @@ def _add_journal_options(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--data-dir",
         action="append",
-        type=Path,
+        type=lambda text: Path(_parse_text(text)),
         metavar="DIR",
         help="read the journals in or below this folder instead of a running cluster; can be repeated",
     )
@@ -421,13 +425,15 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
     when.add_argument(
         "--at",
         dest="run_at",
-        type=_parse_time,
+        type=partial(_parse_time, side="future"),
         metavar="TIME",
         help="delay the job until this time, such as 2030-01-31T12:00:00",
     )
     enqueue.add_argument("--queue", metavar="NAME", help="named queue of the job; default: the queue of the task")
     help_text = "drop the job unless it starts within this long after it is due, such as 10m, or by this time"
-    enqueue.add_argument("--expires", type=_parse_duration_or_time, metavar="WHEN", help=help_text)
+    enqueue.add_argument(
+        "--expires", type=partial(_parse_duration_or_time, side="future"), metavar="WHEN", help=help_text
+    )
     help_text = "enqueue an ordinary job of a periodic task, without affecting its schedule"
     enqueue.add_argument("--extra", action="store_true", default=None, help=help_text)
     enqueue.add_argument("--wait", action="store_true", help="wait for the job to finish, and print its result")
@@ -435,7 +441,7 @@ def _add_enqueue(enqueue: argparse.ArgumentParser) -> None:
 
 
 def _add_history(history: argparse.ArgumentParser) -> None:
-    history.add_argument("name", nargs="?", metavar="TASK", help="list only jobs of this task")
+    _add_task_filter(history, "list only jobs of this task")
     _add_params(history, "list only jobs with this argument")
     help_text = "list only jobs with this outcome, such as succeeded, failed or cancelled; can be repeated"
     history.add_argument("--status", action="append", help=help_text)
@@ -445,10 +451,17 @@ def _add_history(history: argparse.ArgumentParser) -> None:
     _add_time_range(history, None, "")
 
 
+def _add_task_filter(command: argparse.ArgumentParser, help_text: str) -> None:
+    task = command.add_mutually_exclusive_group()
+    task.add_argument("task_filter", nargs="?", metavar="TASK", help=help_text)
+    task.add_argument("--name", metavar="TASK", help="another way to give TASK")
+
+
 def _add_time_range(command: argparse.ArgumentParser, since: timedelta | None, default_help: str) -> None:
     help_text = "how long ago, such as 10m or 1d, or a time such as 2030-01-31T12:00"
+    parse_past = partial(_parse_duration_or_time, side="past")
     command.add_argument(
-        "--since", type=_parse_duration_or_time, default=since, metavar="WHEN", help=f"start: {help_text}{default_help}"
+        "--since", type=parse_past, default=since, metavar="WHEN", help=f"start: {help_text}{default_help}"
     )
     command.add_argument(
         "--until", type=_parse_duration_or_time, metavar="WHEN", help=f"end: {help_text}; default: now"
@@ -471,9 +484,8 @@ def _add_plan(plan: argparse.ArgumentParser) -> None:
         help="time between two jobs, such as 90s, 10m, 1h or 2d",
     )
     plan.add_argument("--tz", metavar="ZONE", help="time zone of --cron, such as Europe/Berlin; default: UTC")
-    plan.add_argument(
-        "--until", type=_parse_time, metavar="TIME", help="end the schedule at this time, such as 2030-01-31T12:00:00"
-    )
+    help_text = "end the schedule after this long, such as 2w, or at a time such as 2030-01-31T12:00"
+    plan.add_argument("--until", type=partial(_parse_duration_or_time, side="future"), metavar="WHEN", help=help_text)
     plan.add_argument("--times", type=_parse_count, metavar="COUNT", help="end the schedule after this many jobs")
     actions = plan.add_mutually_exclusive_group()
     for action, help_text in (
@@ -520,6 +532,9 @@ def _add_generate(generate: argparse.ArgumentParser) -> None:
 
 
 # --- option values ----------------------------------------------------------------------------------------------------
+
+Side = Literal["past", "future"] | None
+"""Where a time without a date must lie. On the other side of now, the user probably means another day."""
 
 
 def _parse_count(text: str) -> int:
@@ -583,20 +598,25 @@ def _reject_constant(text: str) -> NoReturn:
     raise ValueError(f"{text} is not allowed in JSON")
 
 
-def _parse_time(text: str) -> datetime:
-    """Parse an ISO 8601 timestamp. A timestamp without an offset is in local time."""
-    try:
-        return datetime.fromisoformat(text).astimezone()
-    except (ValueError, OverflowError):
-        raise argparse.ArgumentTypeError(f"{text!r} is not an ISO time such as 2030-01-31T12:00:00") from None
+def _parse_time(text: str, *, side: Side = None, problem: str = "not an ISO time") -> datetime:
+    at = parse_time(text)
+    if at is None:
+        raise argparse.ArgumentTypeError(f"{text!r} is {problem} such as 2030-01-31T12:00, 14:30 or 14:30 UTC")
+    if side and lacks_date(text) and (side == "past") != (at <= datetime.now(UTC)):
+        raise argparse.ArgumentTypeError(f"today, {text!r} is not in the {side}: add the date")
+    return at
 
 
-def _parse_duration_or_time(text: str) -> timedelta | datetime:
-    with suppress(argparse.ArgumentTypeError):
-        return timedelta(seconds=_parse_duration(text))
-    with suppress(argparse.ArgumentTypeError):
-        return _parse_time(text)
-    raise argparse.ArgumentTypeError(f"{text!r} is neither a duration such as 10m nor a time such as 2030-01-31T12:00")
+def _parse_duration_or_time(text: str, *, side: Side = None) -> timedelta | datetime:
+    if re.fullmatch(r"(19|20)\d\d(0[1-9]|1[0-2])[0-3]\d", text.strip()):  # As seconds, this is about 230 days.
+        print_notice(f"{text} is read as a date: for seconds, write {text}s")
+    else:
+        with suppress(argparse.ArgumentTypeError):
+            duration = timedelta(seconds=_parse_duration(text))
+            if not isinstance(number_or_text(text), str):  # It could be a year, or a time such as 14.30.
+                print_notice(f"{text} is read as seconds: write {text}s, or a time such as 2030-01-31T12:00")
+            return duration
+    return _parse_time(text, side=side, problem="neither a duration such as 10m nor a time")
 
 
 def _parse_frequency(text: str) -> int:

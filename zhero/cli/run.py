@@ -16,6 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from ..cluster.files import decode_text
 from ..errors import ConfigError, TaskError, ZheroError
 from ..hosting.serving import loop_factory, serve
 from ..node import COLOURS, Node
@@ -97,8 +98,8 @@ async def _serve(args: argparse.Namespace, logger: logging.Logger, made: tuple[N
 def _read_password(file: Path) -> str:
     """Read a password from the first line of a file."""
     try:
-        password = file.read_text(encoding="utf-8").partition("\n")[0].strip()
-    except (OSError, UnicodeDecodeError) as error:
+        password = decode_text(file.read_bytes()).partition("\n")[0].strip()
+    except (OSError, ValueError) as error:
         raise ConfigError(f"--web-password-file {file}: {error}") from None
     if len(password) < PASSWORD_MIN_LENGTH:
         raise ConfigError(f"--web-password-file {file}: use a password of {PASSWORD_MIN_LENGTH} characters or more")

@@ -35,6 +35,8 @@ from ..core.schema.records import Chunk
 from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.search import TextSearch
 from ..core.schema.values import JobInfo, JobState, Pause
+from ..diagnostics.logger import LOG
+from ..diagnostics.spelling import did_you_mean
 from ..errors import DataDirInvalid
 from ..runtime.inbox.files import Inbox
 from ..runtime.journal.offline import StoredJournal, find_journals, read_journal
@@ -231,6 +233,10 @@ def list_jobs(cluster: StoppedCluster, task: str | None, text: str, limit: int |
             is_listed = info.state not in (JobState.BROADCAST, JobState.COMPLETED) and job not in hidden
             if is_listed and (info.state is JobState.DEAD) == dead and task in (None, info.task):
                 infos.append(info)
+    if task and task not in sensitive:
+        LOG.warning(
+            "! nothing matches task=%r: no journal has a job of this task%s", task, did_you_mean(task, sensitive)
+        )
     search, marked = TextSearch(text, ParamsSearch(text)), [_with_marks(info, sensitive[info.task]) for info in infos]
     infos = [
         new

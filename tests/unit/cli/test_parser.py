@@ -64,6 +64,9 @@ def test_time_without_a_utc_offset_is_read_as_local_time() -> None:
         (["generate", "sayHi", "--frequency", "-1000"], "milliseconds"),
         (["generate", "sayHi", "--frequency", "often"], "often"),
         (["cancel"], "ID"),
+        (["discard", "--all", ""], "argument --all: the text is empty"),
+        (["export", "jobs.jsonl", "--data-dir", ""], "argument --data-dir: the text is empty"),
+        (["history", "mail", "--name", "sync"], "not allowed with"),
         (["run", "--web", "99999"], "not a port or address such as 8080"),
         (["run", "--web", "::1"], "not a port or address such as 8080"),
         (["run", "--web-password-file", "/nowhere", "--web", "0"], "/nowhere"),
@@ -126,3 +129,9 @@ def test_zsh_and_fish_scripts_list_commands_and_options(capsys: Capture) -> None
 def test_version_option_prints_the_version(capsys: Capture) -> None:
     assert main(["--version"]) == 0
     assert capsys.readouterr().out.startswith("zhero ")
+
+
+@pytest.mark.parametrize("command", ["jobs", "failed", "history", "durations"])
+@pytest.mark.parametrize(("argv", "name"), [(["mail"], "mail"), (["--name", "mail"], "mail"), ([], None)])
+def test_every_list_takes_its_task_in_both_ways(command: str, argv: list[str], name: str | None) -> None:
+    assert build_parser("0").parse_command([command, *argv]).name == name
