@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import json
+import math
 import re
 import time
 import uuid
@@ -45,6 +46,7 @@ _HAS_TRANSACTIONS = hasattr(sentry_sdk, "start_transaction")  # version 2
 _ORIGIN = "auto.queue.zhero"
 _MONITOR_HEADER = "sentry-monitor"
 _SLUG_MAX_LENGTH = 50
+_MARGIN_MAX_MINUTES = 10_080  # the highest `max_runtime` that Sentry accepts
 _FRAME = re.compile(r'^  File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
 _FREE_FORM_FIELDS = ("message", "logentry", "extra", "tags", "user", "request", "fingerprint")
 
@@ -308,14 +310,19 @@ def _running_schedule() -> ScheduleRecord | None:
 
 def _monitor_of(job: Context) -> dict[str, object] | None:
     """Return the fields of the Sentry Crons monitor for a job that a schedule created, or None for any other job."""
-    if header := job.headers.get(_MONITOR_HEADER):
-        monitor: dict[str, object] = json.loads(header)
-        return monitor
-    if not job.number:
+    header = job.headers.get(_MONITOR_HEADER)
+    if not header and not job.number:
         return None
     if (definition := template_for(job.task, job.node).definition) is None:
-        return _monitor(job.task)
-    return _monitor(job.task, definition.spec.cron, definition.spec.frequency_ms)
+        return json.loads(header) if header else _monitor(job.task)
+    spec, timeout_ms = definition.spec, definition.options.timeout_ms
+    monitor: dict[str, Any] = json.loads(header) if header else _monitor(job.task, spec.cron, spec.frequency_ms)
+    # By default, Sentry reports a run as missed after one minute, and as timed out after 30. An option that the task
+    # does not set is not sent, so that it can be set in Sentry.
+    for name, time_ms in (("checkin_margin", spec.jitter_ms), ("max_runtime", timeout_ms)):
+        if time_ms and "monitor_config" in monitor:
+            monitor["monitor_config"][name] = min(math.ceil(time_ms / 60_000) + 1, _MARGIN_MAX_MINUTES)
+    return monitor
 
 
 def _monitor(name: str, cron: str = "", frequency_ms: int = 0) -> dict[str, object]:

@@ -242,6 +242,30 @@ def test_sentry_monitor_is_named_after_the_schedule_created_at_runtime(monitors:
     assert seen == ([("sync-acme", "in_progress", config), ("sync-acme", "ok", config)] if monitors else [])
 
 
+@pytest.mark.parametrize(
+    ("options", "margins"),
+    [
+        ({"cron": "0 * * * *", "jitter": 900, "timeout": 7_200}, (16, 121)),
+        ({"frequency": 3_600_000, "timeout": 30 * 86_400}, (None, 10_080)),
+        ({"timeout": 61}, (None, 3)),
+    ],
+    ids=["cron", "frequency", "dynamic schedule"],
+)
+def test_monitor_allows_for_jitter_and_timeout(options: dict[str, Any], margins: tuple[int | None, int]) -> None:
+    @zhero.task(**options)
+    async def hourly() -> None: ...
+
+    async def main() -> None:
+        async with TestNode([hourly], middleware=[Sentry()]) as node:
+            if len(options) == 1:
+                await node.plan("hourly", hourly, frequency=3_600_000)
+            await node.advance(4_501)
+
+    asyncio.run(main())
+    configs = [item["monitor_config"] for item in CHECK_INS]
+    assert {(config.get("checkin_margin"), config["max_runtime"]) for config in configs} == {margins}
+
+
 def test_long_or_non_ascii_schedule_names_become_valid_and_distinct_monitor_names() -> None:
     names = ["東京", "大阪", "a" + "x" * 60, "b" + "x" * 60]
 
