@@ -50,6 +50,18 @@ def write_atomically(file: Path, text: str) -> None:
         raise
 
 
+def sync_file(descriptor: int) -> None:
+    """Sync an open file or directory so that it survives a power failure, or raise `OSError`."""
+    os.fsync(descriptor)
+    # On macOS, `fsync` leaves the data in the drive's cache.
+    if fcntl is not None and (flush := getattr(fcntl, "F_FULLFSYNC", None)) is not None:
+        try:
+            fcntl.fcntl(descriptor, flush)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOTTY):  # The file system has no such flush.
+                raise
+
+
 def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
     """Lock an open file until it is closed. Return False if another process holds the lock.
 

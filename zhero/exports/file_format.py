@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO, Any, Literal, cast
 from zlib import crc32
 
+from ..cluster.files import sync_file
 from ..core.schema.exports import RestorePart
 from ..core.schema.ids import NO_JOB, JobId
 from ..core.schema.members import NO_PRIMARY, Incarnation
@@ -127,7 +128,7 @@ def write_export(file: Path, contents: Contents, progress: Progress) -> None:
             with open(descriptor, "wb") as stream:
                 stream.writelines(export_lines(contents, progress))
                 stream.flush()
-                os.fsync(descriptor)
+                sync_file(descriptor)
             os.replace(temporary, file)
         finally:
             Path(temporary).unlink(missing_ok=True)

@@ -16,6 +16,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
+from ...cluster.files import sync_file
 from ...codec.encodings import WireInvalid
 from ...codec.records import packer
 from ...core.schema.ids import JobId, format_job_id
@@ -103,7 +104,7 @@ class Inbox:
             with open(temporary, "wb", opener=private_opener) as file:
                 file.writelines([_prefix_of(body), body])
                 file.flush()
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             temporary.rename(self.folder / entry.name)
         except OSError:
             with contextlib.suppress(OSError):
