@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+from pathlib import Path
 
 import pytest
 
-from zhero.cli.run import ConsoleFormatter, import_node
+from zhero.cli.main import main
+from zhero.cli.run import PASSWORD_MIN_LENGTH, ConsoleFormatter, import_node
 from zhero.errors import ConfigError
 
 
@@ -42,3 +44,13 @@ def test_log_line_uses_the_requested_colour(colour: str, code: str | None) -> No
 def test_import_path_that_does_not_lead_to_a_node_is_rejected(reference: str, expected: str) -> None:
     with pytest.raises(ConfigError, match=expected):
         import_node(reference)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_byte_order_mark_is_not_part_of_the_password(
+    encoding: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "password"
+    file.write_text("x" * (PASSWORD_MIN_LENGTH - 1) + "\r\n", encoding)
+    assert main(["run", "--web-password-file", str(file)]) == 2
+    assert f"use a password of {PASSWORD_MIN_LENGTH} characters" in capsys.readouterr().err
