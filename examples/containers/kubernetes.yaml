@@ -14,6 +14,7 @@ data:
   ZHERO_BIND: tcp://0.0.0.0:7040
   ZHERO_PORT_COUNT: "32" # the workers of a pod use ports 7040 to 7071, which the network policy allows
   ZHERO_JOIN: tcp://jobs:7040
+  ZHERO_MAX_BYTES: 128MiB # for each node; if you raise it, raise the memory limits below
 ---
 # Discovery: the name `jobs` resolves to all pods.
 apiVersion: v1
@@ -87,7 +88,7 @@ spec:
             preStop: { exec: { command: [sleep, "5"] } } # the service needs a moment to stop sending requests
           resources:
             requests: { cpu: 250m, memory: 256Mi }
-            limits: { memory: 512Mi }
+            limits: { memory: 1Gi } # two workers, each with ZHERO_MAX_BYTES of jobs and as much of replicas
           volumeMounts: [{ name: journal, mountPath: /app/.zhero }]
       volumes:
         - { name: journal, emptyDir: {} } # survives a restart of the container, but not the removal of the pod
@@ -141,7 +142,7 @@ spec:
             timeoutSeconds: 2
           resources:
             requests: { cpu: 100m, memory: 256Mi }
-            limits: { memory: 2Gi } # a store holds all waiting jobs in memory
+            limits: { memory: 2Gi } # a store also holds the replicas of many web workers
           volumeMounts: [{ name: journal, mountPath: /app/.zhero }]
   volumeClaimTemplates:
     - metadata: { name: journal }

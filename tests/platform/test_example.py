@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from zhero.settings.units import parse_size
+
 from .example import MANIFESTS, WORKDIR
 from .rig import manifests, pods
 from .rig.cluster import ROOT
@@ -61,6 +63,15 @@ def test_dockerfile_copies_existing_files_and_runs_the_web_command():
     assert [source for source in sources if not (ROOT / source).exists()] == []
     assert re.findall(r"(?m)^WORKDIR (.*)", text) == [WORKDIR]
     assert json.loads(re.findall(r"(?m)^CMD (.*)", text)[0]) == KUBERNETES["web"].command == COMPOSE["web"].command
+
+
+@pytest.mark.parametrize(("kind", "role"), [("Deployment", "web"), ("StatefulSet", "store")])
+def test_full_queues_use_at_most_half_of_the_memory_limit(kind, role):
+    command, variables = KUBERNETES[role].command, KUBERNETES[role].variables
+    nodes = int(command[command.index("--workers") + 1]) if "--workers" in command else 1
+    jobs_and_replicas = nodes * 2 * parse_size(variables["ZHERO_MAX_BYTES"])
+    (container,) = resource(kind, role)["spec"]["template"]["spec"]["containers"]
+    assert jobs_and_replicas <= parse_size(container["resources"]["limits"]["memory"]) / 2
 
 
 def test_network_policy_opens_exactly_the_port_range_of_the_settings():
