@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -220,3 +221,18 @@ def test_every_example_is_tested_and_listed() -> None:
     assert programs == set(EXPECTED_OUTPUT)
     readme = (EXAMPLES / "README.md").read_text()
     assert [name for name in programs if f"| `{name}.py` |" not in readme] == []
+
+
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+    if shutil.which("systemd-analyze") is None:
+        pytest.skip("systemd-analyze is not installed")
+    # systemd checks that the program exists.
+    program = tmp_path / ".venv" / "bin" / "gunicorn"
+    program.parent.mkdir(parents=True)
+    program.touch(0o755)
+    unit = tmp_path / "shop.service"
+    unit.write_text((EXAMPLES / "flask_shop" / unit.name).read_text().replace("/srv/shop", str(tmp_path)))
+    result = subprocess.run(["systemd-analyze", "verify", str(unit)], capture_output=True, text=True, timeout=60)
+    # An unknown key or an invalid value is only a warning, which names the unit.
+    assert result.returncode == 0, result.stderr
+    assert unit.name not in result.stderr
