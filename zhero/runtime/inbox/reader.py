@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import os
-import shlex
 import stat
 import time
 from collections import Counter, deque
@@ -192,6 +191,8 @@ class InboxReader:
         self._lock = os.open(self._inbox.folder, os.O_RDONLY | os.O_CLOEXEC)
         for folder in (self._inbox.data_dir, self._inbox.folder):
             if folder.stat().st_mode & stat.S_IWOTH:
+                import shlex  # Imported late: a node starts faster without it.
+
                 command = f"chmod 700 {shlex.quote(str(folder))}"
                 raise PermissionError(f"any user could add jobs to {folder}; to fix this, run: {command}")
         return try_lock(self._lock)
