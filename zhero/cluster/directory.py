@@ -27,7 +27,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import CLUSTER_PATTERN, ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
 from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
-from .files import write_atomically
+from .files import privacy_command, write_atomically
 
 PORT_MAX = 65_535
 SUFFIX = ".json"
@@ -243,7 +243,7 @@ def refuse_shared(path: Path) -> None:
         if path_stat.st_mode & 0o077:
             mode = stat.S_IMODE(path_stat.st_mode)
             raise RuntimeDirInvalid(
-                f"the runtime directory {path} is open to other users (mode {mode:o}): run chmod 700 {path}"
+                f"the runtime directory {path} is open to other users (mode {mode:o}): run {privacy_command(path)}"
             )
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
         raise RuntimeDirInvalid(f"the runtime directory {path} can't be written; {RUNTIME_DIR_HINT}")

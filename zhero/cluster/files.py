@@ -50,6 +50,13 @@ def write_atomically(file: Path, text: str) -> None:
         raise
 
 
+def privacy_command(folder: Path) -> str:
+    """Return the shell command that makes a directory private."""
+    import shlex  # Imported late: a node starts faster without it.
+
+    return f"chmod 700 {shlex.quote(str(folder))}"
+
+
 def sync_file(descriptor: int) -> None:
     """Sync an open file or directory so that it survives a power failure, or raise `OSError`."""
     os.fsync(descriptor)

@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from operator import ne
 
-from ...cluster.files import try_lock
+from ...cluster.files import privacy_command, try_lock
 from ...codec.encodings import WireError
 from ...concurrency.blocking import in_thread
 from ...core.schema.requests import IN_DOUBT, Accepted, Answer, Enqueue, NewStep, Refusal, Refused
@@ -191,9 +191,7 @@ class InboxReader:
         self._lock = os.open(self._inbox.folder, os.O_RDONLY | os.O_CLOEXEC)
         for folder in (self._inbox.data_dir, self._inbox.folder):
             if folder.stat().st_mode & stat.S_IWOTH:
-                import shlex  # Imported late: a node starts faster without it.
-
-                command = f"chmod 700 {shlex.quote(str(folder))}"
+                command = privacy_command(folder)
                 raise PermissionError(f"any user could add jobs to {folder}; to fix this, run: {command}")
         return try_lock(self._lock)
 

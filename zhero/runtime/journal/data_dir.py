@@ -22,7 +22,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
 
-from ...cluster.files import try_lock, write_atomically
+from ...cluster.files import privacy_command, sync_file, try_lock, write_atomically
 from ...diagnostics.logger import LOG
 from ...errors import DataDirInvalid, DataDirLocked
 from .wal import system_boot_id
@@ -71,7 +71,7 @@ class DataDir:
         if os.name == "posix" and mode & stat.S_IWOTH:
             raise DataDirInvalid(
                 f"{self.folder} is writable by all users (mode {stat.S_IMODE(mode):o}), so any user could add jobs "
-                f"that this node would run. To fix this, run: chmod 700 {self.folder}"
+                f"that this node would run. To fix this, run: {privacy_command(self.folder)}"
             )
 
     def _check_location(self) -> None:
@@ -153,7 +153,7 @@ def sync_directory(folder: Path) -> None:
     except OSError:  # Windows cannot open directories
         return
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     except OSError as error:
         if error.errno not in (errno.EINVAL, errno.ENOTSUP):
             raise
