@@ -330,7 +330,7 @@ class Hub(HubBase):
 
         Returns:
             A dict from job id to `JobView`. Its attribute `more` is the cursor for the next page, and `silent` names
-            the members that did not reply.
+            the members that did not reply. On the last page, `kept_since` is how far back the history reaches.
 
         Raises:
             ParamsInvalid: An argument is invalid.
@@ -476,7 +476,7 @@ class Hub(HubBase):
 
         Returns:
             A list of `JobView`. Its attribute `more` is the cursor for the next page, and `silent` names the members
-            that did not reply. Use `job` to see the attempts of a job.
+            that did not reply. `kept_since` is how far back the history reaches. Use `job` to see a job's attempts.
 
         Raises:
             ParamsInvalid: An argument is invalid.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import shlex
 from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from ..client import Client
 from ..errors import ConfigError
@@ -13,7 +13,7 @@ from ..queries.failures import FailureGroups
 from ..views.models import JobView, JobViews
 from ..views.redaction import safe_repr
 from .job_text import format_params, format_progress, format_reason, return_value, state_label, task_label
-from .output import Untruncated, format_duration, print_notice, show_json, show_table, warn_unresponsive
+from .output import Untruncated, format_duration, format_time, print_notice, show_json, show_table, warn_unresponsive
 from .parser import DEFAULT_LIST_COUNT
 
 
@@ -128,7 +128,7 @@ async def history(client: Client, args: argparse.Namespace) -> bool:
         print_notice(f"the history is incomplete: {page.dropped} records of this period were dropped")
     if not page.on_disk:
         print_notice("no node keeps a history file, so finished jobs are known only for their result_ttl")
-    _note_next_page(page.more)
+    _note_older_jobs(page.more, page.kept_since)
     warn_unresponsive(page.silent)
     return True
 
@@ -140,7 +140,7 @@ async def search(client: Client, args: argparse.Namespace) -> bool:
         return state_label(job), job.enqueued_at, job.ended_at, format_params(job) or None, _details(job)
 
     _show_list(page.values(), args, ("STATE", "ENQUEUED", "FINISHED", "PARAMS", "DETAILS"), cells)
-    _note_next_page(page.more)
+    _note_older_jobs(page.more, page.kept_since)
     warn_unresponsive(page.silent)
     return True
 
@@ -157,6 +157,8 @@ def _details(job: JobView) -> str | None:
     return job.error or format_reason(job.reason)
 
 
-def _note_next_page(cursor: str | None) -> None:
+def _note_older_jobs(cursor: str | None, kept_since: datetime | None) -> None:
     if cursor is not None:
         print_notice(f"there may be more jobs: add --after={shlex.quote(cursor)} for the next page")
+    elif kept_since is not None:
+        print_notice(f"the history reaches back to {format_time(kept_since)}; older entries may be missing")

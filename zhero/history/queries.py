@@ -19,7 +19,7 @@ from ..core.schema.payloads import CarriedHeaders
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import ParamsInvalid
 from ..runtime.execution.failures import escape_surrogates
-from ..views.models import JobView
+from ..views.models import JobView, to_datetime
 from ..views.redaction import HIDDEN
 from . import records
 from .records import Find, Reply, Request, Row, Search, Series
@@ -122,7 +122,11 @@ async def search(ask: Ask, query: Search, parent: str | None) -> HistoryPage:
     rows = _newest_first(replies)
     more = str(rows[query.limit - 1].position) if len(rows) > query.limit else None
     dropped = sum(reply.dropped for reply in replies)
-    return HistoryPage(await _build_views(rows[: query.limit]), more, sorted(stores.silent), dropped, stores.on_disk)
+    # A file that began later than the others lacks nothing, but one that has deleted rows does.
+    oldest_at_ms = min(filter(None, [reply.oldest_at_ms for reply in replies]), default=0)
+    kept_since = to_datetime(max([oldest_at_ms, *[reply.deleted_until_ms for reply in replies]]))
+    views = await _build_views(rows[: query.limit])
+    return HistoryPage(views, more, sorted(stores.silent), dropped, stores.on_disk, kept_since)
 
 
 class Found(NamedTuple):

@@ -237,6 +237,8 @@ class Reply:
         is_leaving: Whether the node is stopping, and therefore takes no data from other nodes.
         error: Why the request has failed.
         selection: The converted filter, if the node has the task.
+        oldest_at_ms: For a `Search` of a file, the time of its oldest row, or 0 if it has none.
+        deleted_until_ms: For a `Search` of a file, the time up to which it has deleted rows with the searched statuses.
     """
 
     batch: Batch = field(default_factory=Batch)
@@ -247,6 +249,8 @@ class Reply:
     is_leaving: bool = False
     error: str = ""
     selection: Selection | None = None
+    oldest_at_ms: int = 0
+    deleted_until_ms: int = 0
 
 
 pack_details, unpack_details = packer(Details, "Details")

@@ -42,7 +42,7 @@ WRITE_MAX_COUNT = 1_500
 FLUSH_MAX_S = 1.0
 """How long a node writes its buffers before it answers a query, and before it closes."""
 MEMORY_MAX_BYTES = 32 * MIB
-"""The size limit of a node's store in memory. The oldest successes are deleted first."""
+"""The size limit of a node's store in memory."""
 _MEMORY_WRITE_SHARE = 0.05
 """How much of the space for notable entries, or of 20,000 counts, is used before they go to the store in memory."""
 

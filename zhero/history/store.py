@@ -6,6 +6,7 @@ Several processes can share a file. SQLite's write-ahead log lets them read whil
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import fields
@@ -23,6 +24,7 @@ from ..core.schema.search import TextSearch
 from ..core.schema.values import Failure
 from . import counts
 from .records import (
+    LAST_POSITION,
     POSITION_SHIFT,
     REPLY_MAX_BYTES,
     Batch,
@@ -48,8 +50,16 @@ WAL_MAX_BYTES = 2 * MIB
 """The size at which the write-ahead log is merged into the file. A smaller history has a smaller log."""
 PRUNE_COUNT = 500
 """The number of rows that are deleted in one transaction, so that other processes can write in between."""
+PRUNE_PARTS = 32
+"""A full store frees one of this many parts of its size at a time, because it has to measure its rows first."""
 
 _PAGE_BYTES = 4096
+_SAMPLE_COUNT = 4096
+_ROW_BYTES = "100 + length(words) + length(fields) + 4 * length(children) + length(details)"
+_IS_SUCCESS = "(status = 'succeeded')"
+_SUCCESSES, _OTHERS = "successes", "others"
+_CONDITIONS = {_SUCCESSES: _IS_SUCCESS, _OTHERS: f"NOT {_IS_SUCCESS}"}
+"""The two kinds of rows. For each kind, a period with the step 0 records the time up to which rows were deleted."""
 _COLUMNS = [item.name for item in fields(Row)]
 _VALUES_OF = attrgetter(*_COLUMNS)
 _SCHEMA = (
@@ -97,20 +107,23 @@ class Store:
 
         self._file = file
         self._retention_s = retention_s
-        wal_bytes = min(WAL_MAX_BYTES, max_bytes // 8)
+        self._wal_bytes = wal_bytes = min(WAL_MAX_BYTES, max_bytes // 8)
         self._max_pages = (max_bytes - 2 * wal_bytes) // _PAGE_BYTES
         if file is not None:
             # Never open an existing file here: closing it would release the locks of other nodes in this process.
             with contextlib.suppress(FileExistsError):
                 os.close(os.open(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
         self._inode = None if file is None else file.stat().st_ino
-        self._db = db = sqlite3.connect(
-            file or ":memory:", timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
+        connect = partial(
+            sqlite3.connect, file or ":memory:", timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
         )
+        self._db = db = connect()
+        self._checkpointer = connect()
         self._variables_max = db.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
         try:
             if (version := self._value("PRAGMA user_version")) > VERSION:
                 raise NewerFormat(f"the file has format version {version}, but this release reads only {VERSION}")
+            db.execute("PRAGMA wal_autocheckpoint = 0")  # see `_checkpoint`
             if not version:
                 db.execute("PRAGMA auto_vacuum = INCREMENTAL")
                 db.execute("PRAGMA journal_mode = WAL")
@@ -119,15 +132,15 @@ class Store:
                         db.execute(statement)
             db.execute("PRAGMA synchronous = NORMAL")
             db.execute("PRAGMA secure_delete = FAST")  # Overwrite deleted entries where that costs no extra I/O.
-            db.execute(f"PRAGMA wal_autocheckpoint = {wal_bytes // _PAGE_BYTES}")
             db.execute(f"PRAGMA journal_size_limit = {wal_bytes}")
             db.create_function("add_cells", 2, counts.add_packed_cells, deterministic=True)
             self.id: str = self._value("SELECT id FROM meta")
         except BaseException:
-            db.close()
+            self.close()
             raise
 
     def close(self) -> None:
+        self._checkpointer.close()
         self._db.close()
 
     @property
@@ -150,6 +163,17 @@ class Store:
         self._db.execute("BEGIN IMMEDIATE")
         with self._db:
             yield
+        self._checkpoint()
+
+    def _checkpoint(self) -> None:
+        """Merge a full write-ahead log into the file. After a failure, the next write tries again."""
+        with contextlib.suppress(OSError, self._db.Error):
+            if self._file is not None and os.stat(f"{self._file}-wal").st_size > self._wal_bytes:
+                # Before SQLite 3.51.3, a write that restarts the log during a checkpoint can corrupt the file (the
+                # "WAL-reset bug"). One connection therefore holds the write lock while the other runs the checkpoint.
+                self._db.execute("BEGIN IMMEDIATE")
+                with self._db:
+                    self._checkpointer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
 
     def serve(self, request: Request) -> Reply:
         """Carry out a request that names this store."""
@@ -218,33 +242,68 @@ class Store:
     def prune_by_age(self, now_s: float) -> None:
         """Delete the rows and counts that are older than their retention period."""
         oldest_s = now_s - self._retention_s
-        if self._file is None:
-            self._db.execute("DELETE FROM jobs WHERE expires_at_ms <= ?", [now_s * 1000])
-        while self._file is not None and self._delete_oldest("position < ?", position_at(int(oldest_s * 1e6))):
-            pass
-        for step_s, first_s in ((counts.HOUR_S, oldest_s), (counts.MINUTE_S, max(oldest_s, now_s - counts.DAY_S))):
-            self._db.execute("DELETE FROM periods WHERE step_s = ? AND at_s < ?", [step_s, first_s - step_s])
-        self._db.execute("DELETE FROM starts WHERE at_ms < ?", [oldest_s * 1000])
+        for kind in () if self._file is None else _CONDITIONS:
+            while self._delete_oldest(kind, range(position_at(int(oldest_s * 1e6))), math.inf):
+                pass
+        with self._transaction():
+            if self._file is None:
+                self._db.execute("DELETE FROM jobs WHERE expires_at_ms <= ?", [now_s * 1000])
+            for step_s, first_s in ((counts.HOUR_S, oldest_s), (counts.MINUTE_S, max(oldest_s, now_s - counts.DAY_S))):
+                self._db.execute("DELETE FROM periods WHERE step_s = ? AND at_s < ?", [step_s, first_s - step_s])
+            self._db.execute("DELETE FROM starts WHERE at_ms < ?", [oldest_s * 1000])
 
     def prune_by_size(self) -> None:
-        """Delete the oldest successes, then the oldest other rows, then the oldest counts, until the store fits."""
-        if self._value("PRAGMA page_count") <= self._max_pages:
-            return
-        while (excess := self._used_pages() - self._max_pages) > 0:
-            # A row takes up to a few dozen pages, so a small excess must not delete many rows.
-            count = min(PRUNE_COUNT, 10 + 4 * excess)
-            if not (self._delete_oldest("status = 'succeeded'", count=count) or self._delete_oldest("1", count=count)):
-                oldest = "SELECT step_s, at_s FROM periods ORDER BY step_s, at_s LIMIT 1"
+        """Delete the oldest rows, and then the oldest counts, until the store fits.
+
+        The kind of rows that takes more space gives way, so neither successes nor failures can displace the other kind
+        from its half.
+        """
+        if self._used_pages() > self._max_pages:
+            self._shrink(self._max_pages - self._max_pages // PRUNE_PARTS)
+        if (unused_pages := self._value("PRAGMA page_count") - self._max_pages) > 0:
+            self._db.executescript(f"PRAGMA incremental_vacuum({unused_pages})")
+            self._checkpoint()
+
+    def _shrink(self, pages: int) -> None:
+        # Positions end with a hash, so this is a fair sample. The index is much smaller than the table.
+        step = self._value("SELECT count(*) FROM jobs") // _SAMPLE_COUNT | 1
+        sample = f"SELECT position FROM jobs INDEXED BY by_job WHERE position % {step} = 0"
+        totals = ", ".join(f"{step} * total(({_ROW_BYTES}) * ({condition}))" for condition in _CONDITIONS.values())
+        (measured,) = self._db.execute(f"SELECT {totals} FROM jobs WHERE position IN ({sample})").fetchall()
+        sizes = dict(zip(_CONDITIONS, measured, strict=True))
+        firsts = dict.fromkeys(_CONDITIONS, 0)  # Each deletion continues where the previous one has ended.
+        while sizes and (excess := self._used_pages() - pages) > 0:
+            kind = max(sizes, key=sizes.__getitem__)
+            max_bytes = _PAGE_BYTES * min(excess, pages // PRUNE_PARTS + 1)
+            if deleted := self._delete_oldest(kind, range(firsts[kind], LAST_POSITION), max_bytes):
+                firsts[kind], sizes[kind] = deleted[0], sizes[kind] - deleted[1]
+            else:
+                del sizes[kind]
+        oldest = "SELECT step_s, at_s FROM periods WHERE step_s > 0 ORDER BY step_s, at_s LIMIT 1"
+        while self._used_pages() > self._max_pages:
+            with self._transaction():
                 if not self._db.execute(f"DELETE FROM periods WHERE (step_s, at_s) IN ({oldest})").rowcount:
                     break
-        self._db.executescript("PRAGMA incremental_vacuum")
 
     def _used_pages(self) -> int:
         return int(self._value("PRAGMA page_count") - self._value("PRAGMA freelist_count"))
 
-    def _delete_oldest(self, condition: str, *arguments: object, count: int = PRUNE_COUNT) -> bool:
-        oldest = f"SELECT position FROM jobs WHERE {condition} ORDER BY position LIMIT {count}"
-        return self._db.execute(f"DELETE FROM jobs WHERE position IN ({oldest})", arguments).rowcount > 0
+    def _delete_oldest(self, kind: str, positions: range, max_bytes: float) -> tuple[int, int] | None:
+        """Delete the oldest rows of a kind. Return the last position and the size of those rows, if there were any."""
+        rows = f"FROM jobs WHERE {_CONDITIONS[kind]} AND position >= ? AND position < ?"
+        oldest = f"SELECT position, {_ROW_BYTES} AS size {rows} ORDER BY position LIMIT {PRUNE_COUNT}"
+        sums = f"SELECT position, size, sum(size) OVER (ORDER BY position) - size AS earlier FROM ({oldest})"
+        query = f"SELECT max(position), sum(size) FROM ({sums}) WHERE earlier < ?"
+        ((last, size_bytes),) = self._db.execute(query, [positions.start, positions.stop, max_bytes]).fetchall()
+        if last is None:
+            return None
+        with self._transaction():
+            self._db.execute(f"DELETE {rows}", [positions.start, last + 1])
+            if self._file is not None:
+                until_s = (last >> POSITION_SHIFT) // 1_000_000 + 1
+                self._db.execute("DELETE FROM periods WHERE step_s = 0 AND at_s < ? AND task = ?", [until_s, kind])
+                self._insert("periods", [(0, until_s, kind, counts.pack_cells({}))])
+        return last, size_bytes
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -286,6 +345,11 @@ class Store:
         hours = "SELECT cells FROM periods WHERE step_s = ? AND at_s > ? AND at_s <= ? AND task = ''"
         found = self._db.execute(hours, [counts.HOUR_S, first_s - counts.HOUR_S, last_s])
         reply.dropped = sum(counts.unpack_cells(cells)[counts.DROPPED] for (cells,) in found)
+        if self._file is not None:
+            kinds = {_SUCCESSES if status == "succeeded" else _OTHERS for status in search.statuses} or {*_CONDITIONS}
+            marks = self._db.execute("SELECT at_s, task FROM periods WHERE step_s = 0").fetchall()
+            reply.deleted_until_ms = max((1000 * at_s for at_s, kind in marks if kind in kinds), default=0)
+            reply.oldest_at_ms = ((self._value("SELECT min(position) FROM jobs") or 0) >> POSITION_SHIFT) // 1000
         return reply
 
     def _has_text(self, search: TextSearch, row: Row) -> bool:

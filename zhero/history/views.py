@@ -32,6 +32,8 @@ class HistoryPage(list[JobView]):
         silent: The names of members that did not reply. Jobs that they have recorded may be missing.
         dropped: The number of attempts and endings, of any task, that were not stored in the searched hours.
         on_disk: Whether any member keeps a history file. If not, finished jobs are kept only for `result_ttl`.
+        kept_since: How far back the history files reach for the searched statuses. Jobs that finished earlier may be
+            missing. None if no file has had an entry.
     """
 
     def __init__(
@@ -41,12 +43,14 @@ class HistoryPage(list[JobView]):
         silent: Iterable[str] = (),
         dropped: int = 0,
         on_disk: bool = False,
+        kept_since: datetime | None = None,
     ) -> None:
         super().__init__(jobs)
         self.more = more
         self.silent = tuple(silent)
         self.dropped = dropped
         self.on_disk = on_disk
+        self.kept_since = kept_since
 
     def to_dict(self) -> dict[str, Any]:
         """Return the page as a JSON-compatible dict, with the jobs under the key "jobs"."""

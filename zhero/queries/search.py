@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 from ..core.schema.requests import ListJobs
 from ..errors import JobNotFound, NotReached, ParamsInvalid
@@ -38,6 +38,7 @@ async def search_jobs(
     jobs: list[JobView] = []
     silent: set[str] = set()
     more: str | None = None
+    kept_since: datetime | None = None
     for source in _SOURCES[_SOURCES.index(first) :]:
         if len(jobs) == limit:
             more = f"{source}:"
@@ -46,6 +47,7 @@ async def search_jobs(
             finished = await history(text=text, limit=limit - len(jobs), after=cursor)
             jobs += await _without_repeats(list_page, text, finished, jobs if after is None else None)
             page: JobViews | HistoryPage = finished
+            kept_since = finished.kept_since
         else:
             call = ListJobs(dead=source == "failed", text=text, searches_names=True)
             page = await list_page(call, limit - len(jobs), cursor)
@@ -63,7 +65,7 @@ async def search_jobs(
         except NotReached:
             if not silent:  # Otherwise the page shows that it is incomplete.
                 raise
-    return _as_page(jobs, silent, more)
+    return _as_page(jobs, silent, more, kept_since)
 
 
 async def _without_repeats(
@@ -91,8 +93,9 @@ async def _without_repeats(
     return others
 
 
-def _as_page(jobs: list[JobView], silent: set[str], more: str | None) -> JobViews:
+def _as_page(jobs: list[JobView], silent: set[str], more: str | None, kept_since: datetime | None) -> JobViews:
     page = JobViews((), sorted(silent), len(jobs), more)
+    page.kept_since = kept_since
     for position, job in enumerate(jobs):
         page[f"{job.id}#{position}" if job.id in page else job.id] = job  # Several jobs can have one custom id.
     return page

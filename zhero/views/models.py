@@ -239,7 +239,10 @@ class JobViews(dict[str, JobView]):
         silent: The names of members that did not reply. Their jobs may be missing.
         total: The number of matching jobs on all pages.
         more: The cursor to pass as `after` to get the next page, or None on the last page.
+        kept_since: If a search has read the history for this page, its `HistoryPage.kept_since`. Otherwise None.
     """
+
+    kept_since: datetime | None = None
 
     def __init__(
         self, jobs: Iterable[JobView] = (), silent: Iterable[str] = (), total: int = 0, more: str | None = None

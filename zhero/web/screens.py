@@ -9,7 +9,7 @@ from typing import Any, cast
 from ..core.schema.search import Stage
 from ..errors import JobFailed, NotReached, ParamsInvalid
 from ..hub import Hub
-from ..views.models import JobView, JobViews
+from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, task_screens
 from .messages import Query
 from .truncation import DETAIL_MAX_LENGTH, ROW_MAX_LENGTH, truncate
@@ -96,6 +96,7 @@ async def history(hub: Hub, query: Query) -> dict[str, Any]:
         "silent": page.silent,
         "dropped": page.dropped,
         "on_disk": page.on_disk,
+        "kept_since": to_json_value(page.kept_since),
     }
 
 
@@ -109,7 +110,8 @@ def _timestamp(query: Query, name: str) -> datetime | None:
 async def search(hub: Hub, query: Query) -> dict[str, Any]:
     """Return one page of the waiting, running, failed and finished jobs that match a text."""
     page = await hub.search(query.get("text", ""), limit=PAGE_MAX_COUNT, after=query.get("after") or None)
-    return {"jobs": _rows(page.values()), "more": page.more, "silent": page.silent}
+    kept_since = to_json_value(page.kept_since)
+    return {"jobs": _rows(page.values()), "more": page.more, "silent": page.silent, "kept_since": kept_since}
 
 
 def _job_list(page: JobViews) -> dict[str, Any]:

@@ -35,14 +35,18 @@ export const reasonText = ({ text, until, job }, now) => h("span", { class: "rea
 export const errorText = (error) => h("span", { class: "error", title: error }, error);
 export const timeCell = (iso, now) => (iso ? [timeAgo(iso, now), h("small", { class: "muted" }, timestamp(iso, now))] : "–");
 
-// Return links to the first and the next page of a list, or null if it has only one page.
+// Return how far back a list from the history reaches, or null for any other list.
+export const reachNote = ({ kept_since: since, now }) =>
+  (since ? h("p", { class: "muted reach" }, "The history reaches back to ", timestamp(since, now), ". Older entries may be missing.") : null);
+
+// Return the end of a list: links to its first and its next page, and how far back it reaches.
 export function pagination(data, route) {
-  if (!data.more && !route.query.after) return null;
+  if (!data.more && !route.query.after) return reachNote(data);
   const pageUrl = (after) => screenUrl(route.name, { ...route.query, after });
-  return h("p", { class: "pages" },
+  return [h("p", { class: "pages" },
     route.query.after ? h("a", { href: pageUrl(null) }, "First page") : null,
     data.total ? h("span", {}, `${formatCount(data.jobs.length)} of ${formatCount(data.total)}`) : null,
-    data.more ? h("a", { href: pageUrl(data.more) }, "Next page") : null);
+    data.more ? h("a", { href: pageUrl(data.more) }, "Next page") : null), reachNote(data)];
 }
 
 // Return the filter fields of a job list. The filter applies when the user presses Enter or leaves a changed field.
