@@ -66,7 +66,8 @@ def _cells(point: TimelinePoint) -> Sequence[object]:
 
 
 def _describe(slowdown: Slowdown) -> str:
-    return f"slower: from {format_duration(slowdown.before_ms)} to {format_duration(slowdown.after_ms)}"
+    label = "slower" if slowdown.percentile == "p50" else f"{slowdown.percentile} slower"
+    return f"{label}: from {format_duration(slowdown.before_ms)} to {format_duration(slowdown.after_ms)}"
 
 
 def _trend(points: Sequence[TimelinePoint]) -> str:

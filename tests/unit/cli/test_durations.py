@@ -58,6 +58,28 @@ def test_a_few_slow_runs_are_not_a_slowdown() -> None:
     assert slowdowns(answer) == []
 
 
+def with_tails(*minutes: tuple[int, float]) -> Timeline:
+    """Return a timeline with a constant median, given the number of runs and the p95 of each minute."""
+    points = tuple(
+        TimelinePoint(START + minute * MINUTE, count, p50_ms=40, p95_ms=p95_ms)
+        for minute, (count, p95_ms) in enumerate(minutes)
+    )
+    return Timeline(MINUTE, START, START + len(points) * MINUTE, points, {"resize": points}, {"resize": points[0]})
+
+
+@pytest.mark.parametrize("count", [5, 100])
+def test_slowdown_of_every_fifth_job_is_found(count: int, capsys: pytest.CaptureFixture[str]) -> None:
+    answer = with_tails(*[(count, 45)] * 32, *[(count, 3000)] * 28)
+    assert [(found.percentile, found.since) for found in slowdowns(answer)] == [("p95", START + 32 * MINUTE)]
+    assert "p95 slower: from 45ms to 3s" in output_of(answer, capsys)
+
+
+def test_occasional_slow_runs_or_more_traffic_are_not_a_slowdown() -> None:
+    assert slowdowns(with_tails(*[(100, 45), (100, 3000)] * 20, *[(100, 3000)] * 4)) == []
+    assert slowdowns(with_tails(*[(20, 45)] * 30, (20, 3000))) == []
+    assert slowdowns(with_tails(*[(2, 45), (2, 45), (2, 45), (2, 3000)] * 20, *[(100, 3000)] * 10)) == []
+
+
 def test_tasks_that_got_slower_are_listed_first(capsys: pytest.CaptureFixture[str]) -> None:
     answer = timeline(mail=[50, 50, 50, 50], resize=[100, None, 1500, 1500], runFlow=[1, 1, 1, 1])
     _, resize, mail, _, deploys = output_of(answer, capsys).splitlines()

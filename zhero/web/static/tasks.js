@@ -52,7 +52,7 @@ const countLink = (count, href, className) => (count ? h("a", { class: className
 
 function trendCell({ p50_series, slowdown }) {
   if (!p50_series) return null;
-  return h("span", { class: "trend", title: slowdown && `p50 ${describeChange(slowdown)}` },
+  return h("span", { class: "trend", title: slowdown && describeChange(slowdown) },
     sparkline(p50_series), slowdown ? badge("suspect", `${formatRate(slowdown.ratio)}× slower`) : null);
 }
 

@@ -17,14 +17,14 @@ export const loadTimeline = (route, task = "") => getRecent("timeline", { task, 
 export const periodTabs = (route) => tabs("Period", route, "period", periodOf(route), PERIODS);
 export const taskUrl = (name, route) => screenUrl("task", { name, period: route.query.period });
 
-export const describeChange = ({ before_ms, after_ms }) => `${formatDuration(before_ms)} → ${formatDuration(after_ms)}`;
+export const describeChange = ({ percentile, before_ms, after_ms }) => `${percentile} ${formatDuration(before_ms)} → ${formatDuration(after_ms)}`;
 
 // Return a note for each of the tasks that have slowed down most.
 export function slowerNotes(timeline, route) {
   const slower = Object.entries(timeline.tasks).filter(([, task]) => task.slowdown);
   return slower.sort(([, a], [, b]) => b.slowdown.ratio - a.slowdown.ratio).slice(0, 3).map(([name, { slowdown }]) =>
     h("a", { class: "note wait", href: taskUrl(name, route) },
-      h("b", {}, name), ` got ${formatRate(slowdown.ratio)} times slower at ${formatTime(slowdown.since, timeline.now)}: p50 ${describeChange(slowdown)}.`));
+      h("b", {}, name), ` got ${formatRate(slowdown.ratio)} times slower at ${formatTime(slowdown.since, timeline.now)}: ${describeChange(slowdown)}.`));
 }
 
 export function charts(timeline) {
