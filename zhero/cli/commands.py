@@ -192,7 +192,7 @@ async def _show_details(client: Client, view: ClusterView) -> None:
         show_limits(view.limits)
     if view.plans:
         print()
-        show_periodic_tasks(view.plans, await client.last_runs())
+        await show_periodic_tasks(client, view, await client.last_runs())
 
 
 async def members(client: Client, args: argparse.Namespace) -> bool:

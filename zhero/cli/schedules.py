@@ -5,11 +5,12 @@ from __future__ import annotations
 import argparse
 from collections.abc import Mapping, Sequence
 
+from ..admin.schedules import dynamic_state, periodic_states
 from ..client import Client
 from ..cron.expressions import describe
 from ..tasks.schedules import Plan
 from ..tasks.shell_values import guess_values
-from ..views.models import JobView, PlanView
+from ..views.models import ClusterView, JobView, PlanView
 from .job_text import format_last_run
 from .output import format_duration, format_time, print_notice, show_json, show_table, warn_unresponsive
 
@@ -17,29 +18,36 @@ from .output import format_duration, format_time, print_notice, show_json, show_
 async def schedules(client: Client, args: argparse.Namespace) -> bool:
     status, dynamic_schedules, last_runs = await client.status(), await client.plans(), await client.last_runs()
     if args.json:
-        periodic = [{**plan.to_dict(), "last_run": last_runs.get(plan.name)} for plan in status.plans]
-        dynamic = [{**plan.to_dict(), "last_run": last_runs.get(f"plan:{plan.name}")} for plan in dynamic_schedules]
+        periodic = [
+            {**plan.to_dict(), "state": state, "last_run": last_runs.get(plan.name)}
+            for plan, state in zip(status.plans, await periodic_states(client, status), strict=True)
+        ]
+        dynamic = [
+            {**plan.to_dict(), "state": dynamic_state(status, plan), "last_run": last_runs.get(f"plan:{plan.name}")}
+            for plan in dynamic_schedules
+        ]
         show_json([*periodic, *dynamic])
     else:
         if status.plans:
-            show_periodic_tasks(status.plans, last_runs)
+            await show_periodic_tasks(client, status, last_runs)
         if dynamic_schedules:
-            _show_dynamic_schedules(dynamic_schedules, last_runs)
+            _show_dynamic_schedules(status, dynamic_schedules, last_runs)
         if not (status.plans or dynamic_schedules):
             print_notice("there are no schedules")
     warn_unresponsive(last_runs.silent)
     return True
 
 
-def show_periodic_tasks(plans: Sequence[PlanView], last_runs: Mapping[str, JobView]) -> None:
-    show_table(
-        ("PERIODIC", "RUNS", "ZONE", "NEXT", "LAST"),
-        [(*_periodic_row(task), format_last_run(last_runs.get(task.name))) for task in plans],
-    )
+async def show_periodic_tasks(client: Client, status: ClusterView, last_runs: Mapping[str, JobView]) -> None:
+    rows = [
+        (*_periodic_row(task), _format_next_run(task, state), format_last_run(last_runs.get(task.name)))
+        for task, state in zip(status.plans, await periodic_states(client, status), strict=True)
+    ]
+    show_table(("PERIODIC", "RUNS", "ZONE", "NEXT", "LAST"), rows)
 
 
 def _periodic_row(task: PlanView) -> Sequence[object]:
-    return task.name, _format_rule(task.cron, task.tz, task.frequency_ms), task.tz or None, _format_next_run(task)
+    return task.name, _format_rule(task.cron, task.tz, task.frequency_ms), task.tz or None
 
 
 def _format_rule(cron: str | None, zone: str | None, frequency_ms: float) -> str:
@@ -48,11 +56,9 @@ def _format_rule(cron: str | None, zone: str | None, frequency_ms: float) -> str
     return describe(f"{cron} {zone}") if cron else "by cron"
 
 
-def _format_next_run(plan: PlanView) -> str:
-    if plan.stopped:
-        return "stopped"
+def _format_next_run(plan: PlanView, state: str | None) -> str | None:
     if plan.due_in_ms is None:
-        return "waiting: the owner does not support cron" if plan.cron == "" else "running"
+        return "waiting: the owner does not support cron" if plan.cron == "" and not plan.stopped else state
     at = "" if plan.next_at is None else f": {plan.next_at:%a %Y-%m-%d %H:%M %Z}"
     return f"in {format_duration(plan.due_in_ms)}{at}"
 
@@ -79,16 +85,17 @@ async def plan(client: Client, args: argparse.Namespace) -> bool:
     return True
 
 
-def _show_dynamic_schedules(plans: Sequence[Plan], last_runs: Mapping[str, JobView]) -> None:
+def _show_dynamic_schedules(status: ClusterView, plans: Sequence[Plan], last_runs: Mapping[str, JobView]) -> None:
     show_table(
         ("SCHEDULE", "TASK", "PARAMS", "RUNS", "ZONE", "NEXT", "LAST"),
-        [(*_dynamic_row(schedule), format_last_run(last_runs.get(f"plan:{schedule.name}"))) for schedule in plans],
+        [(*_dynamic_row(status, plan), format_last_run(last_runs.get(f"plan:{plan.name}"))) for plan in plans],
     )
 
 
-def _dynamic_row(schedule: Plan) -> Sequence[object]:
+def _dynamic_row(status: ClusterView, schedule: Plan) -> Sequence[object]:
     when = _format_rule(schedule.cron, schedule.tz, schedule.frequency)
-    return schedule.name, schedule.task, schedule.params or None, when, schedule.tz, _format_next_job(schedule)
+    next_job = dynamic_state(status, schedule) or _format_next_job(schedule)
+    return schedule.name, schedule.task, schedule.params or None, when, schedule.tz, next_job
 
 
 def _format_next_job(schedule: Plan) -> str:

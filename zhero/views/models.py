@@ -357,7 +357,7 @@ class PlanView:
         name: The name of the task.
         frequency_ms: The interval between runs, or 0 for a cron schedule.
         number: The sequence number of the latest scheduled run.
-        due_in_ms: The time until the next run, or None while a run is in progress or the schedule is stopped.
+        due_in_ms: The time until the next run, or None while a run is unfinished or the task is stopped or paused.
         stopped: Whether the schedule is stopped.
         cron: The cron expression, or None for an interval schedule.
         tz: The time zone of the cron expression, or None for an interval schedule.

@@ -6,6 +6,7 @@ import asyncio
 from datetime import timedelta
 from typing import Any
 
+from ..admin.schedules import dynamic_state, periodic_states
 from ..channel import channel_of
 from ..client import Client
 from ..core.schema.requests import GetStats, Stats
@@ -85,13 +86,19 @@ async def schedules(hub: Hub, query: Query) -> dict[str, Any]:
     status, dynamic_schedules, last_runs = await asyncio.gather(hub.status(), hub.plans(), hub.last_runs())
     return {
         "tasks": [
-            {**item.to_dict(), "when": _describe_cron(item), "last_run": _last_run(last_runs.get(item.name))}
-            for item in status.plans
+            {
+                **item.to_dict(),
+                "state": state,
+                "when": _describe_cron(item),
+                "last_run": _last_run(last_runs.get(item.name)),
+            }
+            for item, state in zip(status.plans, await periodic_states(hub, status), strict=True)
         ],
         "plans": [
             {
                 **truncate(item.to_dict(), ROW_MAX_LENGTH),
                 "name": item.name,
+                "state": dynamic_state(status, item),
                 "when": _describe_cron(item),
                 "last_run": _last_run(last_runs.get(f"plan:{item.name}")),
             }

@@ -112,7 +112,7 @@ def test_waiting_for_a_broadcast_prints_the_outcome_from_every_member(status: St
 
 
 def test_detailed_status_output_shows_members_queues_and_schedules(capsys: Capture) -> None:
-    succeeded, _ = run_command(lambda call: STATUS, "status", "--long")
+    succeeded, _ = run_command(node_with_status(STATUS), "status", "--long")
     captured = capsys.readouterr()
     words = captured.out.split()
     assert succeeded
@@ -133,9 +133,16 @@ def test_detailed_status_output_shows_members_queues_and_schedules(capsys: Captu
     assert "gone" in captured.err
 
 
-def node_with_status(status: ClusterStatus) -> Callable[[Any], Answer]:
-    """Return a fake node that reports this status and has no jobs."""
-    return lambda call: status if isinstance(call, GetStatus) else JobList([], 0)
+def node_with_status(status: ClusterStatus, run_state: JobState = JobState.RUNNING) -> Callable[[Any], Answer]:
+    """Return a fake node that reports this status, and has no jobs but the scheduled runs that are looked up."""
+    answers = {GetStatus: status, FindJob: JobList([job_info({}, run_state)], 1)}
+    return lambda call: answers.get(type(call), JobList([], 0))
+
+
+@pytest.mark.parametrize(("state", "shown"), [(JobState.DOUBTFUL, "held"), (JobState.READY, "waiting")])
+def test_schedule_whose_run_has_not_started_is_not_called_running(capsys: Capture, state: JobState, shown: str) -> None:
+    run_command(node_with_status(STATUS, state), "schedules")
+    assert re.split(r"  +", capsys.readouterr().out.splitlines()[1])[:4] == ["tick", "every 1s", "-", shown]
 
 
 def test_schedules_command_lists_the_timing_and_next_run_of_each_schedule(capsys: Capture) -> None:
@@ -217,7 +224,7 @@ def test_members_command_shows_member_states_and_names_unreachable_members(capsy
         ["web-3", "alive", "no", "no", "-", "0/4", "0", "yes", "0ms ago"],
     ]
     assert "no reply from web-2" in captured.err
-    run_command(lambda call: cluster_status, "status", "--long")
+    run_command(node_with_status(cluster_status), "status", "--long")
     captured = capsys.readouterr()
     assert "suspect" in captured.out
     assert "no reply from web-2" in captured.err

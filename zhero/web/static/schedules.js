@@ -15,10 +15,9 @@ const ruleCell = (schedule) => [
 const dueCell = (iso, now, zone) => [timeUntil(iso, now), h("small", { class: "muted" }, formatTimeIn(zone, iso, now))];
 const enqueuedMessage = () => "A run was enqueued.";
 
-function nextRunCell(task, now) {
-  if (task.stopped) return badge("suspect", "stopped");
-  if (task.due_in_ms === null) return badge("running");
-  return dueCell(task.next_at ?? new Date(Date.parse(now) + task.due_in_ms).toISOString(), now, task.tz);
+function nextRunCell(schedule, now) {
+  if (schedule.state) return badge(schedule.state === "running" ? "running" : "suspect", schedule.state);
+  return dueCell(schedule.next_at ?? new Date(Date.parse(now) + schedule.due_in_ms).toISOString(), now, schedule.tz);
 }
 
 function formatTimeIn(zone, iso, now) {
@@ -73,7 +72,7 @@ export const schedules = {
         ["Arguments", argumentsCell, "wide"],
         ["Schedule", ruleCell, "wide"],
         ["Last run", (schedule) => lastRunCell(schedule, data.now), "wide"],
-        ["Next run", (schedule) => (schedule.paused ? badge("suspect", "paused") : dueCell(schedule.next_at, data.now, schedule.tz)), "wide"],
+        ["Next run", (schedule) => nextRunCell(schedule, data.now), "wide"],
         ...actionColumn(runtimeScheduleButtons),
       ], data.plans, (schedule) => schedule.name, "Dynamic schedules") : null,
     ];

@@ -1,0 +1,50 @@
+"""The reason why a schedule has no next run, for the command line and the dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+
+from ..channel import channel_of
+from ..core.schema.ids import occurrence_id
+from ..core.schema.requests import FindJob
+from ..core.schema.schedules import SCHEDULE_TASK
+from ..errors import NotReached
+from ..hub import Hub
+from ..queries.jobs import find
+from ..tasks.schedules import Plan
+from ..views.models import ClusterView, PlanView, to_job_view
+
+_STATE_BY_REASON = {"paused": "paused", "held": "held", "retry": "retrying"}
+
+
+async def periodic_states(hub: Hub, status: ClusterView) -> list[str | None]:
+    """Return the state of each of `status.plans`, such as "paused" or "running", or None if its next run is set."""
+    return await asyncio.gather(*[_periodic_state(hub, status, plan) for plan in status.plans])
+
+
+async def _periodic_state(hub: Hub, status: ClusterView, plan: PlanView) -> str | None:
+    if plan.stopped:
+        return "stopped"
+    if plan.due_in_ms is not None:
+        return None
+    if _is_paused(status, plan.name):
+        return "paused"
+    try:
+        runs = await find(channel_of(hub), FindJob(occurrence_id(plan.name, plan.number)), wait_s=0)
+    except NotReached:
+        return "unknown"
+    if not runs and not any(plan.name in member.tasks for member in status.members):
+        return "waiting"
+    reason = to_job_view(runs[0]).reason if runs else None  # A run that has just finished counts as running.
+    return "running" if reason is None else _STATE_BY_REASON.get(reason.kind, "waiting")
+
+
+def dynamic_state(status: ClusterView, plan: Plan) -> str | None:
+    """Return why a dynamic schedule starts no job at its next time, or None if it does."""
+    if plan.paused:
+        return "paused"
+    return "task paused" if _is_paused(status, plan.task) or _is_paused(status, SCHEDULE_TASK) else None
+
+
+def _is_paused(status: ClusterView, task: str) -> bool:
+    return any(pause.name == task and not pause.where for pause in status.pauses)
