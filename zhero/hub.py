@@ -38,7 +38,7 @@ from .history.arguments import parse_search, parse_series, parse_text
 from .history.rows import SCHEDULE_PREFIX
 from .history.views import HistoryPage, LastRuns, Timeline
 from .queries import filters, jobs
-from .queries.failures import FailureGroups, group_failures
+from .queries.failures import FailureGroups, group_attempts, group_failures
 from .queries.jobs import parse_stage
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
@@ -223,41 +223,62 @@ class Hub(HubBase):
         call = ListJobs(_name_of(name), dead=True, text=text)
         return await self._checked(name, await jobs.list_jobs(self._channel, call, limit, after, error))
 
-    async def failure_groups(self, name: str | Task | None = None, *, text: str = "") -> FailureGroups:
+    async def failure_groups(
+        self, name: str | Task | None = None, *, text: str = "", attempts: bool = False
+    ) -> FailureGroups:
         """Group the failed jobs by task and error. `name` and `text` select them as for `failed_jobs`.
+
+        With `attempts`, group the newest 10,000 attempts without success in the history instead, including those that
+        were retried. `text` then selects by the error.
 
         Returns:
             A list of `FailureGroup`, largest first. Its attribute `silent` names the members that did not reply.
         """
+        if attempts:
+            return await self._checked(name, await group_attempts(self._channel.ask, _name_of(name), text))
         call = ListJobs(_name_of(name), dead=True, text=text, is_brief=True)
-        return await group_failures(await self._checked(name, await jobs.list_jobs(self._channel, call, None, None)))
+        failed = await self._checked(name, await jobs.list_jobs(self._channel, call, None, None))
+        return await group_failures(failed.values(), failed.silent)
 
     async def retry_failed(
-        self, name: str | Task | None = None, *, text: str | None = None, error: str | None = None
+        self,
+        name: str | Task | None = None,
+        *,
+        text: str | None = None,
+        error: str | None = None,
+        until: datetime | timedelta | None = None,
     ) -> int:
         """Retry all failed jobs that `failed_jobs` lists for these arguments, and return how many were requeued.
 
-        Lost at-most-once jobs may have taken effect, so only `error="lost"` retries them.
+        Lost at-most-once jobs may have taken effect, so only `error="lost"` retries them. `until` leaves out the jobs
+        that failed later than an aware `datetime`, such as `FailureGroup.last_at`, or than a `timedelta` ago.
 
         Raises:
             ParamsInvalid: A filter is an empty string, which would select every failed job.
             NotReached: A member did not reply. The failed jobs of the other members have been retried.
         """
         return await self._checked(
-            name, await jobs.change_failed(self._channel, _name_of(name), text, error, RetryFailedJob)
+            name, await jobs.change_failed(self._channel, RetryFailedJob, _name_of(name), text, error, until)
         )
 
     async def discard_failed(
-        self, name: str | Task | None = None, *, text: str | None = None, error: str | None = None
+        self,
+        name: str | Task | None = None,
+        *,
+        text: str | None = None,
+        error: str | None = None,
+        until: datetime | timedelta | None = None,
     ) -> int:
         """Delete all failed jobs that `failed_jobs` lists for these arguments, and return how many were deleted.
+
+        `until` leaves out the jobs that failed later, as for `retry_failed`.
 
         Raises:
             ParamsInvalid: A filter is an empty string, which would select every failed job.
             NotReached: A member did not reply. The failed jobs of the other members have been deleted.
         """
         return await self._checked(
-            name, await jobs.change_failed(self._channel, _name_of(name), text, error, DiscardFailedJob)
+            name, await jobs.change_failed(self._channel, DiscardFailedJob, _name_of(name), text, error, until)
         )
 
     async def _checked(self, task: str | Task | None, matches: T) -> T:
@@ -320,8 +341,8 @@ class Hub(HubBase):
         Unfinished jobs come first, then failed jobs, and then the history. `sensitive` arguments are not searched.
 
         A default value that the caller omitted is not searched either. Of an argument above 32 KiB, only the start is
-        searched, and of a finished job only what the history has stored. A job that succeeded after a retry is still
-        found by its last error, if both attempts are in the same history file.
+        searched, and of a finished job only what the history has stored. An unfinished job is found by its last error,
+        and a finished job by the error of any attempt. Across history files, the newest 1,000 such attempts count.
 
         Args:
             text: The text or number to find.

@@ -268,3 +268,30 @@ def test_refused_retry_gives_its_reason(node: zhero.Node, cli: Cli) -> None:
 def test_repeated_argument_name_causes_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     build_parser("1").parse_command(["pause", "receipt", "-p", "order=1", "-p", "order=2"])
     assert "-p order is given more than once" in capsys.readouterr().err
+
+
+def test_failed_attempts_are_grouped_and_answers_say_how_far_back_they_reach(node: zhero.Node, cli: Cli) -> None:
+    node.discard_sync(finished(node, 1, "no mailbox 17").id)
+    assert [(row["COUNT"], row["ERROR"]) for row in rows(cli("failed", "--attempts"))] == [
+        ("1", "OSError: no mailbox *")
+    ]
+    for argv in (["failed", "--attempts"], ["history"], ["search", "4711"]):
+        assert "this answer reaches back to 20" in cli(*argv)
+
+
+def test_schedules_of_a_paused_task_are_shown_as_paused(cli: Cli) -> None:
+    @zhero.task(name="report", cron="0 9 1 1 *")
+    async def report() -> None: ...
+
+    node = zhero.Node([report, receipt], cluster=CLUSTER)
+    node.start()
+    try:
+        node.plan_sync("yearly", receipt, {"order": 1}, cron="0 9 1 1 *")
+        assert [item["state"] for item in json.loads(cli("schedules", "--json"))] == [None, None]
+        node.pause_sync("report")
+        node.pause_sync("receipt")
+        assert [item["state"] for item in json.loads(cli("schedules", "--json"))] == ["paused", "task paused"]
+        assert re.search(r"report .* paused .*yearly .* task paused", cli("schedules"), re.DOTALL)
+        assert re.search(r"report .* UTC +paused", cli("status", "--long"))
+    finally:
+        node.stop()

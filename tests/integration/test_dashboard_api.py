@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -161,3 +163,70 @@ async def test_minutes_count_the_finished_jobs_of_the_last_hour(node: zhero.Node
         minutes = screen["minutes"]
         assert (len(minutes), sum(minutes[:6:2]), sum(minutes)) == (120, 1, 1)
     assert (await get(node, "overview", minutes="no"))["minutes"] == []
+
+
+async def fail_once(node: TestNode) -> str:
+    await node.advance(1)
+    job = await fail.enqueue("declined")
+    with pytest.raises(zhero.JobFailed):
+        await job.result(30)
+    return job.id
+
+
+@pytest.mark.parametrize("action", ["retry", "discard"])
+async def test_bulk_action_leaves_out_jobs_that_failed_after_the_count(node: TestNode, action: str) -> None:
+    await fail_once(node)
+    await fail_once(node)
+    shown = await get(node, "failure-groups")
+    later = await fail_once(node)
+    assert await post(node, action, until=shown["last_at"], max_count=shown["job_count"]) == {"done": 2}
+    assert (await node.job(later)).attempt == 1
+
+
+async def test_bulk_action_changes_nothing_if_more_jobs_match_than_were_counted(node: TestNode) -> None:
+    ids = {await fail_once(node), await fail_once(node)}
+    until = (await get(node, "failure-groups"))["last_at"]
+    assert "2 failed jobs match now" in (await post(node, "discard", 400, until=until, max_count=1))["error"]
+    for wrong in (None, "", "yesterday", "2030-01-31T12:00", 5):
+        await post(node, "discard", 400, until=wrong)
+    await post(node, "discard", 400, until=until, max_count="2")
+    await post(node, "discard", 400, all=True, untill=until)
+    assert set(await node.failed_jobs()) == ids
+
+
+async def test_methods_for_all_failed_jobs_take_a_cut_off_time(node: TestNode) -> None:
+    await fail_once(node)
+    (group,) = await node.failure_groups()
+    later = await fail_once(node)
+    assert await node.retry_failed(until=timedelta(hours=1)) == 0
+    assert await node.discard_failed(group.name, error=group.error, until=group.last_at) == 1
+    assert list(await node.failed_jobs()) == [later]
+
+
+@pytest.mark.parametrize("action", ["retry", "discard", "cancel"])
+async def test_id_with_a_lone_surrogate_matches_no_job(node: TestNode, action: str) -> None:
+    assert await post(node, action, ids=["\ud800"]) == {"done": 0}
+
+
+@pytest.mark.parametrize("timing", [{"frequency": 60_000}, {"cron": "* * * * *"}])
+async def test_schedule_without_a_next_run_shows_the_reason(timing: dict[str, Any]) -> None:
+    started = asyncio.Event()
+
+    @zhero.task(name="report", queue="reports", **timing)
+    async def report() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    async def state() -> str | None:
+        return (await get(node, "schedules"))["tasks"][0]["state"]
+
+    async with TestNode([report]) as node:
+        await node.pause(queue="reports")
+        await node.advance(61)
+        assert await state() == "paused"
+        await node.stop_task("report")
+        assert await state() == "stopped"
+        await node.start_task("report")
+        await node.resume(queue="reports")
+        await asyncio.wait_for(started.wait(), 30)
+        assert await state() == "running"

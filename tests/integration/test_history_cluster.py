@@ -192,3 +192,28 @@ async def test_frozen_member_is_named_and_its_file_outlives_its_kill() -> None:
         process.kill()
         await wait_for_members(node, 1)
         assert {view.id for view in await node.history()} == ids
+
+
+async def test_job_is_found_by_an_error_in_the_file_of_another_node() -> None:
+    @zhero.task(name="moved", retries=20, backoff=0.001)
+    async def failing() -> None:
+        await zhero.current().node.pause("moved")
+        raise ConnectionError("no route")
+
+    @zhero.task(name="moved", retries=20, backoff=0.001)
+    async def working() -> None: ...
+
+    async with zhero.Node([failing], cluster="history", name="a", data_dir="a") as first:
+        job = await first.enqueue("moved")
+        async with asyncio.timeout(TIMEOUT_S):
+            while not await first.failure_groups(attempts=True):
+                await asyncio.sleep(0.01)
+    async with (
+        zhero.Node([resize], cluster="history", name="a", data_dir="a") as first,
+        zhero.Node([working], cluster="history", name="b", data_dir="b"),
+    ):
+        await wait_for_members(first, 2)
+        await first.resume("moved")
+        await first.result(job.id, TIMEOUT_S)
+        assert [(view.id, view.node) for view in await first.history(text="no route")] == [(job.id, "b")]
+        assert not await first.history(text="no such error")

@@ -12,6 +12,7 @@ import pytest
 
 import zhero
 from zhero.errors import ParamsInvalid
+from zhero.queries import failures
 
 pytestmark = pytest.mark.anyio
 
@@ -137,3 +138,37 @@ async def test_shortened_string_finds_waiting_and_finished_jobs(node: zhero.Node
             assert list(await node.search(text)) == [waiting.id, finished.id], text
     assert not await node.search("then='D...")
     assert not await node.search("order=9 then='Dear Ann,\\nyour order has been...")
+
+
+@pytest.mark.parametrize("method", ["job", "result", "cancel", "retry", "discard", "stack", "workflow", "run_again"])
+async def test_id_with_a_lone_surrogate_is_unknown(method: str) -> None:
+    async with zhero.Node([flaky]) as node:
+        with pytest.raises(zhero.JobNotFound):
+            await getattr(node, method)("order-\ud800")
+        assert not await node.search("order-\ud800")
+
+
+async def test_answers_from_the_history_say_how_far_back_they_reach(node: zhero.Node, jobs: Jobs) -> None:
+    page = await node.history()
+    assert page.kept_since is not None
+    assert (await node.job(jobs["running"].id)).enqueued_at <= page.kept_since <= page[-1].ended_at
+    assert (await node.search("no such text")).kept_since == page.kept_since
+    assert page.to_dict()["kept_since"] == page.kept_since.isoformat()
+
+
+async def test_retried_errors_are_grouped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with zhero.Node([flaky, receipt], data_dir=tmp_path) as node:
+        await finish(await receipt.enqueue(1, "fail", "gold-card"))
+        retried = [await finish(await flaky.enqueue(order, "ann")) for order in range(3)]
+        groups = await node.failure_groups(attempts=True)
+        assert [(group.name, group.error, group.count) for group in groups] == [
+            ("flaky", "ConnectionError: reset by the mail server", 3),
+            ("receipt", "OSError: SMTP refused (hidden)", 1),
+        ]
+        assert (groups[0].example, groups.kept_since) == (retried[-1].id, (await node.history()).kept_since)
+        assert await node.failure_groups("receipt", attempts=True) == groups[1:]
+        assert await node.failure_groups(text="Mail Server", attempts=True) == groups[:1]
+
+        monkeypatch.setattr(failures, "ATTEMPTS_MAX_COUNT", 2)
+        newest = await node.failure_groups(attempts=True)
+        assert [(group.count, group.first_at) for group in newest] == [(2, newest.kept_since)]

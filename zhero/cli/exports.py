@@ -46,7 +46,7 @@ def run_export_command(args: argparse.Namespace) -> bool:
     elif args.command == "import":
         _import(args)
     else:
-        for name in ("stage", "queue", "group", "error"):
+        for name in ("stage", "queue", "group", "attempts", "error"):
             if getattr(args, name, None):
                 raise ConfigError(f"--{name} needs a running cluster: remove it, or remove --data-dir")
         cluster = _read_journals(args, _ProgressLines() if sys.stderr.isatty() else no_progress)

@@ -41,8 +41,8 @@ def show_jobs(page: JobViews, args: argparse.Namespace) -> None:
 
 
 async def failed(client: Client, args: argparse.Namespace) -> bool:
-    if args.group:
-        _show_groups(await client.failure_groups(args.name, text=args.text), args)
+    if args.group or args.attempts:
+        _show_groups(await client.failure_groups(args.name, text=args.text, attempts=args.attempts), args)
     elif args.error is not None:
         # The members cannot select by group, so a page of a given size might contain none of its jobs.
         found = await client.failed_jobs(args.name, text=args.text, error=args.error)
@@ -76,6 +76,7 @@ def _show_groups(groups: FailureGroups, args: argparse.Namespace) -> None:
         )
         if len(shown) < len(groups):
             print_notice(f"showing the largest {len(shown)} of {len(groups)} groups: --limit {len(groups)} shows all")
+    _note_older_jobs(None, groups.kept_since)
     warn_unresponsive(groups.silent)
 
 
@@ -161,4 +162,4 @@ def _note_older_jobs(cursor: str | None, kept_since: datetime | None) -> None:
     if cursor is not None:
         print_notice(f"there may be more jobs: add --after={shlex.quote(cursor)} for the next page")
     elif kept_since is not None:
-        print_notice(f"the history reaches back to {format_time(kept_since)}; older entries may be missing")
+        print_notice(f"this answer reaches back to {format_time(kept_since)}; older jobs may be missing")

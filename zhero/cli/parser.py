@@ -166,6 +166,7 @@ def _add_job_queries(add: _AddCommand) -> None:
     jobs.add_argument("--queue", metavar="NAME", help="list only jobs in this named queue")
     grouping = failed.add_mutually_exclusive_group()
     grouping.add_argument("--group", action="store_true", help="count the failed jobs by task and error")
+    grouping.add_argument("--attempts", action="store_true", help="count failed attempts instead, also retried ones")
     grouping.add_argument("--error", type=_parse_text, help=f"list {_ERROR_HELP}")
     for command in (jobs, failed):
         _add_task_filter(command, "list only jobs of this task")

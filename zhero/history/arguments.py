@@ -41,7 +41,7 @@ def parse_search(
     (since, until), (limit, after) = period, page
     if isinstance(limit, bool) or not isinstance(limit, int) or not 1 <= limit <= PAGE_MAX_COUNT:
         raise ParamsInvalid(f"limit={limit!r}: expected an integer from 1 to {PAGE_MAX_COUNT}")
-    before = LAST_POSITION if until is None else position_at(round(_time_s("until", until, now_s) * 1e6) + 1)
+    before = LAST_POSITION if until is None else position_at(round(parse_time_s("until", until, now_s) * 1e6) + 1)
     if after is not None:
         if not (isinstance(after, str) and after.isascii() and after.isdecimal() and len(after) < 20):
             raise ParamsInvalid(f"after={after!r}: not a valid cursor; pass the `more` attribute of the previous page")
@@ -49,7 +49,7 @@ def parse_search(
     typed_text = parse_text("text", text).strip().encode(errors="backslashreplace").decode()
     return Search(
         limit,
-        0 if since is None else position_at(round(_time_s("since", since, now_s) * 1e6)),
+        0 if since is None else position_at(round(parse_time_s("since", since, now_s) * 1e6)),
         before,
         parse_text("name", name),
         parse_text("queue", queue),
@@ -67,7 +67,10 @@ def parse_series(name: object, since: object, until: object, step: object, now_s
     Raises:
         ParamsInvalid: An argument is invalid.
     """
-    first_s, last_s = _time_s("since", since, now_s), now_s if until is None else _time_s("until", until, now_s)
+    first_s, last_s = (
+        parse_time_s("since", since, now_s),
+        now_s if until is None else parse_time_s("until", until, now_s),
+    )
     if first_s > last_s:
         raise ParamsInvalid(f"since={since!r}: must not be later than `until`, or than now")
     has_minutes = first_s >= now_s - DAY_S - MINUTE_S
@@ -92,7 +95,8 @@ def parse_text(argument: str, value: object) -> str:
     return value
 
 
-def _time_s(argument: str, value: object, now_s: float) -> float:
+def parse_time_s(argument: str, value: object, now_s: float) -> float:
+    """Return an aware `datetime`, or a `timedelta` that means how long ago, in seconds since the epoch."""
     if isinstance(value, timedelta) and value >= timedelta(0):
         return max(0.0, now_s - value.total_seconds())
     if isinstance(value, datetime) and value.utcoffset() is not None:

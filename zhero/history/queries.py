@@ -49,6 +49,9 @@ class Stores:
         self.silent: set[str] = set()
         self.on_disk = False
 
+    def __len__(self) -> int:
+        return len(self._readers)
+
     @classmethod
     async def of_cluster(cls, ask: Ask) -> Stores:
         stores = cls(ask)
@@ -111,14 +114,13 @@ async def search(ask: Ask, query: Search, parent: str | None) -> HistoryPage:
         )
         job = found.rows[0].job if found.rows else (parse_job_id(parent) or 0).to_bytes(16)
         query = replace(query, parent=job, children=[*children][: 10 * FIND_MAX_COUNT])
-    wanted = query.limit + 1  # one more, to learn whether there is another page
-
-    def continuation(replies: list[Reply]) -> Request:
-        remaining = wanted - sum(len(reply.batch.rows) for reply in replies)
-        replies[-1].dropped = 0  # The next reply repeats this count.
-        return Request(search=replace(query, limit=remaining, before=replies[-1].batch.rows[-1].position))
-
-    replies = await stores.read(Request(search=replace(query, limit=wanted)), continuation)
+    if query.text and len(stores) > 1 and query.statuses != [""]:  # A retry may have run on another host.
+        attempts = _newest_first(await _search_stores(stores, attempts_search(query, FIND_MAX_COUNT)))
+        query = replace(
+            query, retried=[*{(row.job, records.unpack_details(row.details).sensitive) for row in attempts}]
+        )
+    # Request one more, to learn whether there is another page.
+    replies = await _search_stores(stores, replace(query, limit=query.limit + 1))
     rows = _newest_first(replies)
     more = str(rows[query.limit - 1].position) if len(rows) > query.limit else None
     dropped = sum(reply.dropped for reply in replies)
@@ -127,6 +129,22 @@ async def search(ask: Ask, query: Search, parent: str | None) -> HistoryPage:
     kept_since = to_datetime(max([oldest_at_ms, *[reply.deleted_until_ms for reply in replies]]))
     views = await _build_views(rows[: query.limit])
     return HistoryPage(views, more, sorted(stores.silent), dropped, stores.on_disk, kept_since)
+
+
+def attempts_search(query: Search, limit: int) -> Search:
+    """Return the search for the attempts that did not finish their job, by the task and the text of `query`."""
+    return Search(
+        limit, 0, query.before, query.task, statuses=[""], text=query.text, typed_text=query.typed_text, is_brief=True
+    )
+
+
+async def _search_stores(stores: Stores, query: Search) -> list[Reply]:
+    def continuation(replies: list[Reply]) -> Request:
+        remaining = query.limit - sum(len(reply.batch.rows) for reply in replies)
+        replies[-1].dropped = 0  # The next reply repeats this count.
+        return Request(search=replace(query, limit=remaining, before=replies[-1].batch.rows[-1].position))
+
+    return await stores.read(Request(search=query), continuation)
 
 
 class Found(NamedTuple):

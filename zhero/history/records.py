@@ -134,6 +134,9 @@ class Search:
         typed_text: The search text as it was given.
         equal_fields: For each required argument, the hashes of which a job must have one. It replaces `fields`.
         optional: The items of `equal_fields` that also match a job without the argument, by its name.
+        is_brief: Whether to leave out tracebacks and log lines.
+        retried: The jobs that match `text` by the error of an attempt, which another store may have. Each has the
+            names of the arguments that were redacted from that error.
     """
 
     limit: int
@@ -150,6 +153,8 @@ class Search:
     typed_text: str = ""
     equal_fields: list[list[bytes]] = field(default_factory=list[list[bytes]])
     optional: dict[str, list[bytes]] = field(default_factory=dict[str, list[bytes]])
+    is_brief: bool = False
+    retried: list[tuple[bytes, tuple[str, ...]]] = field(default_factory=list[tuple[bytes, tuple[str, ...]]])
 
 
 @dataclass(slots=True)

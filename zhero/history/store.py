@@ -37,6 +37,7 @@ from .records import (
     Row,
     Search,
     Series,
+    pack_details,
     position_at,
     unpack_details,
 )
@@ -323,8 +324,9 @@ class Store:
         if text := search.typed_text or search.text:
             params = ParamsSearch(text)
             text_search = TextSearch(text, params, includes_names=True)
-            require(candidates(text_search, params))
-            checks.append(partial(self._has_text, text_search))
+            retried = dict(search.retried)
+            require(f"({candidates(text_search, params)} OR job IN ({_blobs(retried)}))")
+            checks.append(partial(self._has_text, text_search, retried))
         if search.task:
             require("task = ?", search.task)
         if search.queue:
@@ -332,7 +334,7 @@ class Store:
         if search.schedule:
             require("schedule != '' AND schedule = ?", search.schedule)
         if search.parent:
-            children = ",".join(f"x'{child.hex()}'" for child in search.children)
+            children = _blobs(search.children)
             steps = "SELECT position FROM jobs WHERE parent != x'' AND parent = ?"
             require(f"position IN ({steps} UNION SELECT position FROM jobs WHERE job IN ({children}))", search.parent)
         require(
@@ -340,7 +342,9 @@ class Store:
             *search.statuses,
         )
         query = f"{' AND '.join(conditions)} ORDER BY position DESC"
-        reply = self._read(query, arguments, search.limit, lambda row: all(check(row) for check in checks))
+        reply = self._read(
+            query, arguments, search.limit, lambda row: all(check(row) for check in checks), is_brief=search.is_brief
+        )
         first_s, last_s = ((position >> POSITION_SHIFT) // 1_000_000 for position in (search.first, search.before))
         hours = "SELECT cells FROM periods WHERE step_s = ? AND at_s > ? AND at_s <= ? AND task = ''"
         found = self._db.execute(hours, [counts.HOUR_S, first_s - counts.HOUR_S, last_s])
@@ -352,25 +356,27 @@ class Store:
             reply.oldest_at_ms = ((self._value("SELECT min(position) FROM jobs") or 0) >> POSITION_SHIFT) // 1000
         return reply
 
-    def _has_text(self, search: TextSearch, row: Row) -> bool:
+    def _has_text(self, search: TextSearch, retried: dict[bytes, tuple[str, ...]], row: Row) -> bool:
         if search.is_in_names(JobId(int.from_bytes(row.job)), row.task, row.key):
             return True
         details: Details = unpack_details(row.details)
-        return search.is_in_data(details.params, details.sensitive, details.failure or self._last_error(row, details))
+        if search.is_in_data(details.params, details.sensitive, details.failure):
+            return True
+        if row.job in retried and set(details.sensitive) <= set(retried[row.job]):
+            return True
+        return bool(row.status) and any(map(search.is_in_error, self._earlier_errors(row, details)))
 
-    def _last_error(self, ending: Row, details: Details) -> Failure | None:
-        """Return the error that a job had before it ended without one, if this store has that attempt."""
+    def _earlier_errors(self, ending: Row, details: Details) -> Generator[Failure | None]:
+        """Yield the errors of a job's attempts before it ended, as far as this store has them."""
         if details.attempt <= (1 if ending.status == "succeeded" else 0):
-            return None
-        earlier = self._read("job = ? AND position < ? ORDER BY position DESC", [ending.job, ending.position], 2)
-        for row in earlier.batch.rows:  # The last attempt may have a row beside that of the ending.
+            return
+        condition = "job = ? AND position < ? ORDER BY position DESC"
+        for row in self._read(condition, [ending.job, ending.position], is_brief=True).batch.rows:
             attempt: Details = unpack_details(row.details)
             # An earlier ending is found by itself. A value that became sensitive later was not redacted.
             if row.status or not set(details.sensitive) <= set(attempt.sensitive):
                 break
-            if attempt.failure is not None:
-                return attempt.failure
-        return None
+            yield attempt.failure
 
     def find(self, find: Find) -> Reply:
         """Return the attempts and endings of a job, and the job that has enqueued it."""
@@ -413,6 +419,8 @@ class Store:
         arguments: Iterable[object],
         limit: int | None = None,
         accept: Callable[[Row], bool] | None = None,
+        *,
+        is_brief: bool = False,
     ) -> Reply:
         """Return the rows that match and that `accept` accepts, up to `limit` and `REPLY_MAX_BYTES`."""
         reply, size_bytes = Reply(), 0
@@ -421,9 +429,22 @@ class Store:
                 if size_bytes >= REPLY_MAX_BYTES:
                     reply.has_more = True
                     break
+                if is_brief:
+                    _shorten(row)
                 size_bytes += row.size
                 reply.batch.rows.append(row)
         return reply
+
+
+def _blobs(values: Iterable[bytes]) -> str:
+    return ",".join(f"x'{value.hex()}'" for value in values)
+
+
+def _shorten(row: Row) -> None:
+    """Remove the traceback and the log lines from a row."""
+    details: Details = unpack_details(row.details)
+    details.failure, details.log = details.failure and Failure(details.failure.kind, details.failure.message), []
+    row.words, row.details = "", pack_details(details)
 
 
 def _has_or_omits(name: str, hashes: list[bytes], row: Row) -> bool:

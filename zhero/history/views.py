@@ -165,7 +165,7 @@ class Timeline:
 
 
 def job_view(row: Row) -> JobView:
-    """Return the view of the job whose ending is stored in `row`."""
+    """Return the view of the job whose ending or attempt is stored in `row`."""
     details: Details = unpack_details(row.details)
     started_at, ended_at = _times(row, details)
     is_broadcast_child = details.scope == "all" and bool(row.parent)
@@ -191,7 +191,7 @@ def job_view(row: Row) -> JobView:
         and not (is_broadcast_child or row.task == WORKFLOW_TASK or (details.step is not None and details.step.each)),
         schedule=row.schedule or None,
     )
-    return as_finished(view, row.status, details.failure)
+    return as_finished(view, row.status or details.attempt_status, details.failure)
 
 
 def attempt_views(rows: Iterable[Row], last_number: int, sensitive: Set[str]) -> tuple[AttemptView, ...]:

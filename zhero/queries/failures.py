@@ -16,7 +16,10 @@ from ..core.schema.values import JobInfo, Status
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
 from ..errors import JobNotFound
-from ..views.models import JobView, JobViews, to_job_view, to_json_value
+from ..history import queries as history_queries
+from ..history.arguments import parse_search
+from ..history.transport import Ask
+from ..views.models import JobView, to_job_view, to_json_value
 
 T = TypeVar("T")
 
@@ -26,9 +29,12 @@ JOBS_PER_ITERATION = 500
 """The number of failed jobs that are grouped before other coroutines run."""
 CONCURRENT_COUNT = 100
 """The number of failed jobs that are retried or discarded concurrently."""
+ATTEMPTS_MAX_COUNT = 10_000
+"""The number of attempts from the history that are grouped. The newest ones are read first."""
 LOST = Status.LOST.value
 """The `FailureGroup.error` of all lost at-most-once jobs."""
 
+_FAILED_STATUSES = ("failed", "timed_out", "crashed", "discarded")
 _STATUS_CODE = r"(?i:^|\b(?:http|status|code|error|errno|signal)\b)[ :=('\"]{0,3}-?\d{1,3}\b(?![.:-]\d)"
 _VARYING_WORD = r"(?<![\w.@/+:-])[\w.@/+:-]*?[\d@](?:[\w.@/+:-]*\w)?"
 _PART = re.compile(f"({_STATUS_CODE})|{_VARYING_WORD}")
@@ -36,7 +42,7 @@ _PART = re.compile(f"({_STATUS_CODE})|{_VARYING_WORD}")
 
 @dataclass(frozen=True, slots=True)
 class FailureGroup:
-    """The failed jobs of one task that have a similar error.
+    """The failed jobs, or the failed attempts, of one task that have a similar error.
 
     Attributes:
         name: The name of the task.
@@ -67,11 +73,15 @@ class FailureGroups(list[FailureGroup]):
 
     Attributes:
         silent: The names of members that did not reply. Their failed jobs are not counted.
+        kept_since: For groups of attempts, the time from which they are counted. Otherwise None.
     """
 
-    def __init__(self, groups: Iterable[FailureGroup] = (), silent: Iterable[str] = ()) -> None:
+    def __init__(
+        self, groups: Iterable[FailureGroup] = (), silent: Iterable[str] = (), kept_since: datetime | None = None
+    ) -> None:
         super().__init__(groups)
         self.silent = tuple(silent)
+        self.kept_since = kept_since
 
 
 def error_pattern(job: JobView) -> str:
@@ -88,10 +98,20 @@ def _pattern(error: str) -> str:
     return (kind + separator + _PART.sub(lambda found: found[1] or "*", message)).rstrip()
 
 
-async def group_failures(failed: JobViews) -> FailureGroups:
+async def group_attempts(ask: Ask, task: str | None, text: str) -> FailureGroups:
+    """Group the newest failed attempts in the history by task and error."""
+    query = parse_search(task, None, None, text, None, None, (None, None), (1, None), 0)
+    page = await history_queries.search(ask, history_queries.attempts_search(query, ATTEMPTS_MAX_COUNT), None)
+    failed = [attempt for attempt in page if attempt.status in _FAILED_STATUSES]
+    return await group_failures(failed, page.silent, page.kept_since if page.more is None else page[-1].ended_at)
+
+
+async def group_failures(
+    failed: Iterable[JobView], silent: Iterable[str], kept_since: datetime | None = None
+) -> FailureGroups:
     """Group failed jobs by task and error."""
     members: dict[tuple[str, str], list[JobView]] = {}
-    for count, job in enumerate(failed.values(), 1):
+    for count, job in enumerate(failed, 1):
         members.setdefault((job.name, error_pattern(job)), []).append(job)
         if not count % JOBS_PER_ITERATION:
             await asyncio.sleep(0)
@@ -104,7 +124,7 @@ async def group_failures(failed: JobViews) -> FailureGroups:
         if not len(groups) % JOBS_PER_ITERATION:
             await asyncio.sleep(0)
     groups.sort(key=lambda group: (-group.count, group.name, group.error))
-    return FailureGroups(groups, failed.silent)
+    return FailureGroups(groups, silent, kept_since)
 
 
 def _has_error(job: JobInfo, error: str) -> bool:

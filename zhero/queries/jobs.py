@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from datetime import datetime, timedelta
 from typing import TypeVar
 
 from ..channel import Channel, error_for
@@ -33,6 +35,8 @@ from ..core.schema.values import JobInfo, JobState, SortKey, Status
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history import queries as history_queries
+from ..history.arguments import parse_time_s
+from ..runtime.execution.failures import escape_surrogates
 from ..views.models import JobView, JobViews, as_finished, to_job_view
 from .failures import LOST, apply_to_all, with_error
 
@@ -199,6 +203,8 @@ async def change_failed_job(channel: Channel, job_id: str, change: Callable[[Job
 
 async def _find_by_key(channel: Channel, key: str, wait_s: float | None = LOOKUP_WAIT_S) -> JobId | None:
     """Return the internal id of the job whose application-chosen id is `key`, or None if no job has that id."""
+    if escape_surrogates(key) != key:  # Such a text cannot be encoded, so it is no job's id.
+        return None
     jobs = await find(channel, FindJob(NO_JOB, key), wait_s)
     # The run of a dynamic schedule shares its id with the internal job that has enqueued it.
     jobs = [
@@ -269,8 +275,15 @@ async def _build_views(channel: Channel, infos: list[JobInfo], views: dict[str, 
 
 
 async def change_failed(
-    channel: Channel, name: str | None, text: str | None, error: str | None, change: Callable[[JobId], Call]
+    channel: Channel,
+    change: Callable[[JobId], Call],
+    name: str | None,
+    text: str | None,
+    error: str | None,
+    until: datetime | timedelta | None,
+    max_count: int | None = None,
 ) -> int:
+    """Retry or discard the failed jobs that match. If there are more than `max_count`, change none and raise."""
     for argument, value in {"name": name, "text": text, "error": error}.items():
         # An unset variable must not select every failed job, and every error contains a space.
         if isinstance(value, str) and not value.strip():
@@ -278,8 +291,15 @@ async def change_failed(
     call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
     check_text(call.text)
     _check_error(error)
+    until_ms = (
+        math.inf if until is None else round(1000 * parse_time_s("until", until, channel.time_of_day_ms() / 1000))
+    )
     listed = await channel.request(call, JobList)
     selected = listed.jobs if error is None else await with_error(listed.jobs, error)
+    selected = [info for info in selected if info.ended_at_ms <= until_ms]
+    # A member that did not reply before, or whose clock is behind, adds jobs from before the cut-off time.
+    if max_count is not None and len(selected) > max_count:
+        raise ParamsInvalid(f"nothing was changed: {len(selected)} failed jobs match now, not {max_count}")
     if change is RetryFailedJob and (error or "").rstrip() != LOST:
         selected = _without_lost(selected)
     count = await apply_to_all(selected, lambda job: request_action(channel, change(job)))

@@ -9,15 +9,20 @@ from datetime import timedelta
 from difflib import get_close_matches
 from typing import Any, cast
 
+from ..channel import channel_of
+from ..core.schema.ids import JobId
+from ..core.schema.requests import Call, DiscardFailedJob, RetryFailedJob
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..hub import Hub
 from ..queries.failures import count_successes
+from ..queries.jobs import change_failed
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.run_again import run_again
 from ..tasks.template import template_for
 from ..views.log import sanitize_untrusted
 from ..views.redaction import HIDDEN
+from .messages import parse_timestamp
 
 IDS_MAX_COUNT = 1_000
 """The maximum number of job ids in one request."""
@@ -58,17 +63,22 @@ _FILTERS = ("task", "text", "error")
 
 
 async def _apply_to_failed(
-    payload: Payload, by_id: Callable[[str], Awaitable[bool]], by_filter: Callable[..., Awaitable[int]]
+    hub: Hub, payload: Payload, by_id: Callable[[str], Awaitable[bool]], change: Callable[[JobId], Call]
 ) -> int:
     """Act on the permanently failed jobs that the request selects. Return the number of affected jobs."""
-    if payload.get("all") is not True:
+    # The page sends `until` without `all`, because zhero 0.3.0 would ignore it and act on later failures too.
+    if payload.get("all") is not True and ("until" not in payload or "ids" in payload):
         return await _apply_to_ids(payload, by_id)
-    for field in payload.keys() - {"all", *_FILTERS}:
+    fields = (*_FILTERS, "until")
+    for field in payload.keys() - {"all", "max_count", *fields}:
         # A mistyped filter would select every failed job. Other fields stay allowed, as in zhero 0.2.0.
-        if similar := get_close_matches(field.lower(), _FILTERS):
+        if similar := get_close_matches(field.lower(), fields):
             raise ParamsInvalid(f"unknown field {field!r}: did you mean {similar[0]!r}?")
     task, text, error = (None if payload.get(name) is None else _string_field(payload, name) for name in _FILTERS)
-    return await by_filter(task, text=text, error=error)
+    until = parse_timestamp("until", _string_field(payload, "until")) if "until" in payload else None
+    if type(payload.get("max_count", 0)) is not int:
+        raise ParamsInvalid("max_count: expected an integer")
+    return await change_failed(channel_of(hub), change, task, text, error, until, payload.get("max_count"))
 
 
 async def _run_again(hub: Hub, payload: Payload) -> Payload:
@@ -148,8 +158,8 @@ def _string_field(payload: Payload, name: str, *, optional: bool = False) -> str
 
 
 ACTIONS: dict[str, Action] = {
-    "retry": lambda hub, payload: _apply_to_failed(payload, hub.retry, hub.retry_failed),
-    "discard": lambda hub, payload: _apply_to_failed(payload, hub.discard, hub.discard_failed),
+    "retry": lambda hub, payload: _apply_to_failed(hub, payload, hub.retry, RetryFailedJob),
+    "discard": lambda hub, payload: _apply_to_failed(hub, payload, hub.discard, DiscardFailedJob),
     "run-again": _run_again,
     "cancel": _cancel,
     "enqueue": _enqueue,

@@ -14,6 +14,7 @@ import inspect
 import ipaddress
 import os
 import re
+import time
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -37,6 +38,8 @@ TOKEN_MIN_LENGTH = 16
 _TOKEN = re.compile(r"[A-Za-z0-9._~+/=-]+")  # valid in a bearer header, a cookie and a URL fragment
 WRONG_PASSWORD_DELAY_S = 0.5
 """How long the server waits before it replies to a wrong password, in order to slow down password guessing."""
+SESSION_S = 24 * 3600
+"""How long a login lasts."""
 HOW_TO_GET_TOKEN = (
     "run `zhero ui --print-token` in the application's directory, with the same user and environment variables "
     "as the application"
@@ -125,21 +128,29 @@ class Guard:
         return Visitor(allowed if isinstance(allowed, str) else request.client or "somebody", not read_only)
 
     def log_in(self, request: Request) -> Response:
-        """Check the request's bearer token. If it is valid, return a response that stores it in a session cookie."""
+        """Check the request's bearer token. If it is valid, return a response that sets a session cookie."""
         token = bearer_token(request)
         if not token or not matches(token, self._tokens()):
             return self._refusal()
-        # Browsers share cookies between ports, so each token gets its own cookie name. Without a Path attribute, the
-        # cookie is scoped to the mount as the browser sees it, whatever prefix a proxy removes.
-        name = _COOKIE_PREFIX + hashlib.sha256(token.encode()).hexdigest()[:8]
-        secure = "; Secure" if request.headers.get("origin", "").startswith("https://") else ""
-        return Response(200, b"logged in\n", headers={"Set-Cookie": f"{name}={token}; HttpOnly; SameSite=Lax{secure}"})
+        # A signed end time needs no storage, so every worker accepts the session, also after a restart.
+        session = _session(token, str(int(time.time()) + SESSION_S))
+        return Response(200, b"logged in\n", cookies=[_cookie(request, token, session)])
+
+    def log_out(self, request: Request) -> Response:
+        """Return a response that deletes this dashboard's cookies."""
+        cookies = [_cookie(request, token, "") + "; Max-Age=0" for token in self._tokens()]
+        return Response(200, b"logged out\n", cookies=cookies)
 
     def _has_token(self, request: Request) -> bool:
         cookies = (item.strip().partition("=") for item in request.headers.get("cookie", "").split(";"))
-        presented = [bearer_token(request), *(value for name, _, value in cookies if name.startswith(_COOKIE_PREFIX))]
-        tokens = self._tokens() if any(presented) else ()
-        return any(matches(item, tokens) for item in presented)
+        presented = [value for name, _, value in cookies if name.startswith(_COOKIE_PREFIX)]
+        tokens = self._tokens() if presented or bearer_token(request) else ()
+        for value in presented:
+            end = re.match(r"[0-9]{1,12}(?=\.)", value)
+            if end and time.time() < int(end[0]) and matches(value, [_session(token, end[0]) for token in tokens]):
+                return True
+        # A cookie that zhero 0.3.0 has set holds the token itself.
+        return any(matches(value, tokens) for value in (bearer_token(request), *presented))
 
     def _refusal(self) -> Response:
         if self._uses_basic_auth:
@@ -147,6 +158,19 @@ class Guard:
         if self.uses_token:
             return text_response(403, f"The dashboard needs a token. To get it, {HOW_TO_GET_TOKEN}.")
         return text_response(403, "You are not allowed to see this page.")
+
+
+def _session(token: str, end_s: str) -> str:
+    """Return the cookie value of a session that ends at this time. It does not reveal the token."""
+    return f"{end_s}.{hmac.digest(token.encode(), f'zhero session until {end_s}'.encode(), 'sha256').hex()}"
+
+
+def _cookie(request: Request, token: str, value: str) -> str:
+    # Browsers share cookies between ports, so each token gets its own cookie name. Without a Path attribute, the
+    # cookie is scoped to the mount as the browser sees it, whatever prefix a proxy removes.
+    name = _COOKIE_PREFIX + hashlib.sha256(token.encode()).hexdigest()[:8]
+    secure = "; Secure" if request.headers.get("origin", "").startswith("https://") else ""
+    return f"{name}={value}; HttpOnly; SameSite=Lax{secure}"
 
 
 def csrf_error(request: Request) -> str:

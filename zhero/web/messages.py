@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any
+
+from ..errors import ParamsInvalid
 
 BODY_MAX_BYTES = 1024 * 1024
 """The maximum size of a request body. A larger request is refused with status 413."""
@@ -51,6 +54,7 @@ class Response:
     body: bytes
     content_type: str = "text/plain; charset=utf-8"
     headers: Mapping[str, str] = field(default_factory=dict[str, str])
+    cookies: Sequence[str] = ()
 
     def all_headers(self) -> list[tuple[str, str]]:
         """Return the response's headers, together with the content, cache and security headers."""
@@ -59,7 +63,16 @@ class Response:
             "Content-Length": str(len(self.body)),
             "Cache-Control": "no-store",
         }
-        return [*{**defaults, **_SECURITY_HEADERS, **self.headers}.items()]
+        cookies = [("Set-Cookie", cookie) for cookie in self.cookies]
+        return [*{**defaults, **_SECURITY_HEADERS, **self.headers}.items(), *cookies]
+
+
+def parse_timestamp(name: str, text: str | None) -> datetime | None:
+    """Return the time in an optional field of a request, or raise `ParamsInvalid`."""
+    try:
+        return datetime.fromisoformat(text) if text else None
+    except ValueError:
+        raise ParamsInvalid(f"{name}: expected a time such as 2026-03-01T09:00:00Z") from None
 
 
 def text_response(status: int, message: str, **headers: str) -> Response:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from datetime import datetime
 from typing import Any, cast
 
 from ..core.schema.search import Stage
@@ -11,7 +10,7 @@ from ..errors import JobFailed, NotReached, ParamsInvalid
 from ..hub import Hub
 from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, task_screens
-from .messages import Query
+from .messages import Query, parse_timestamp
 from .truncation import DETAIL_MAX_LENGTH, ROW_MAX_LENGTH, truncate
 
 PAGE_MAX_COUNT = 50
@@ -58,17 +57,20 @@ async def failed(hub: Hub, query: Query) -> dict[str, Any]:
 
 
 async def failure_groups(hub: Hub, query: Query) -> dict[str, Any]:
-    """Return the largest groups of failed jobs that have the same task and error."""
-    found = await hub.failure_groups(query.get("task") or None, text=query.get("text", ""))
+    """Return the largest groups of failed jobs, or of failed attempts, that have the same task and error."""
+    attempts = query.get("attempts") == "yes"
+    found = await hub.failure_groups(query.get("task") or None, text=query.get("text", ""), attempts=attempts)
     groups = [group for group in found if query.get("error", "") in ("", group.error)]
     return {
-        # The task and the error select the group in later requests, so they are not truncated.
+        # The task, the error and the example appear in later requests, so they are not truncated.
         "groups": [
-            {**truncate(group, ROW_MAX_LENGTH), "name": group.name, "error": group.error}
+            {**truncate(group, ROW_MAX_LENGTH), "name": group.name, "error": group.error, "example": group.example}
             for group in groups[:PAGE_MAX_COUNT]
         ],
         "group_count": len(groups),
         "job_count": sum(group.count for group in groups),
+        "last_at": to_json_value(max((group.last_at for group in groups if group.last_at), default=None)),
+        "kept_since": to_json_value(found.kept_since),
         "silent": found.silent,
     }
 
@@ -85,8 +87,8 @@ async def history(hub: Hub, query: Query) -> dict[str, Any]:
         queue=query.get("queue") or None,
         parent=query.get("parent") or None,
         schedule=query.get("schedule") or None,
-        since=_timestamp(query, "since"),
-        until=_timestamp(query, "until"),
+        since=parse_timestamp("since", query.get("since")),
+        until=parse_timestamp("until", query.get("until")),
         limit=PAGE_MAX_COUNT,
         after=query.get("after") or None,
     )
@@ -98,13 +100,6 @@ async def history(hub: Hub, query: Query) -> dict[str, Any]:
         "on_disk": page.on_disk,
         "kept_since": to_json_value(page.kept_since),
     }
-
-
-def _timestamp(query: Query, name: str) -> datetime | None:
-    try:
-        return datetime.fromisoformat(query[name]) if query.get(name) else None
-    except ValueError:
-        raise ParamsInvalid(f"{name}: expected a time such as 2026-03-01T09:00:00Z") from None
 
 
 async def search(hub: Hub, query: Query) -> dict[str, Any]:

@@ -129,6 +129,8 @@ class Dashboard:
             return _file(request.path)
         if self._guard.uses_token and request.method == "POST" and request.path == "/login":
             return self._guard.log_in(request)
+        if self._guard.uses_token and request.method == "POST" and request.path == "/logout":
+            return text_response(403, reason) if (reason := csrf_error(request)) else self._guard.log_out(request)
         visitor = await self._guard.authorize(request)
         if isinstance(visitor, Response):
             shows_login = self._guard.uses_token and is_read and request.path == "/"
@@ -144,7 +146,8 @@ class Dashboard:
             data = await screens.SCREENS[name](self._hub(), request.query)
             # The page compares timestamps with the server's time, because the browser's clock may be wrong.
             now = datetime.now(UTC).isoformat()
-            return json_response({"now": now, **data, "visitor": {"name": visitor.name, "may_act": visitor.may_act}})
+            access = {"name": visitor.name, "may_act": visitor.may_act}
+            return json_response({"now": now, **data, "visitor": access, "may_log_out": self._guard.uses_token})
         if request.method == "POST" and name in actions.ACTIONS:
             csrf_reason = csrf_error(request)
             if csrf_reason:

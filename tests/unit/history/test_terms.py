@@ -140,3 +140,18 @@ def test_success_is_found_by_its_last_error(has_words: bool) -> None:
 def test_error_from_before_an_argument_became_sensitive_is_not_searched() -> None:
     job = Job({"card": "gold"})
     assert not history_finds("gold", job.row(1, Failure("KeyError", "gold"), sensitive=()), job.row(2))
+
+
+def test_job_is_found_by_the_error_of_any_attempt() -> None:
+    job = Job({})
+    attempts = [job.row(number, Failure(kind, "no")) for number, kind in enumerate(("OSError", "KeyError"), 1)]
+    assert history_finds("oserror", *attempts, job.row(3))
+    assert history_finds("oserror", *attempts, replace(job.row(3, Failure("ValueError", "no")), status="failed"))
+
+
+@pytest.mark.parametrize(("redacted", "is_found"), [(("card",), True), ((), False)])
+def test_error_in_another_store_counts_if_it_was_redacted(redacted: tuple[str, ...], is_found: bool) -> None:
+    ending = Job({"card": "gold"}).row(2)
+    with closing(Store(None, 60, MIB)) as store:
+        store.add(Batch([ending]))
+        assert bool(store.search(Search(1, text="reset", retried=[(ending.job, redacted)])).batch) == is_found

@@ -164,6 +164,38 @@ def test_login_cookie_is_accepted_by_another_instance_of_the_dashboard(hub: Engi
     assert send_request(app(hub), "/api/jobs", headers={"cookie": f"a=b; {cookie.partition(';')[0]}"}).status == 200
 
 
+def log_in(hub: EngineHub) -> str:
+    return send_request(app(hub), "/login", "POST").headers["set-cookie"].partition(";")[0]
+
+
+def test_session_does_not_reveal_the_token_and_cannot_be_extended(hub: EngineHub) -> None:
+    cookie = log_in(hub)
+    name, _, session = cookie.partition("=")
+    assert TOKEN not in cookie
+    for path, method in (("/login", "POST"), ("/api/jobs", "GET")):
+        assert send_request(app(hub), path, method, headers={"authorization": f"Bearer {session}"}).status == 403
+    assert send_request(app(hub), "/login", "POST", headers={"cookie": cookie}).status == 403
+    for value in (f"9{session}", session[:-1], "9" * 5000 + ".0", "9999999999.é"):
+        assert send_request(app(hub), "/api/jobs", headers={"cookie": f"{name}={value}"}).status == 403
+    assert send_request(app(hub, token="another-" + TOKEN), "/api/jobs", headers={"cookie": cookie}).status == 403
+
+
+def test_session_ends(hub: EngineHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(guard, "SESSION_S", 0)
+    assert send_request(app(hub), "/api/jobs", headers={"cookie": log_in(hub)}).status == 403
+
+
+def test_login_from_before_an_upgrade_stays_valid(hub: EngineHub) -> None:
+    assert send_request(app(hub), "/api/jobs", headers={"cookie": f"zhero-token-0={TOKEN}"}).status == 200
+
+
+def test_logout_deletes_the_cookie_unless_another_origin_asks(hub: EngineHub) -> None:
+    deleted = send_request(app(hub), "/logout", "POST", headers=JSON).headers["set-cookie"]
+    assert re.fullmatch(f"{log_in(hub).partition('=')[0]}=; .*Max-Age=0", deleted)
+    refused = send_request(app(hub), "/logout", "POST", headers={**JSON, "sec-fetch-site": "cross-site"})
+    assert (refused.status, refused.headers.get("set-cookie")) == (403, None)
+
+
 def test_metrics_are_public_unless_a_metrics_token_is_configured(hub: EngineHub) -> None:
     assert send_request(app(hub), "/metrics", headers={"host": "x"}).status == 200
     closed, headers = app(hub, metrics_token="m" * 16), {"authorization": f"Bearer {'m' * 16}"}

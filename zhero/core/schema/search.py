@@ -113,6 +113,8 @@ class TextSearch:
 
     def is_in_data(self, params: bytes, sensitive: Collection[str], failure: Failure | None) -> bool:
         """Return whether the text is in a job's arguments or in its last error."""
-        if failure is not None and self.text in fold(f"{failure.kind}: {failure.message}"):
-            return True
-        return self.params.may_match(params) and self.params.matches(params, sensitive)
+        return self.is_in_error(failure) or (self.params.may_match(params) and self.params.matches(params, sensitive))
+
+    def is_in_error(self, failure: Failure | None) -> bool:
+        """Return whether the text is in the type and the message of an error."""
+        return failure is not None and self.text in fold(f"{failure.kind}: {failure.message}")

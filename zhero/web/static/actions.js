@@ -6,21 +6,23 @@ import { refresh } from "./polling.js";
 
 // Run an action, report its result and refresh the screen. `describe` turns the result into a message.
 export async function runAction(name, payload, describe) {
-  const response = await post(name, payload);
+  const response = await post(`api/${name}`, payload);
   notify(describe(response.done));
   refresh();
 }
 
-// Return a click handler that calls `runAction`. It disables the button meanwhile, and reports errors too.
+// Return a click handler that calls `runAction`. It ignores further clicks meanwhile, and reports errors too.
 export const actionHandler = (name, payload, describe) => async (event) => {
   const button = event.currentTarget;
-  button.disabled = true;
+  // The second click of a double click could hit the row that has moved up. `disabled` would drop the focus.
+  if (event.detail > 1 || button.isBusy) return;
+  button.isBusy = true;
   try {
     await runAction(name, payload, describe);
   } catch (error) {
     notify(error.message, "bad");
   }
-  button.disabled = false;
+  button.isBusy = false;
 };
 
 // Show a message for a few seconds. A message with a class name, such as an error, stays longer.

@@ -25,6 +25,6 @@ export async function getRecent(name, query, maxAgeMs) {
   return body;
 }
 
-export const post = (name, payload) => fetchJson(`api/${name}`, {
+export const post = (path, payload) => fetchJson(path, {
   method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(payload),
 });

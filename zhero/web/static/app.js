@@ -1,8 +1,10 @@
 // The entry point of the dashboard: navigation between screens, and global event handlers.
 
+import { notify } from "./actions.js";
+import { post } from "./api.js";
 import { screenUrl } from "./components.js";
 import { byId, h, patch } from "./dom.js";
-import { failed } from "./failed.js";
+import { attempts, failed } from "./failed.js";
 import { finished } from "./finished.js";
 import { job } from "./job.js";
 import { jobs, running } from "./jobs.js";
@@ -27,6 +29,7 @@ const SCREENS = {
   queues: { label: "Queues", shortcut: "q", screen: queues, intervalMs: 2000 },
   schedules: { label: "Schedules", shortcut: "s", screen: schedules, intervalMs: 2000 },
   members: { label: "Members", shortcut: "m", screen: members, intervalMs: 2000 },
+  attempts: { label: "Failed attempts", screen: attempts, intervalMs: 5000 },
   search: { label: "Search", screen: search, intervalMs: 5000 },
   job: { label: "Job", screen: job, intervalMs: 2000 },
   workflow: { label: "Workflow", screen: workflow, intervalMs: 2000 },
@@ -70,6 +73,7 @@ document.querySelector(".skip").addEventListener("click", (event) => {
   event.preventDefault();
   byId("main").focus();
 });
+byId("logout").addEventListener("click", () => post("logout", {}).then(() => location.reload(), (error) => notify(error.message, "bad")));
 byId("zone").textContent = `Time zone: ${Intl.DateTimeFormat().resolvedOptions().timeZone}`;
 installShortcuts(MENU);
 show(parseRoute(location.href));

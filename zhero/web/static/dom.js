@@ -33,7 +33,12 @@ export function h(tag, props, ...children) {
 // selected text and the scroll position.
 export function patch(parent, children) {
   const byKey = new Map();
-  for (const child of parent.childNodes) if (child.key) byKey.set(child.key, child);
+  const keys = new Set(children.map((child) => child.key));
+  for (const child of [...parent.childNodes]) {
+    // Remove first, or else all later siblings would be moved, which scrolls them back and ends a text selection.
+    if (child.key && !keys.has(child.key)) child.remove();
+    else if (child.key) byKey.set(child.key, child);
+  }
   let cursor = parent.firstChild;
   for (const child of children) {
     const old = child.key ? byKey.get(child.key) : cursor;

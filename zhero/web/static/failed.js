@@ -1,12 +1,13 @@
 // The Failed screen: failed jobs, grouped by task and error. They can be retried or discarded singly or in bulk.
+// Its second tab groups the failed attempts in the history.
 
 import { actionHandler, runAction } from "./actions.js";
 import { get } from "./api.js";
 import { argumentsCell, button, emptyState, screenUrl, table, timeAgo, title, unreachableNote } from "./components.js";
 import { confirmDialog } from "./dialogs.js";
 import { h } from "./dom.js";
-import { formatCount, pluralize } from "./format.js";
-import { errorText, filterChip, filterForm, pagination, taskCell } from "./job-list.js";
+import { formatArguments, formatCount, pluralize } from "./format.js";
+import { errorText, filterChip, filterForm, jobName, pagination, reachNote, taskCell } from "./job-list.js";
 import { redraw } from "./polling.js";
 
 const FIRST_GROUPS = 5;
@@ -29,38 +30,65 @@ const confirmRetry = (count, payload) => confirmDialog(`Retry ${pluralize(count,
 const confirmDiscard = (count, payload) => confirmDialog(`Discard ${pluralize(count, "job")}?`, "The jobs are deleted permanently.", "Discard",
   () => runAction("discard", payload, clearingSelection(discardedMessage)));
 
-const allMatching = ({ task, text, error }) => ({ all: true, task: task || null, text: text || null, error: error || null });
+export const confirmDiscardJob = (job, describe) => confirmDialog(`Discard this job of ${jobName(job)}?`,
+  [h("code", {}, job.id), h("br"), formatArguments(job.params).slice(0, 300), h("br"), "The job is deleted permanently."], "Discard",
+  () => runAction("discard", { ids: [job.id] }, describe));
+
+// Select the jobs that were counted: those that match the filter and had failed by the time `until`.
+const counted = ({ task, text, error }, count, until) =>
+  ({ until, max_count: count, task: task || null, text: text || null, error: error || null });
 
 // Return buttons that act on the selected jobs. Without a selection, they act on all matching jobs on all pages.
-function bulkButtons(total, query, isFiltered) {
-  const ids = [...selectedIds];
+function bulkButtons({ total, last_at }, ids, query, isFiltered) {
   const scope = ids.length ? `${formatCount(ids.length)} selected` : isFiltered ? `all ${formatCount(total)} matching` : "all";
-  const payload = ids.length ? { ids } : allMatching(query);
+  const payload = ids.length ? { ids } : counted(query, total, last_at);
   return h("span", { class: "buttons" },
     button(`Retry ${scope}`, ids.length ? actionHandler("retry", payload, clearingSelection(retriedMessage)) : () => confirmRetry(total, payload)),
     button(`Discard ${scope}`, () => confirmDiscard(ids.length || total, payload), "danger"));
 }
 
+const groupKey = (group) => `${group.name} ${group.error}`;
+const groupColumns = (urlOf, unit, now) => [
+  ["Task", (group) => h("a", { href: urlOf(group) }, group.name), "main"],
+  ["Error", (group) => h("a", { href: urlOf(group) }, errorText(group.error)), "wide"],
+  [unit, (group) => h("b", {}, formatCount(group.count)), "number"],
+  ["First", (group) => (group.first_at ? timeAgo(group.first_at, now) : "–"), "number"],
+  ["Last", (group) => (group.last_at ? timeAgo(group.last_at, now) : "–"), "number"],
+];
+
+const kindTabs = ({ name, query: { task, text } }) => h("nav", { class: "tabs", "aria-label": "Kind of failures", key: "kinds" },
+  [["failed", "Failed jobs"], ["attempts", "All failed attempts"]].map(([screen, label]) =>
+    h("a", { href: screenUrl(screen, { task, text }), "aria-current": screen === name ? "true" : null }, label)));
+
 function groupsTable({ groups, group_count, now, visitor }, route) {
   const queryOf = (group) => ({ text: route.query.text, task: group.name, error: group.error });
+  const payloadOf = (group) => counted(queryOf(group), group.count, group.last_at);
   const toggle = () => { showsAllGroups = !showsAllGroups; redraw(); };
   return [
     h("div", { class: "title", key: "groups" }, h("h2", {}, "By task and error"), h("span", { class: "muted" }, pluralize(group_count, "group")),
       groups.length > FIRST_GROUPS ? h("span", { class: "buttons" }, button(showsAllGroups ? "Show fewer" : "Show more", toggle)) : null),
     table([
-      ["Task", (group) => h("a", { href: screenUrl("failed", queryOf(group)) }, group.name), "main"],
-      ["Error", (group) => h("a", { href: screenUrl("failed", queryOf(group)) }, errorText(group.error)), "wide"],
-      ["Jobs", (group) => h("b", {}, formatCount(group.count)), "number"],
-      ["First", (group) => (group.first_at ? timeAgo(group.first_at, now) : "–"), "number"],
-      ["Last", (group) => (group.last_at ? timeAgo(group.last_at, now) : "–"), "number"],
+      ...groupColumns((group) => screenUrl("failed", queryOf(group)), "Jobs", now),
       ["", (group) => (visitor.may_act ? [
-        button(`Retry ${formatCount(group.count)}`, () => confirmRetry(group.count, allMatching(queryOf(group)))),
-        button(`Discard ${formatCount(group.count)}`, () => confirmDiscard(group.count, allMatching(queryOf(group))), "danger"),
+        button(`Retry ${formatCount(group.count)}`, () => confirmRetry(group.count, payloadOf(group))),
+        button(`Discard ${formatCount(group.count)}`, () => confirmDiscard(group.count, payloadOf(group)), "danger"),
       ] : null), "actions"],
-    ], showsAllGroups ? groups : groups.slice(0, FIRST_GROUPS), (group) => `${group.name} ${group.error}`, "Failure groups"),
+    ], showsAllGroups ? groups : groups.slice(0, FIRST_GROUPS), groupKey, "Failure groups"),
     h("h2", { key: "jobs" }, "Jobs"),
   ];
 }
+
+export const attempts = {
+  load: (route) => get("failure-groups", { ...route.query, attempts: "yes" }),
+  draw: (data, route) => [
+    title("Failed", h("span", { class: "muted" }, pluralize(data.job_count, "attempt")), filterForm(route)),
+    kindTabs(route),
+    unreachableNote(data),
+    data.groups.length ? table(groupColumns((group) => screenUrl("job", { id: group.example }), "Attempts", data.now), data.groups, groupKey)
+      : emptyState("No failed attempts", "The errors in the history appear here, including those that were retried."),
+    reachNote(data),
+  ],
+};
 
 function checkbox(label, ids, checked) {
   return h("input", { type: "checkbox", "aria-label": label, checked, onchange: (event) => setSelected(ids, event.target.checked) });
@@ -69,15 +97,14 @@ function checkbox(label, ids, checked) {
 export const failed = {
   async load(route) {
     const [list, grouped] = await Promise.all([get("failed", route.query), get("failure-groups", route.query)]);
-    // Only the group knows how many jobs have one error.
-    const total = route.query.error ? grouped.job_count : list.total;
-    return { ...grouped, ...list, total };
+    // The total comes from the groups, like the cut-off time of the bulk actions.
+    return { ...grouped, ...list, total: grouped.job_count };
   },
   draw(data, route) {
     const ids = data.jobs.map((job) => job.id);
-    for (const id of selectedIds) if (!ids.includes(id)) selectedIds.delete(id);
+    const selected = ids.filter((id) => selectedIds.has(id));
     const mayAct = data.visitor.may_act;
-    const allSelected = ids.length > 0 && ids.every((id) => selectedIds.has(id));
+    const allSelected = ids.length > 0 && selected.length === ids.length;
     const columns = [
       [checkbox("Select all on this page", ids, allSelected), (job) => checkbox(`Select ${job.name} ${job.id}`, [job.id], selectedIds.has(job.id)), "select"],
       ["Task", taskCell, "main"],
@@ -87,13 +114,14 @@ export const failed = {
       ["Arguments", argumentsCell, "wide"],
       ["", (job) => [
         button("Retry", actionHandler("retry", { ids: [job.id] }, retriedMessage)),
-        button("Discard", actionHandler("discard", { ids: [job.id] }, discardedMessage), "danger"),
+        button("Discard", () => confirmDiscardJob(job, discardedMessage), "danger"),
       ], "actions"],
     ];
     const isFiltered = route.query.task || route.query.text || route.query.error;
     return [
       title("Failed", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChip(route, "error"), filterForm(route),
-        mayAct && data.total ? bulkButtons(data.total, route.query, isFiltered) : null),
+        mayAct && data.total ? bulkButtons(data, selected, route.query, isFiltered) : null),
+      kindTabs(route),
       unreachableNote(data),
       data.groups.length && !route.query.error ? groupsTable(data, route) : null,
       ids.length ? table(mayAct ? columns : columns.slice(1, -1), data.jobs, (job) => job.id, "Failed jobs")

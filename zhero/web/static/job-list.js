@@ -37,7 +37,7 @@ export const timeCell = (iso, now) => (iso ? [timeAgo(iso, now), h("small", { cl
 
 // Return how far back a list from the history reaches, or null for any other list.
 export const reachNote = ({ kept_since: since, now }) =>
-  (since ? h("p", { class: "muted reach" }, "The history reaches back to ", timestamp(since, now), ". Older entries may be missing.") : null);
+  (since ? h("p", { class: "muted reach" }, "This list reaches back to ", timestamp(since, now), ". Older jobs may be missing.") : null);
 
 // Return the end of a list: links to its first and its next page, and how far back it reaches.
 export function pagination(data, route) {

@@ -5,6 +5,7 @@ import { get } from "./api.js";
 import { badge, button, jobLink, panel, progressBar, screenUrl, timestamp } from "./components.js";
 import { formDialog, infoDialog } from "./dialogs.js";
 import { h } from "./dom.js";
+import { confirmDiscardJob } from "./failed.js";
 import { elapsedMs, formatDuration, formatValue, pluralize } from "./format.js";
 import { isWorkflow, jobName, reasonText, stateBadge } from "./job-list.js";
 import { cancelHandler } from "./jobs.js";
@@ -42,7 +43,7 @@ function* actionButtons(job) {
   if (job.state === "running") yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
   if (job.state === "dead") {
     yield button("Retry", actionHandler("retry", { ids }, (count) => (count ? "The job will run again." : NOT_RETRIED)), "main");
-    yield button("Discard", actionHandler("discard", { ids }, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger");
+    yield button("Discard", () => confirmDiscardJob(job, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger");
   } else if (job.can_run_again) {
     yield button("Run again", () => confirmRunAgain(job), "main");
   } else if (job.name && !job.ended_at && !job.number) {

@@ -7,28 +7,56 @@ import { byId, h, patch } from "./dom.js";
 // Wait at least this many times the duration of the last request, so that polling cannot overload a busy cluster.
 const BACKOFF_FACTOR = 25;
 
+// The elements whose appearance or removal moves the rest of a screen.
+const LANDMARKS = ".note, tbody tr, button";
+
 let current = null; // {screen, route, intervalMs, data}
 let timer = 0;
 let latestPoll = 0;
+let pointed = null; // The element under the pointer. Unlike :hover, this ends when a finger is lifted.
+
+addEventListener("pointerover", (event) => { pointed = event.target; });
+addEventListener("pointerout", () => { pointed = null; });
 
 export function startPolling(screen, route, intervalMs) {
   current = { screen, route, intervalMs };
   refresh();
 }
 
-// Poll now instead of waiting for the timer.
+// Poll now instead of waiting for the timer. The user has caused this update, so it is not held back.
 export function refresh() {
   clearTimeout(timer);
-  poll();
+  poll(true);
 }
+
+const draw = (data) => h("div", {}, current.screen.draw(data, current.route));
 
 // Draw the screen again with the data that it has, after a change that only concerns the page.
 export function redraw() {
-  const { screen, route, data } = current;
-  if (data) patch(byId("screen"), [screen.draw(data, route)].flat(Infinity).filter(Boolean));
+  if (current.data) show(draw(current.data));
 }
 
-async function poll() {
+// Update the screen. If that removes the focused row, the next row gets the focus.
+function show(fresh) {
+  const focused = document.activeElement;
+  const row = focused?.closest("tbody tr");
+  const [body, index] = [row?.parentNode, row?.sectionRowIndex];
+  patch(byId("screen"), [...fresh.childNodes]);
+  if (!focused || focused === document.activeElement) return;
+  const next = body?.isConnected ? body.rows[Math.min(index, body.rows.length - 1)] : null;
+  // Choose the row's link, so that pressing Enter twice does not act on a second job.
+  (focused.isConnected ? focused : next?.querySelector("a") ?? byId("main")).focus({ preventScroll: true });
+}
+
+// Return whether an update would move or replace the row or the button under the pointer.
+function wouldMoveTarget(fresh) {
+  const [before, after] = [byId("screen"), fresh].map((root) => [...root.querySelectorAll(LANDMARKS)]);
+  const identity = (element) => (element?.matches("button") ? element.textContent : element?.key ?? element?.tagName);
+  const count = before.indexOf(pointed?.closest("tbody tr, button")) + 1;
+  return before.slice(0, count).some((element, index) => identity(element) !== identity(after[index]));
+}
+
+async function poll(isRequested = false) {
   const { screen, route, intervalMs } = current;
   const thisPoll = ++latestPoll;
   const banner = byId("connection-error");
@@ -40,10 +68,17 @@ async function poll() {
     if (thisPoll !== latestPoll) return; // The user has moved to another screen, or has changed something.
     banner.hidden = true;
     document.body.classList.remove("stale");
-    current.data = data;
-    redraw();
+    byId("logout").hidden = ![data].flat()[0].may_log_out;
+    const fresh = draw(data);
+    byId("held").hidden = isRequested || !wouldMoveTarget(fresh);
+    if (byId("held").hidden) {
+      current.data = data;
+      show(fresh);
+    }
   } catch (error) {
     if (thisPoll !== latestPoll) return;
+    byId("held").hidden = true;
+    if (error.status === 403 && !byId("logout").hidden) location.reload(); // The session has ended: show the login page.
     if (error.status >= 400 && error.status < 500) {
       current.data = null;
       patch(byId("screen"), [h("div", { class: "empty" }, h("h2", {}, "Nothing to show"), h("p", {}, error.message))]);
