@@ -85,6 +85,7 @@ class Window:
     errors: list[str]
 
     async def go(self, screen: str) -> None:
+        await self._move_pointer_away()
         await self.page.goto(f"{self.url}#/{screen}")
         await expect(self.page.locator("h1")).to_be_visible()
 
@@ -93,14 +94,20 @@ class Window:
 
     async def follow(self, name: str) -> None:
         await self.page.get_by_role("link", name=name, exact=True).first.click()
+        await self._move_pointer_away()
 
     async def press(self, name: str, row: str | None = None) -> None:
         container = self.page if row is None else self.page.locator("tbody tr", has_text=row)
         await container.get_by_role("button", name=name, exact=True).first.click()
+        await self._move_pointer_away()
 
     async def confirm(self, name: str) -> None:
         await self.page.get_by_role("dialog").get_by_role("button", name=name, exact=True).click()
         await expect(self.page.get_by_role("dialog")).to_have_count(0)
+        await self._move_pointer_away()
+
+    async def _move_pointer_away(self) -> None:
+        await self.page.mouse.move(0, 0)  # The page holds back updates that would move the row under the pointer.
 
     async def search(self, text: str) -> None:
         await self.page.keyboard.press("/")

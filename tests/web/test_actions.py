@@ -61,7 +61,6 @@ async def discard_the_row_under_the_pointer(tab: Window, node: zhero.Node) -> No
     assert await failed_orders(node) == [1, 2, 3, 4]
     await tab.confirm("Discard")
     await expect(rows).to_contain_text(["order=4", "order=2", "order=1"])
-    await page.mouse.move(0, 0)
 
 
 async def discard_with_the_keyboard(tab: Window, node: zhero.Node) -> None:
