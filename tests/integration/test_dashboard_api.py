@@ -210,12 +210,12 @@ async def test_id_with_a_lone_surrogate_matches_no_job(node: TestNode, action: s
 
 @pytest.mark.parametrize("timing", [{"frequency": 60_000}, {"cron": "* * * * *"}])
 async def test_schedule_without_a_next_run_shows_the_reason(timing: dict[str, Any]) -> None:
-    started = asyncio.Event()
+    started, may_finish = asyncio.Event(), asyncio.Event()
 
     @zhero.task(name="report", queue="reports", **timing)
     async def report() -> None:
         started.set()
-        await asyncio.Event().wait()
+        await may_finish.wait()
 
     async def state() -> str | None:
         return (await get(node, "schedules"))["tasks"][0]["state"]
@@ -230,3 +230,4 @@ async def test_schedule_without_a_next_run_shows_the_reason(timing: dict[str, An
         await node.resume(queue="reports")
         await asyncio.wait_for(started.wait(), 30)
         assert await state() == "running"
+        may_finish.set()
