@@ -127,7 +127,7 @@ class Node(Hub):
         workers: The number of jobs that this node runs at once. With 0, it runs none. Defaults to 8.
         queues: The named queues that this node serves, with the number of slots for each, in place of `workers`. The
             name "*" stands for all other queues. By default, all queues share the `workers` slots.
-        backups: How many other nodes (0 to 2) must store a replica of a job before the job is accepted. A cluster with
+        backups: How many other nodes (0 to 2) must store a replica of a job before the job may start. A cluster with
             fewer other nodes uses those that it has. Defaults to 1.
         wait_for_replica: Whether an enqueue call waits for the replicas even if all members share this node's data
             directory. By default, it then returns as soon as the journal has the job.
@@ -705,7 +705,7 @@ class Node(Hub):
         elif isinstance(engine_event, PeerOutdated) and engine_event.is_fatal:
             self._lifecycle.fail(f"node {engine_event.member.name} runs {UNSUPPORTED_RELEASE}")
         elif isinstance(engine_event, PeerDied | PeerLeft) and self._adoption is not None:
-            self._adoption.handle_departure(engine_event.member.pid, has_died=isinstance(engine_event, PeerDied))
+            self._adoption.handle_departure(engine_event.member, has_died=isinstance(engine_event, PeerDied))
 
     # --- sending calls ------------------------------------------------------------------------------------------------
 

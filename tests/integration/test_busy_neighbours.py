@@ -149,6 +149,26 @@ async def test_kill_right_after_a_local_acceptance_loses_no_job(workers, kills):
         assert not (await client.status()).losses
 
 
+@pytest.mark.release
+async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers):
+    backup = await workers.start("backup")
+    caller = await workers.start("caller")
+    await workers.suspend_unneeded(backup, caller)
+    caller.stdin.write(b"pad\n")
+    workers.submit(caller)
+    job, n = (await workers.answer(caller)).split()
+    caller.send_signal(signal.SIGSTOP)
+    backup.send_signal(signal.SIGCONT)
+    async with zhero.Client() as client:
+        await until(lambda: "member declared dead node=caller" in (workers.folder / "log").read_text())
+        with pytest.raises(TimeoutError):
+            await client.result(job, timeout=25)
+        assert (await client.status()).silent == ("caller",)
+        assert await asyncio.to_thread(main, ["export", "jobs.jsonl"]) == 3
+        caller.kill()
+        assert await client.result(job, timeout=PATIENCE_S) == int(n)
+
+
 @pytest.mark.parametrize("reason", ["deleted", "setting"])
 async def test_enqueue_waits_for_the_replica_if_the_journal_is_not_enough(workers, reason):
     backup = await workers.start("backup")

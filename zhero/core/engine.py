@@ -316,6 +316,10 @@ class Engine:
         """
         self._context.members.local.directory_id = directory_id
 
+    def set_unrecovered_nodes(self, names: list[str]) -> None:
+        """Set the dead members whose journals may have accepted jobs. Answers about jobs name them as unreachable."""
+        self._components.calls.cluster.unrecovered_nodes = names
+
     @property
     def relies_on_journal(self) -> bool:
         """Whether a completed write may cause a job to be accepted locally."""

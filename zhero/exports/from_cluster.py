@@ -118,7 +118,7 @@ class _Attempt:
             silent.update(answer.unreachable)
             if not silent:
                 return answer
-        advice = "try again when it replies, or when `zhero members` no longer lists it"
+        advice = "try again when it replies, or when its process has ended and `zhero members` no longer lists it"
         raise NotReached(f"no reply from {', '.join(sorted(silent))}, so jobs could be missing: {advice}")
 
 

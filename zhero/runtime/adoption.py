@@ -34,6 +34,7 @@ from ..concurrency.blocking import in_thread
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerOutdated
 from ..core.schema.ids import NodeId
+from ..core.schema.members import MemberInfo
 from ..core.schema.queues import ANY_QUEUE
 from ..core.schema.requests import MemberStatus
 from ..diagnostics.logger import LOG
@@ -99,7 +100,7 @@ class JournalAdopter:
         self._durability = durability
         self._driver = driver
         self._directory_id = directory_id
-        self._dead_pids: set[int] = set()  # the members whose journals may have jobs that were accepted locally
+        self._dead: dict[int, str] = {}  # by process id, the dead members whose journals have yet to be recovered
         self._rng = Random()
         self._retry_at: dict[Path, float] = {}
         self._recovery_nodes: list[_RecoveryNode] = []
@@ -114,10 +115,11 @@ class JournalAdopter:
         self._task = asyncio.get_running_loop().create_task(self._run(), name="zhero-adoption")
         self._expect_recovery()
 
-    def handle_departure(self, pid: int, *, has_died: bool) -> None:
-        """Bring the next scan forward, because the member in the process `pid` has left or died."""
-        if has_died:
-            self._dead_pids.add(pid)
+    def handle_departure(self, member: MemberInfo, *, has_died: bool) -> None:
+        """Bring the next scan forward, because a member has left or died."""
+        if has_died and not self._stopping.is_set():
+            self._dead[member.pid] = member.name
+            self._driver.set_unrecovered_nodes([*self._dead.values()])
         self._scan_requested.set()
         self._expect_recovery()
 
@@ -187,17 +189,18 @@ class JournalAdopter:
                 holders = await in_thread("zhero-journals", partial(last_holders, self._roots()))
                 if self._is_recovered(holders):
                     self._recovering_until = -math.inf
-                    self._dead_pids.clear()
                     self._driver.handle_local_journals_open()
-                    return
-                # A suspended process keeps its lock for as long as it likes, and may have the only copy of a job.
+                    break
+                # A suspended process can keep its lock for any time, and may have the only copy of an accepted job.
                 alive = {status.member.pid for status in self._driver.alive_members()}
-                self._dead_pids = self._dead_pids.intersection(holders.values()) - alive
-                if self._dead_pids:
+                if not (self._dead.keys() - alive).isdisjoint(holders.values()):
                     self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
+                    self._scan_requested.set()
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(scan_interval_s(REPEAT_S, len(holders), self._rng)):
                         await self._stopping.wait()
+            self._dead.clear()
+            self._driver.set_unrecovered_nodes([])
 
     def _is_recovered(self, holders: dict[Path, int]) -> bool:
         """Return whether every journal on this host belongs to a running cluster member, so that none needs recovery.

@@ -204,6 +204,11 @@ class Driver:
         """Inform the engine that every journal on this host has been recovered or belongs to a member."""
         self._stepper.feed(self._engine.handle_local_journals_open)
 
+    def set_unrecovered_nodes(self, names: list[str]) -> None:
+        """Set the dead members whose journals may have jobs that the cluster lacks."""
+        self._engine.set_unrecovered_nodes(names)
+        self.lookups.awaits_dead_member = bool(names)
+
     def handle_inbox_read(self) -> None:
         """Let the engine start jobs, which have waited for their duplicates in the inbox."""
         self._stepper.feed(self._engine.handle_inbox_read)

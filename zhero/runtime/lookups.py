@@ -63,12 +63,13 @@ class HeldLookups:
     Attributes:
         is_recovering: Returns whether journals remain to be recovered. None if this node never recovers journals.
         expects_jobs: Whether the cluster is about to accept jobs from the journal's inbox.
+        awaits_dead_member: Whether the journal of a dead member has yet to be recovered.
         pending: The unanswered lookups, by caller.
     """
 
     def __init__(self) -> None:
         self.is_recovering: Callable[[], bool] | None = None
-        self.expects_jobs = False
+        self.expects_jobs = self.awaits_dead_member = False
         self.pending: dict[Hashable, _Lookup] = {}
 
     def expect_jobs(self, is_expected: bool) -> None:
@@ -114,7 +115,9 @@ class HeldLookups:
             del self.pending[caller]
             return answer
         lookup.until_s = lookup.until_s or time.monotonic() + RECOVERY_WAIT_S
-        if time.monotonic() >= lookup.until_s:
+        # As in a failover, only a query gives up while the job may be on a node that does not answer.
+        may_give_up = type(lookup.call) is FindJob or not self.awaits_dead_member
+        if may_give_up and time.monotonic() >= lookup.until_s:
             del self.pending[caller]
             job = getattr(lookup.call, "key", "") or f"{getattr(lookup.call, 'job', 0):032x}"
             return Refused(Refusal.NOT_PRIMARY, job)

@@ -186,7 +186,7 @@ class Stepper:
 
     def _report_written(self, ticket: int, now_ms: int, *, more: bool) -> list[Effect]:
         assert self._journal is not None
-        if self._engine.relies_on_journal and not self._journal.is_in_place:
+        if self._engine.relies_on_journal and not self._journal.files.are_in_place():
             self._engine.set_directory_id(0)
             self.events.limited_log.warn(
                 f"! journal was deleted or moved path={self._journal.folder}: this node's jobs now survive only "

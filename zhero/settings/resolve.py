@@ -103,8 +103,8 @@ class Settings:
         cluster: The name of the cluster. Nodes with the same cluster name work together.
         workers: The number of jobs that this node runs concurrently. With 0, it leaves all jobs to other nodes.
         queues: The named queues that this node serves, with the slots of each. If set, `workers` is their sum.
-        backups: The number of other members that must have a replica of a job before it is accepted, if the cluster has
-            that many.
+        backups: The number of other members that must have a replica of a job before it starts, if the cluster has that
+            many. An enqueue call waits for them too, unless all members share a data directory.
         wait_for_replica: Whether an enqueue call waits for the replicas even if all members share this node's data
             directory. By default, it then returns as soon as the journal has the job.
         accept_timeout: The time in seconds that an enqueue call waits for replication.

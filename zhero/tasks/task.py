@@ -142,7 +142,7 @@ class Task(TaskBase):
             counts as a `TimeoutError`. A crash of the job's process is retried regardless of this option.
         discard_on: The exception class, or tuple of classes, that discards the job as if it had raised `Discard`.
         priority: An integer from -100 to 100. Jobs with a higher priority run first.
-        backups: How many other nodes (0 to 2) must store a replica of a job before the job is accepted. With None, the
+        backups: How many other nodes (0 to 2) must store a replica of a job before the job may start. With None, the
             `backups` setting of the node that receives the job applies.
         max_running: Concurrency limit: how many jobs of this task may run at once in the whole cluster. None means no
             limit.

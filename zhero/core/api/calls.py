@@ -84,13 +84,17 @@ class Calls:
         self._deferred: list[tuple[Caller, Call]] = []
         self._deferred_count = self._deferred_bytes = 0  # The number of deferred jobs, and the size of their arguments.
         replies = self._replies = Replies(context, lambda caller, answer: self.routing.correct_refusal(caller, answer))
-        routing = self.routing = Routing(context, self._try_locally, self._has_job, replies.send)
-        jobs = self.jobs = JobCalls(context, routing, replies)
         self.transfers = Transfers(context, self.reroute)
+        routing = self.routing = Routing(
+            context, self._try_locally, self._has_job, replies.send, self.transfers.must_precede
+        )
+        jobs = self.jobs = JobCalls(context, routing, replies)
         enqueues = self._enqueues = EnqueueCalls(context, admission, routing, replies, self.transfers)
         dynamic_schedules = DynamicScheduleCalls(context, admission, routing, replies)
         schedules = ScheduleCalls(context, replies)
-        cluster = self.cluster = ClusterCalls(context, inspection, exports, task_tables, routing, replies)
+        cluster = self.cluster = ClusterCalls(
+            context, inspection, exports, task_tables, routing, replies, self.transfers
+        )
         self.history = HistoryCalls(context.members, cluster.gather)
         self._restores = Restores(context, admission, replies, task_tables)
         # The first step for a call from this process or a client. It may forward the call to other members.

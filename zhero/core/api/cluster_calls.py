@@ -18,6 +18,7 @@ from ..schema.requests import (
     ActionResult,
     Answer,
     Call,
+    ClusterStatus,
     CountJobs,
     FindJob,
     GetStats,
@@ -33,6 +34,7 @@ from ..schema.requests import (
     estimate_answer_bytes,
 )
 from ..schema.validation import is_valid_pause
+from ..schema.values import QUEUE_BY_STATE
 from .context import Context
 from .exports import Exports
 from .gather import Gather
@@ -41,10 +43,15 @@ from .listing import PagedAnswers, paginate
 from .replies import Replies
 from .routing import Routing
 from .tasks import TaskTables
+from .transfers import Transfers
 
 
 class ClusterCalls:
-    """The handlers of calls that involve every member, such as listing jobs or pausing a task."""
+    """The handlers of calls that involve every member, such as listing jobs or pausing a task.
+
+    Attributes:
+        unrecovered_nodes: See `Engine.set_unrecovered_nodes`.
+    """
 
     def __init__(
         self,
@@ -54,7 +61,10 @@ class ClusterCalls:
         task_tables: TaskTables,
         routing: Routing,
         replies: Replies,
+        transfers: Transfers,
     ) -> None:
+        self.unrecovered_nodes: list[str] = []
+        self._transfers = transfers
         self._context = context
         self._member_list = context.members
         self._inspection = inspection
@@ -81,21 +91,32 @@ class ClusterCalls:
                 self._list(caller, call, now_ms)
             return
         own = self._own_answers[type(call)](call, now_ms)
-        if self._member_list.others or isinstance(call, ReadExport | FindJob):
-            self.gather.start(caller, call, own, now_ms)
+        if isinstance(own, JobCounts | ClusterStatus):
+            for state in self._transfers.counted_elsewhere():
+                own.queues[QUEUE_BY_STATE[state].value] -= 1
+        missing = self._missing_nodes(call)
+        if self._member_list.others or missing or isinstance(call, ReadExport | FindJob):
+            self.gather.start(caller, call, own, now_ms, missing=missing)
             self._send_complete(now_ms)
         else:
             self._replies.send(caller, own)
 
+    def _missing_nodes(self, call: Call) -> list[str]:
+        """Return the names of the nodes that are not members, but may have jobs that a query should report."""
+        if not isinstance(call, ListJobs | CountJobs | GetStatus | BeginExport):
+            return []
+        return sorted({*self.unrecovered_nodes} - {member.info.name for member in self._member_list})
+
     def _list(self, caller: Caller, call: ListJobs, now_ms: int) -> None:
         ref: int | None = None
+        missing = self._missing_nodes(call)
 
         def add_page(page: JobList, more: bool, now_ms: int) -> None:
             nonlocal ref
-            if ref is None and not (more or self._member_list.others):
+            if ref is None and not (more or missing or self._member_list.others):
                 self._send_merged(caller, page, now_ms)
             elif ref is None:
-                ref = self.gather.start(caller, call, page, now_ms, more=more)
+                ref = self.gather.start(caller, call, page, now_ms, more=more, missing=missing)
             else:
                 self.gather.handle_own_answer(ref, page, now_ms, more=more)
 

@@ -110,20 +110,22 @@ class EnqueueCalls:
             is_sooner = owner is not None and owner is not self._member_list.local and not owner.is_responsive
         if not is_sooner or self._admission.is_draining:
             return False
-        count, size = len(call.jobs), params_bytes(call.jobs)
-        if self._admission.check_capacity(count, size, own) is not None:
+        if self._admission.check_capacity(len(call.jobs), params_bytes(call.jobs), own) is not None:
             return False  # The owner may have the capacity that this node lacks.
-        return not self._has_limits(call) or (owner is not None and self._transfers.reserve(owner, count, size))
+        if not self._has_limits(call):
+            return True
+        return owner is not None and not self._routing.has_queued_calls and self._transfers.reserve(owner, call.jobs)
 
     def _can_accept_locally(self, log: ShardLog, call: Enqueue) -> bool:
-        if not is_journal_enough(self._context, log) or not (backups := self._backups_for(call)):
+        backups = self._backups_for(call)
+        if not is_journal_enough(self._context, log, backups):
             return False
         has_room = log.unreplicated.has_room(log.commit_index(backups), len(call.jobs), params_bytes(call.jobs))
         return has_room and not self._needs_owner(call)
 
     def _accept(self, log: ShardLog, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Store the jobs of a valid call in a local shard, and answer when they are safe."""
-        is_local = self._can_accept_locally(log, call)
+        is_local, backups = self._can_accept_locally(log, call), self._backups_for(call)
         self._context.outbox.pacing.record_enqueue(now_ms, is_local=is_local)
         answer: Accepted | EnqueueResults | Refused
         if call.merged is not None and (call.delay_ms or log.name == "delayed"):
@@ -131,9 +133,9 @@ class EnqueueCalls:
         else:
             answer, holder = self._store(log, call, now_ms)
             holders = [holder]
-        if is_local and type(answer) is not Refused:
+        if is_local and backups and type(answer) is not Refused:
             log.unreplicated.add(log.last_index, len(call.jobs), params_bytes(call.jobs))
-        self._replies.accept(holders, caller, answer, self._backups_for(call), now_ms, is_local=is_local)
+        self._replies.accept(holders, caller, answer, backups, now_ms, is_local=is_local)
 
     def foresee_refusal(self, call: Enqueue) -> Refused | None:
         """Return the refusal that `enqueue` would send now for one new job, or None if none is certain.

@@ -12,7 +12,7 @@ this node's answer, which lists the other members as unreachable.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import field, replace
 
 from ..lazy_dataclass import dataclass
@@ -109,12 +109,15 @@ class Gather:
         self._queries: dict[int, _Query] = {}
         self._complete: list[tuple[Caller, Answer]] = []
 
-    def start(self, caller: Caller, call: Call, own: Answer, now_ms: int, *, more: bool = False) -> int:
+    def start(
+        self, caller: Caller, call: Call, own: Answer, now_ms: int, *, more: bool = False, missing: Sequence[str] = ()
+    ) -> int:
         """Send a query to every other member, or only to the member that the call names.
 
         Args:
             own: This node's own answer.
             more: Whether `own` is incomplete. The rest of it arrives through `handle_own_answer`.
+            missing: The names of further nodes that count as unreachable.
 
         Returns:
             The request id of the query, or 0 if it is already complete.
@@ -122,7 +125,7 @@ class Gather:
         timeout_ms = self._context.profile.answer_ms
         if isinstance(call, AskHistory) and call.member is not None:
             timeout_ms *= 2  # A request to one member is a search, which can take longer than a reply from memory.
-        query = _Query(caller, call, now_ms + timeout_ms, {}, [])
+        query = _Query(caller, call, now_ms + timeout_ms, {}, [], [*missing])
         query.add(own, more)
         if more:
             local = self._member_list.local

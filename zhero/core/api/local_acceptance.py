@@ -16,8 +16,8 @@ from ..replication.log import ShardLog
 from .context import Context
 
 
-def is_journal_enough(context: Context, log: ShardLog) -> bool:
-    """Return whether a job of this shard is now as safe in the local journal as it would be with a replica."""
+def is_journal_enough(context: Context, log: ShardLog, backups: int) -> bool:
+    """Return whether a job of this shard is now as safe in the local journal as it would be with `backups` replicas."""
     members = context.members
     directory_id = members.local.directory_id
     if not directory_id or context.limits.wait_for_replica or log.journaled_index is None or log.journal_is_late:
@@ -29,7 +29,7 @@ def is_journal_enough(context: Context, log: ShardLog) -> bool:
         if member.directory_id != directory_id:
             return False
     # Without any replica, the members would report the shard as lost before its journal is recovered.
-    for backup in log.backups.values():  # noqa: SIM110
+    for backup in log.backups.values():
         if backup.acked_index >= 0:
             return True
-    return False
+    return not backups

@@ -82,7 +82,7 @@ class Replies:
 
     def _handle_journaled(self, log: ShardLog, backups: int, finish: Callable[[], None]) -> None:
         # During the write, the journal may have become late, or a member with another disk may have joined.
-        if is_journal_enough(self._context, log):
+        if is_journal_enough(self._context, log, backups):
             finish()
         else:
             self._context.outbox.pacing.must_flush = True

@@ -64,6 +64,7 @@ class _PendingRequest:
         unsure_since_ms: When this node began to suspect that the requested job is moving to a new primary, or None.
         may_run: True if a member received the call and never answered. That member might have executed the call.
         unreachable: The members that never answered and may still be running, for example behind a partition.
+        is_queued: Whether the call has not been sent, because it must follow a transfer.
         is_direct: Whether the call was last sent only to the primary that has assigned the job to this node.
     """
 
@@ -78,6 +79,7 @@ class _PendingRequest:
     may_run: bool = False
     unreachable: list[Incarnation] = field(default_factory=list[Incarnation])
     is_direct: bool = False
+    is_queued: bool = False
 
     def correct_refusal(self, answer: Answer) -> Answer:
         """Return the answer to send to the caller, replacing a refusal that might be untrue.
@@ -110,6 +112,10 @@ class Routing:
         try_locally: Handles a call on this node if possible, and returns whether the call was handled.
         has_job: Returns whether this node stores a job, even if the job's primary is not decided yet.
         reply: Sends an answer to a caller.
+        must_queue: Returns whether a call must wait until this node's earlier jobs have reached the owner.
+
+    Attributes:
+        has_queued_calls: Whether such calls may be waiting. A further transfer would overtake them.
     """
 
     def __init__(
@@ -118,7 +124,10 @@ class Routing:
         try_locally: Callable[[Caller, Call, bool, int], bool],
         has_job: Callable[[JobId], bool],
         reply: Callable[[Caller, Answer], None],
+        must_queue: Callable[[Call], bool],
     ) -> None:
+        self._must_queue = must_queue
+        self.has_queued_calls = False
         self._context = context
         self._member_list = context.members
         self._outbox = context.outbox
@@ -138,10 +147,17 @@ class Routing:
         """
         if not isinstance(caller, int):  # A client may repeat a request.
             self.abandon(caller)
-        self._send(_PendingRequest(caller, call, to_owner, now_ms), now_ms)
+        request = _PendingRequest(caller, call, to_owner, now_ms)
+        if self.has_queued_calls and type(call) is Enqueue and not self._must_queue(call):
+            self.process_pending(now_ms)  # The queued calls are older, and may be free to go.
+        self._send(request, now_ms)
 
     def _send(self, request: _PendingRequest, now_ms: int) -> None:
-        request.retry_at_ms = None
+        request.retry_at_ms, request.is_queued = None, self._must_queue(request.call)
+        if request.is_queued:
+            self._ref += 1
+            self._requests[self._ref], request.awaiting, self.has_queued_calls = request, [], True
+            return
         call = request.call
         # A repeated enqueue keeps its original due time.
         if isinstance(call, Enqueue) and call.delay_ms and now_ms > request.since_ms:
@@ -373,7 +389,9 @@ class Routing:
     def process_pending(self, now_ms: int) -> None:
         """Resend the forwarded calls whose retry is due. Fail the calls that the owner did not answer in time."""
         for ref, request in list(self._requests.items()):
-            if request.retry_at_ms is not None and now_ms >= request.retry_at_ms:
+            if request.is_queued and not self._must_queue(request.call):
+                self._send(self._forget(ref), now_ms)
+            elif request.retry_at_ms is not None and now_ms >= request.retry_at_ms:
                 if self._awaits_primary(request):
                     request.retry_at_ms = None
                     continue
@@ -385,6 +403,7 @@ class Routing:
             ):
                 request.awaiting.clear()
                 self._retry_or_refuse(ref, request, now_ms)
+        self.has_queued_calls = self.has_queued_calls and any(item.is_queued for item in self._requests.values())
 
     def _awaits_primary(self, request: _PendingRequest) -> bool:
         """Return whether the job's primary has probably received the request and will answer when the job finishes."""
@@ -398,7 +417,9 @@ class Routing:
     def deadline_ms(self) -> int | None:
         earliest_ms: int | None = None
         for request in self._requests.values():
-            at_ms = request.retry_at_ms
+            at_ms = (
+                request.since_ms if request.is_queued and not self._must_queue(request.call) else request.retry_at_ms
+            )
             if at_ms is None and request.to_owner:
                 at_ms = request.since_ms + self._context.limits.accept_timeout_ms
             if at_ms is not None and (earliest_ms is None or at_ms < earliest_ms):

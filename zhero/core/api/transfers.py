@@ -34,8 +34,10 @@ from ..schema.entries import Imported, Moved, TransferStarted
 from ..schema.ids import JobId, NodeId
 from ..schema.members import Incarnation
 from ..schema.messages import JobsTransferred, TransferJobs
+from ..schema.payloads import params_bytes
 from ..schema.policies import limits_of
 from ..schema.records import Chunk
+from ..schema.requests import Call, Enqueue
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk
 from ..schema.values import JobState
@@ -68,6 +70,7 @@ class _Batch:
     jobs: list[JobId]
     is_ordered: bool
     send_at_ms: int | None = None
+    is_sent: bool = False
 
 
 class Transfers:
@@ -84,6 +87,8 @@ class Transfers:
         self._batch: _Batch | None = None
         self._recent: deque[tuple[int, set[JobId]]] = deque()  # the jobs that have left, each batch with its expiry
         self._offsets: dict[Incarnation, tuple[int, int]] = {}  # source -> (expiry, clock offset of its last batch)
+        self._reserved: deque[JobId] = deque()  # the new jobs that were accepted for the owner, oldest first
+        self._unconfirmed: dict[Incarnation, list[JobId]] = {}  # source -> imported jobs that await their commit
         self._now_ms = 0
 
     def has_just_moved(self, job: JobId) -> bool:
@@ -111,12 +116,39 @@ class Transfers:
         )
         return max(0, min(ROOM_MAX_COUNT, room // len(context.members.others)))
 
-    def reserve(self, owner: Member, count: int, size: int) -> bool:
-        """Take room at the owner for `count` new jobs with `size` bytes. Return False if there is not enough."""
-        if size > BATCH_BYTES or len(self._shards.own.shard.queue.misplaced) + count > owner.transfer_room:
+    def reserve(self, owner: Member, jobs: list[tuple[JobId, bytes]]) -> bool:
+        """Take room at the owner for new jobs, which the caller then stores. Return False if there is not enough."""
+        count = len(jobs)
+        if (
+            params_bytes(jobs) > BATCH_BYTES
+            or len(self._shards.own.shard.queue.misplaced) + count > owner.transfer_room
+        ):
             return False
         owner.transfer_room -= count
+        self._reserved.extend([job for job, _ in jobs])
         return True
+
+    def must_precede(self, call: Call) -> bool:
+        """Return whether a call for the owner must wait, so that it does not overtake this node's earlier calls."""
+        if not self._reserved or type(call) is not Enqueue:
+            return False
+        return call.task in self._shards.own.shard.queue.coordinated_tasks and self._has_reserved()
+
+    def _has_reserved(self) -> bool:
+        while self._reserved and self._shards.own.shard.jobs.state(self._reserved[0]) not in _WAITING:
+            self._reserved.popleft()
+        return bool(self._reserved)
+
+    def counted_elsewhere(self) -> list[JobState]:
+        """Return the states of the local jobs that the other side will also count, if this node starts a query now."""
+        # The query follows `TransferJobs` to the owner, and precedes `JobsTransferred` to the source.
+        own, delayed, batch = self._shards.own, self._shards.delayed, self._batch
+        local = self._context.members.local.incarnation
+        states = [own.shard.jobs.state(job) for job in batch.jobs] if batch is not None and batch.is_sent else []
+        for source, jobs in self._unconfirmed.items():
+            if delayed is not None and source in self._context.members and source != local:
+                states += map(delayed.shard.jobs.state, jobs)
+        return [state for state in states if state in _WAITING]
 
     # --- source -------------------------------------------------------------------------------------------------------
 
@@ -125,6 +157,7 @@ class Transfers:
         self._now_ms, log = now_ms, self._shards.own
         while self._recent and self._recent[0][0] <= now_ms:
             self._recent.popleft()
+        self._has_reserved()  # This forgets the jobs that have left.
         is_possible = log.role is Role.SERVING
         if self._batch is not None and not (is_possible and self._batch.log is log):
             self._batch = None
@@ -173,7 +206,7 @@ class Transfers:
 
     def _send(self, batch: _Batch, now_ms: int) -> None:
         shard, owner, local = batch.log.shard, self._context.ownership.owner, self._context.members.local.incarnation
-        batch.send_at_ms = now_ms + RESEND_MS
+        batch.send_at_ms, batch.is_sent = now_ms + RESEND_MS, owner is not None
         records = [replace(shard.jobs.records[job]) for job in batch.jobs if shard.jobs.is_transferring(job)]
         chunk = Chunk(records=records, epoch=shard.epoch, origins=shard.lineage.export([item.job for item in records]))
         if not records:  # a merge has finished the jobs
@@ -235,9 +268,11 @@ class Transfers:
             imported = Chunk(records=records, keyed=new, epoch=chunk.epoch, origins=origins, known_logs=[origin])
             imported.transferred = [item for item in chunk.origins if item[0] not in known]
             log.append(Imported(log.id, imported))
+        self._unconfirmed[source] = jobs
         log.when_committed(log.shard.limits.backups, partial(self._confirm, source, jobs))
 
     def _confirm(self, source: Incarnation, jobs: list[JobId]) -> None:
+        self._unconfirmed.pop(source, None)
         if source == self._context.members.local.incarnation:
             self.handle_transferred(source, JobsTransferred(jobs), self._now_ms)
         elif source in self._context.members:

@@ -376,7 +376,7 @@ IN_DOUBT = Refused(Refusal.NOT_ACCEPTED, "a node that does not respond may have 
 
 @dataclass(slots=True)
 class Accepted:
-    """The answer to `Enqueue`: the jobs are stored and replicated as requested.
+    """The answer to `Enqueue`: the jobs are replicated as requested, or accepted locally.
 
     Attributes:
         jobs: The ids of the stored jobs. They can differ from the ids in the call if a job is a duplicate of an

@@ -56,7 +56,7 @@ class Header:
         priority: From -100 to 100. Jobs with a higher priority are assigned first.
         announce: Whether to log when the job starts and finishes. Errors are always logged.
         result_ttl_ms: How long the outcome stays available after the job has finished.
-        backups: How many replicas must exist before the job is accepted; None means the node's default.
+        backups: How many replicas must exist before the job may start; None means the node's default.
         once: Whether the job must run at most once.
         sensitive: The names of the parameters whose values are redacted.
         key: The id that the application chose for the job. Empty if there is none, or if the id is longer than

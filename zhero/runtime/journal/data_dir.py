@@ -18,6 +18,7 @@ import os
 import socket
 import stat
 import sys
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
@@ -28,6 +29,8 @@ from ...errors import DataDirInvalid, DataDirLocked
 from .wal import system_boot_id
 
 SLOTS_MAX_COUNT = 1_000
+MTIME_RESOLUTION_S = 2.0
+"""The coarsest resolution with which a file system records when a directory was changed."""
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
 WAL_FILE, SHM_FILE = f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm"
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
@@ -106,6 +109,36 @@ class DataDir:
 
     def close(self) -> None:
         os.close(self._lock)
+
+
+class JournalFiles:
+    """The identity of an open journal's files. Writes still succeed after they were deleted, moved or replaced."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = str(folder)
+        self._inodes = self._current_inodes()
+        self._checked_version: tuple[int, int] | None = None
+
+    def are_in_place(self) -> bool:
+        """Return whether another process would find the journal. This usually takes one system call."""
+        try:
+            folder_stat = os.stat(self._folder)
+        except OSError:
+            return False
+        version = folder_stat.st_ino, folder_stat.st_mtime_ns
+        if version != self._checked_version:
+            if self._current_inodes() != self._inodes:
+                return False
+            if time.time() - folder_stat.st_mtime > MTIME_RESOLUTION_S:  # Otherwise a change may not alter the time.
+                self._checked_version = version
+        return True
+
+    def _current_inodes(self) -> dict[str, int]:
+        inodes: dict[str, int] = {}
+        for name in (DATABASE_FILE, WAL_FILE, LOCK_FILE):
+            with contextlib.suppress(OSError):
+                inodes[name] = os.stat(os.path.join(self._folder, name)).st_ino
+        return inodes
 
 
 def shared_directory_id(root: Path, zone: str) -> int:

@@ -15,7 +15,6 @@ have hit a quota that has since been freed is retried once. After any other writ
 from __future__ import annotations
 
 import contextlib
-import os
 import sqlite3
 import threading
 import time
@@ -26,6 +25,7 @@ from typing import NamedTuple
 
 from ...core.schema.effects import Persist
 from ...core.schema.journal import AppendToSegment, DiskFault
+from .data_dir import JournalFiles
 from .database import JournalDatabase
 from .orphans import remove_journal
 from .reserve import ErrorCause
@@ -90,8 +90,7 @@ class Journal(JournalDatabase):
         self._wal_pages = 0  # estimated
         self._closing = threading.Event()
         self._is_optional = False
-        self._path = str(self._file)
-        self._inode = self._current_inode()
+        self.files = JournalFiles(folder)
 
     def start(
         self,
@@ -151,17 +150,6 @@ class Journal(JournalDatabase):
     def is_idle(self) -> bool:
         """Whether the thread has finished all queued writes. After a failed write, it never has."""
         return self._queued_count == self._finished_count
-
-    @property
-    def is_in_place(self) -> bool:
-        """Whether another process would find this journal. Writes also succeed after it was deleted or moved."""
-        return self._inode is not None and self._current_inode() == self._inode
-
-    def _current_inode(self) -> int | None:
-        try:
-            return os.stat(self._path).st_ino
-        except OSError:
-            return None
 
     def _is_small(self, pages: int) -> bool:
         return pages <= SMALL_WRITE_PAGES and self._tables.files.spool.unwritten_bytes <= SMALL_SPOOLED_BYTES

@@ -111,9 +111,9 @@ class PreconditionChecker:
         Raises:
             InvariantViolation: Only the primary has the job, although backups have long been available.
         """
-        for history in filter(None, map(self._histories.jobs.get, answer.jobs)):
-            if self._is_in_shared_journal(history) and not self._has_replica(history):
-                history.is_accepted_locally = True
+        for accepted in filter(None, map(self._histories.jobs.get, answer.jobs)):
+            if self._is_in_shared_journal(accepted) and not self._has_replica(accepted):
+                accepted.is_accepted_locally = True
                 self._coverage["job accepted locally"] += 1
         history = self._histories.jobs.get(answer.jobs[-1]) if answer.jobs else None
         if history is None or len(history.enqueues) != 1 or node.engine.shards.find_job(history.job) is None:

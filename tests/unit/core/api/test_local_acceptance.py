@@ -11,6 +11,7 @@ from zhero.core.api import transfers
 from zhero.core.limits import Limits
 from zhero.core.replication import unreplicated
 from zhero.core.schema.constraints import LimitSpec, UniqueRule
+from zhero.core.schema.exports import BeginExport
 from zhero.core.schema.journal import DiskFault
 from zhero.core.schema.merged_enqueues import merge_calls
 from zhero.core.schema.messages import AppendEntries
@@ -19,9 +20,13 @@ from zhero.core.schema.requests import (
     Accepted,
     ActionResult,
     CancelJob,
+    CountJobs,
     Enqueue,
     EnqueueResults,
+    GetStatus,
     Leave,
+    ListJobs,
+    PauseJobs,
     Refusal,
     Refused,
 )
@@ -30,7 +35,8 @@ from zhero.core.schema.values import TaskSpec
 LIMITED = TaskSpec("limited", result_ttl_ms=60_000, limits=(LimitSpec("limited()", running=1),))
 ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered()", running=1, in_order=True),))
 UNIQUE = TaskSpec("unique", unique=UniqueRule())
-SPECS = (LIMITED, ORDERED, UNIQUE)
+UNREPLICATED = TaskSpec("unreplicated", backups=0)
+SPECS = (LIMITED, ORDERED, UNIQUE, UNREPLICATED)
 
 
 def shared_cluster(names="ab", limits=None, **directory_ids) -> Cluster:
@@ -252,3 +258,50 @@ def test_steady_load_is_replicated_in_batches():
     cluster.run(100)
     assert sum(isinstance(answer, Accepted) for answer in peer.replies.values()) == 200
     assert len(cluster.sent(AppendEntries)) < 100
+
+
+def test_delayed_job_without_backups_does_not_wait_for_the_owner():
+    assert is_accepted(alone(shared_cluster(), "b"), "unreplicated", delay_ms=60_000)
+
+
+def test_call_for_the_owner_does_not_overtake_the_jobs_that_wait_for_their_transfer():
+    cluster = shared_cluster()
+    peer = alone(cluster, "b")
+    jobs = [cluster.new_id() for _ in range(9)]
+    for number, job in enumerate(jobs):
+        peer.ask(Enqueue("limited", [(job, NO_PARAMS)], keyed=number in (3, 6)))
+        cluster.run(20)
+    resume(cluster)
+    cluster.run(1_000)
+    assert [item.run.job for item in cluster.runs_of(jobs)] == jobs
+    assert is_accepted(alone(cluster, "b"), "limited")
+
+
+def test_call_behind_a_transfer_times_out():
+    cluster = shared_cluster(limits=Limits(accept_timeout_ms=1_000))
+    peer = alone(cluster, "b")
+    assert [is_accepted(peer, "limited", keyed=keyed) for keyed in (False, True)] == [True, False]
+    cluster.run(1_000)
+    assert peer.answer.reason is Refusal.NOT_ACCEPTED
+
+
+@pytest.mark.parametrize("name", "ab")
+def test_job_is_counted_once_during_its_transfer(name):
+    cluster = shared_cluster()
+    cluster.peers["a"].ask_and_wait(PauseJobs("limited"))
+    cluster.peers["b"].put("limited", 3)
+    refs = []
+    for _ in range(40):
+        refs.append(cluster.peers[name].ask(CountJobs()))
+        cluster.run(1)
+    cluster.run(100)
+    assert {sum(cluster.peers[name].replies[ref].queues.values()) for ref in refs} == {3}
+
+
+@pytest.mark.parametrize("names", ["a", "ab"])
+@pytest.mark.parametrize("query", [ListJobs(), CountJobs(), GetStatus(), BeginExport(1)])
+def test_answers_name_a_dead_node_until_its_journal_is_recovered(names, query):
+    peer = shared_cluster(names).peers["a"]
+    for unrecovered in (["dead"], []):
+        peer.engine.set_unrecovered_nodes(unrecovered)
+        assert peer.ask_and_wait(query).unreachable == unrecovered
