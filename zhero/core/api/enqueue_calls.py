@@ -12,10 +12,13 @@ call carries the jobs of many callers, and each job gets the answer that it woul
 
 from __future__ import annotations
 
+from collections import OrderedDict
+
 from ..limits import LARGE_BYTES, MIB
 from ..replication.log import ShardLog
 from ..schema.constraints import TAKE_TASK_PREFIX
 from ..schema.effects import Caller
+from ..schema.ids import JobId
 from ..schema.merged_enqueues import check_merged, single_call, split_by_delay
 from ..schema.payloads import params_bytes
 from ..schema.requests import IN_DOUBT, Accepted, Enqueue, EnqueueResults, Refusal, Refused
@@ -33,6 +36,8 @@ RELAYED_MAX_BYTES = 1024 * 1024
 """The maximum size of an enqueue call that is forwarded to another member, so that it fits in one network frame."""
 RELAYED_CHUNKED_MAX_BYTES = 1024 * MIB
 """The maximum total size of the large arguments in such a call. They do not count towards `RELAYED_MAX_BYTES`."""
+FORWARDED_MAX_COUNT = 10_000
+"""How many delayed or limited calls a node remembers having sent to the owner, in case they are repeated."""
 
 
 class EnqueueCalls:
@@ -48,6 +53,7 @@ class EnqueueCalls:
         self._routing = routing
         self._replies = replies
         self._transfers = transfers
+        self._forwarded: OrderedDict[JobId, None] = OrderedDict()  # the first job of each call
 
     def enqueue(self, caller: Caller, call: Enqueue, now_ms: int) -> None:
         """Validate an enqueue call, and store its jobs on this node or forward the call to the owner.
@@ -70,7 +76,7 @@ class EnqueueCalls:
                     "it also holds workflows, unique jobs and jobs with limits: enqueue fewer jobs in each call"
                 )
                 self._replies.send(caller, Refused(Refusal.TOO_LARGE, text))
-            elif not needs_owner and self._bypasses_owner(call):
+            elif not needs_owner and self._bypasses_owner(caller, call):
                 self._accept(self._shards.own, caller, call, now_ms)
             else:
                 self._routing.route(caller, call, now_ms, to_owner=True)
@@ -97,11 +103,23 @@ class EnqueueCalls:
         """Return whether the call's task has limits or a deduplication rule, so that only the owner starts its jobs."""
         return call.task in self._shards.own.shard.queue.coordinated_tasks
 
-    def _bypasses_owner(self, call: Enqueue) -> bool:
+    def _bypasses_owner(self, caller: Caller, call: Enqueue) -> bool:
         """Decide whether this node's own shard takes delayed or limited jobs, because that answers the caller sooner.
 
         A delayed job then stays in that shard, like a retry. A job with limits is transferred to the owner.
         """
+        # A repeated call must reach the shard that has its jobs. A client may repeat a call on another node.
+        first = call.jobs[0][0]
+        if type(caller) is not int or first in self._forwarded:
+            return False
+        if not self._admission.is_new(call) or self._is_own_shard_sooner(call):
+            return True
+        self._forwarded[first] = None
+        if len(self._forwarded) > FORWARDED_MAX_COUNT:
+            self._forwarded.popitem(last=False)
+        return False
+
+    def _is_own_shard_sooner(self, call: Enqueue) -> bool:
         ownership, own, delayed = self._context.ownership, self._shards.own, self._shards.delayed
         owner = None if ownership.owner is None else self._member_list.get(ownership.owner)
         if self._can_accept_locally(own, call):

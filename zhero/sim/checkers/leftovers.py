@@ -30,6 +30,7 @@ _CACHES = {
     "Admission._handed_off": "recognizes repeated enqueue calls for a minute after a handoff",
     "Assignments._rejected": "remembers a bounded number of jobs that were returned unstarted",
     "Departures.restored": "keeps the bounded final reports of the last stop, because a primary may still be absent",
+    "EnqueueCalls._forwarded": "remembers a bounded number of calls, so that a repetition goes to the same shard",
     "JournalWriter.final_reports": "writes those reports again with each change of the metadata",
     "PoolUsage._pool_by_job": "drops the finished jobs of a worker when further jobs are assigned to it",
 }

@@ -305,3 +305,15 @@ def test_answers_name_a_dead_node_until_its_journal_is_recovered(names, query):
     for unrecovered in (["dead"], []):
         peer.engine.set_unrecovered_nodes(unrecovered)
         assert peer.ask_and_wait(query).unreachable == unrecovered
+
+
+@pytest.mark.parametrize("task", ["t", "limited"])
+@pytest.mark.parametrize("directory_ids", [(0, 1), (1, 0)])
+def test_repeated_call_adds_no_job_although_the_node_would_now_choose_the_other_shard(task, directory_ids):
+    cluster = shared_cluster()
+    peer, job = cluster.peers["b"], cluster.new_id()
+    for directory_id in directory_ids:
+        peer.engine.set_directory_id(directory_id)
+        assert peer.ask_and_wait(Enqueue(task, [(job, NO_PARAMS)], delay_ms=500)) == Accepted([job])
+    cluster.run(3_000)
+    assert len(cluster.runs_of([job])) == 1
