@@ -7,5 +7,6 @@ round, and ratios are computed within a round. The report lists the guarantees o
 Each job writes a record (a mark) to a file, and the run fails if a job is lost or runs twice. The adapter of a system,
 `adapters/*_peer.py`, holds its tasks, its settings and its documented bulk enqueue call.
 
-Without options, every workload that has a goal runs against the peers that are fastest in it.
+Without options, every workload that has a goal runs against the peers that are fastest in it. The busy workloads
+(`busy.py`) take long, and run only when they are selected.
 """

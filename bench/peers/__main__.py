@@ -39,7 +39,7 @@ def make_schedule(workloads: Sequence[str], systems: Sequence[System] | None) ->
     """Pair workloads with the systems that support them.
 
     Args:
-        workloads: Names of workloads or setups. If there are none, the workloads with a goal are used.
+        workloads: Names of workloads or setups. If there are none, the workloads of `GOALS` are used.
         systems: The systems to compare with zhero. None selects the usual peers of each workload.
     """
     names = set(workloads or [goal.workload for goal in GOALS])

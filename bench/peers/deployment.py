@@ -47,12 +47,14 @@ class Setup:
         slots: Number of jobs that a worker runs at once. None means zhero's default, and 8 for a peer.
         producer_slots: The same for zhero's producer, which is a node too.
         cold: Whether the workload starts the processes itself.
+        variant: A name that keeps a setup apart from the others with the same `name`.
     """
 
     name: str
     slots: int | None = None
     producer_slots: int | None = None
     cold: bool = False
+    variant: str = ""
 
 
 class Deployment:
@@ -64,6 +66,7 @@ class Deployment:
 
     Attributes:
         enqueued: Number of jobs enqueued so far, which is also the number of the next job.
+        uncertain: The numbers of the jobs whose enqueue call has failed. Such a job may run once, or not at all.
     """
 
     def __init__(self, system: System, python: str, folder: Path, setup: Setup) -> None:
@@ -72,6 +75,7 @@ class Deployment:
         self.producer: asyncio.subprocess.Process | None = None
         self.redis = Redis(folder, system.replicated)
         self.enqueued = 0
+        self.uncertain: set[int] = set()
         self.marks = Marks(folder / "marks")
         (folder / "pyproject.toml").touch()
         self._python = python
@@ -113,6 +117,21 @@ class Deployment:
     async def start_producer(self) -> None:
         """Start the process that enqueues jobs."""
         self.producer = await self._spawn(["-m", "producer", self.system.module], piped=True)
+
+    async def start_neighbour(self, *, has_node_on_loop: bool) -> asyncio.subprocess.Process:
+        """Start another process of the application, which accepts the producer's commands, and wait until it is up."""
+        name = "AsyncProducer" if has_node_on_loop and not self.system.broker else "Producer"
+        neighbour = await self._spawn(["-m", "producer", self.system.module, name], piped=True)
+        await self.send_command("meet", to=neighbour, count=1)
+        return neighbour
+
+    async def start_site(self, workers: int) -> Path:
+        """Start gunicorn with `adapters/django_site.py`, wait for its workers, and return the path of its socket."""
+        address = self._folder / "site.sock"
+        self._environment |= {"BENCH_MODULE": self.system.module, "WEB_CONCURRENCY": str(workers)}
+        await self.spawn_worker(["-m", "gunicorn", "--no-control-socket", f"--bind=unix:{address}", "django_site"])
+        await self.wait_for_log("site is ready", workers)
+        return address
 
     async def start_worker(self) -> asyncio.subprocess.Process:
         """Start another worker."""
@@ -191,19 +210,22 @@ class Deployment:
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
-    async def send_command(self, do: str, **arguments: Any) -> dict[str, Any]:
-        """Send a command to the producer and return its reply.
+    async def send_command(
+        self, do: str, to: asyncio.subprocess.Process | None = None, **arguments: Any
+    ) -> dict[str, Any]:
+        """Send a command to the producer, or to the neighbour `to`, and return its reply.
 
         Raises:
             BenchmarkError: The producer exited or did not reply in time.
         """
-        assert self.producer is not None
-        assert self.producer.stdin is not None
-        assert self.producer.stdout is not None
-        self.producer.stdin.write(json.dumps({"do": do, **arguments}).encode() + b"\n")
+        process = to or self.producer
+        assert process is not None
+        assert process.stdin is not None
+        assert process.stdout is not None
+        process.stdin.write(json.dumps({"do": do, **arguments}).encode() + b"\n")
         try:
             async with asyncio.timeout(ANSWER_MAX_S):
-                line = await self.producer.stdout.readline()
+                line = await process.stdout.readline()
         except TimeoutError:
             raise BenchmarkError(f"{self.system.name}: {do} took longer than {ANSWER_MAX_S:g} s") from None
         if not line:
@@ -219,14 +241,21 @@ class Deployment:
         return answer
 
     async def wait_for_jobs(self) -> None:
-        """Wait until there is a mark for every enqueued job.
+        """Wait until there is a mark for every job whose enqueue call has succeeded.
 
         Raises:
             BenchmarkError: Marks are still missing after `RUN_MAX_S`.
         """
-        if not await self.wait_for_marks(self.enqueued, RUN_MAX_S):
-            missing = self.enqueued - self.marks.count()
-            raise BenchmarkError(f"{missing} jobs have not run after {RUN_MAX_S:g} s: {self.last_log_line()}")
+        until = time.monotonic() + RUN_MAX_S
+        while (missing := self._count_missing()) > 0:
+            if time.monotonic() > until:
+                raise BenchmarkError(f"{missing} jobs have not run after {RUN_MAX_S:g} s: {self.last_log_line()}")
+            await asyncio.sleep(POLL_S)
+
+    def _count_missing(self) -> int:
+        if not self.uncertain:
+            return self.enqueued - self.marks.count()  # Reading the marks would take CPU time from the system.
+        return self.enqueued - len(self.uncertain.union(mark.number for mark in self.marks.read()))
 
     def check_runs(self) -> list[Mark]:
         """Check that every enqueued job has run once and that no other job has run, and return all marks.
@@ -236,20 +265,21 @@ class Deployment:
         """
         marks = self.marks.read()
         runs = Counter(mark.number for mark in marks)
-        lost = sum(number not in runs for number in range(self.enqueued))
-        extra = runs.total() - (self.enqueued - lost)
+        absent = {number for number in range(self.enqueued) if number not in runs}
+        lost = len(absent - self.uncertain)
+        extra = runs.total() - (self.enqueued - len(absent))
         if lost or extra:
             raise BenchmarkError(f"{lost} of {self.enqueued} jobs were lost, and {extra} runs were extra")
         return marks
 
-    async def wait_for_log(self, text: str) -> None:
-        """Wait until a worker has logged `text`.
+    async def wait_for_log(self, text: str, count: int = 1) -> None:
+        """Wait until the workers have logged `text` `count` times.
 
         Raises:
             BenchmarkError: The worker exited or did not start in time.
         """
         until = time.monotonic() + START_MAX_S
-        while text.encode() not in (self._folder / "log").read_bytes():
+        while (self._folder / "log").read_bytes().count(text.encode()) < count:
             if self.workers[-1].returncode is not None or time.monotonic() > until:
                 raise BenchmarkError(f"the worker did not start: {self.last_log_line()}")
             await asyncio.sleep(POLL_S)

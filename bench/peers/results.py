@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from ..measure import Summary
 from .kill import Outcome
-from .systems import REPLICATED, ZHERO, System
-from .workloads import WORKLOADS, Figure, Row
+from .systems import HUEY, REPLICATED, ZHERO, System
+from .workloads import NEIGHBOUR, NEIGHBOUR_LOADS, NEIGHBOUR_OF_3, WORKLOADS, Figure, Row
 
 BEST_PEER = "best peer"
 PLAIN_JOB = "plain job"
@@ -57,6 +57,17 @@ GOALS = (
     Goal("waiting", 90, None),
     Goal("web", 25, None),
 )
+"""The goals of the default run."""
+BUSY_GOALS = (
+    *(
+        Goal(f"{setup.name}-{load}", target, None, index)
+        for setup in (NEIGHBOUR, NEIGHBOUR_OF_3)
+        for load in NEIGHBOUR_LOADS
+        for index, target in ((1, 25), (3, 25), (-1, 0))  # the p99 of plain and of delayed jobs, and the errors
+    ),
+    *(Goal(f"gunicorn-{workers}", 1 / 1.5, HUEY.name, index=1) for workers in (2, 4)),
+)
+"""The goals of the busy workloads. These take long, so they run only when they are selected."""
 
 
 @dataclass(slots=True)
@@ -86,6 +97,8 @@ class Results:
 
     def advantage(self, row: Row, system: str, others: Sequence[tuple[Row, str]]) -> Summary | None:
         """Summarize how many times better `system` is than the best of `others` in the same round."""
+        if not row.has_ratio:
+            return None
         series = [self.values(*other) for other in others]
         factors: list[float] = []
         for number, own in self.values(row, system).items():

@@ -47,6 +47,11 @@ class System:
         """Whether the system needs Redis. Every system except zhero does."""
         return bool(self.packages)
 
+    @property
+    def has_site(self) -> bool:
+        """Whether the system's environment has Django and gunicorn. zhero's has them as development dependencies."""
+        return not self.broker or "gunicorn" in self.packages
+
 
 ZHERO = System(
     "zhero",
@@ -63,7 +68,7 @@ ZHERO = System(
 HUEY = System(
     "huey",
     "huey_peer",
-    ("huey", "redis", "hiredis"),
+    ("huey", "redis", "hiredis", "django", "gunicorn"),
     2_000,
     REDIS_ONLY,
     "before the run",

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import Any
 
 from ..measure import Summary, format_number, machine_line, percentile
-from .results import GOALS, Results
+from .results import BUSY_GOALS, GOALS, Results
 from .systems import ZHERO
 from .workloads import WORKLOADS, Row
 
@@ -33,7 +33,7 @@ def as_json(results: Results, machine: dict[str, Any]) -> dict[str, Any]:
                 "measured": asdict(measured),
                 "reached": goal.is_reached(measured.median),
             }
-            for goal in GOALS
+            for goal in (*GOALS, *BUSY_GOALS)
             if (measured := results.measured(goal))
         ],
         "kills": {name: asdict(outcome) for name, outcome in results.kills.items()},
@@ -92,13 +92,13 @@ def _kills(results: Results) -> list[list[str]]:
 def _goals(results: Results) -> list[list[str]]:
     variants = [system.name for system in results.versions if not system.broker and system != ZHERO]
     table = [["goal", "measure", "target", ZHERO.name, "min..max", "result", *variants]]
-    for goal in GOALS:
+    for goal in (*GOALS, *BUSY_GOALS):
         if measured := results.measured(goal):
             table.append(
                 [
                     goal.row.label,
                     goal.measure,
-                    f"{goal.target:g}",
+                    f"{goal.target:.2g}",
                     *_spread(measured),
                     "reached" if goal.is_reached(measured.median) else "MISSED",
                     *(_spread(results.measured(goal, name))[0] for name in variants),

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
 from ..measure import BenchmarkError, percentile
+from . import busy
 from .adapters.common import WAIT_S
 from .deployment import Deployment, Setup
 from .marks import Mark
@@ -30,6 +31,11 @@ WEB = Setup("web", slots=0)
 """The producer runs all jobs, and the other node is only its backup."""
 FIRST_JOB = Setup("first-job", producer_slots=0, cold=True)
 QUEUED = Setup("queued", slots=0, producer_slots=0, cold=True)
+NEIGHBOUR = Setup("neighbour", cold=True)
+NEIGHBOUR_OF_3 = Setup("neighbour-of-3", cold=True)
+"""The application has a third process, which is idle."""
+BUSY_CALLER = Setup("busy-caller", cold=True)
+GUNICORN = Setup("gunicorn", cold=True)
 
 WARM_UP = 50
 SETTLE_S = 0.1
@@ -39,6 +45,10 @@ WAITING_SLOTS = 2_000
 BURST = 100
 WEB_RATE = 1_000
 START_GAP_S = 0.02
+BUSY_FACTOR = 5
+"""How many times longer a busy workload runs than the others, because it makes only 30 calls a second."""
+NEIGHBOUR_LOADS = ("idle", "view", "threads", "json", "loop", "paused")
+CALLER_LOADS = ("view", "threads", "json")
 LATE_MIN_MS = 0.001
 """Lower bound for lateness. Punctual and early jobs count as this value, because ratios need a positive number."""
 
@@ -54,11 +64,16 @@ class Figure:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One quantity in the report. Lower values are better, unless `higher` is set."""
+    """One quantity in the report. Lower values are better, unless `higher` is set.
+
+    Attributes:
+        has_ratio: Whether systems are compared by a ratio. A count that should be 0 has none.
+    """
 
     label: str
     unit: str = "jobs/s"
     higher: bool = True
+    has_ratio: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +95,10 @@ class Workload:
     def supports(self, system: System) -> bool:
         if not self.peers:
             return not system.broker
+        if self.setup.name == GUNICORN.name:
+            return system.has_site
+        if self.setup.name in (NEIGHBOUR.name, NEIGHBOUR_OF_3.name, BUSY_CALLER.name):
+            return system.blocking
         return (system.blocking or self.setup != BLOCKING) and (system.processes or self.setup != PROCESSES)
 
 
@@ -228,6 +247,31 @@ def _percentiles(label: str) -> tuple[Row, Row]:
     return Row(f"{label}, p50", "ms", higher=False), Row(f"{label}, p99", "ms", higher=False)
 
 
+def _busy(
+    setup: Setup,
+    variant: str,
+    kinds: Sequence[str],
+    make_calls: Callable[[Deployment, float], Awaitable[Sequence[busy.Call]]],
+) -> Workload:
+    """Return a workload that reports the latency of each kind of job, and the share of the calls that failed."""
+
+    async def measure(deployment: Deployment, seconds: float) -> list[Figure]:
+        calls = await make_calls(deployment, BUSY_FACTOR * seconds)
+        series = [[call.duration_ms for call in calls if call.kind == kind] for kind in kinds]
+        latencies = [Figure(percentile(durations_ms, share)) for durations_ms in series for share in (0.5, 0.99)]
+        return [*latencies, Figure(100 * sum(call.has_failed for call in calls) / len(calls))]
+
+    name = f"{setup.name}-{variant}"
+    latencies = [row for kind in kinds for row in _percentiles(f"{name}, {kind}")]
+    errors = Row(f"{name}, errors", "% of calls", higher=False, has_ratio=False)
+    # Each variant gets new processes, because a load can move zhero's owner and backups.
+    return Workload(name, replace(setup, variant=variant), (*latencies, errors), measure, ("huey",))
+
+
+def _neighbour(setup: Setup, load: str) -> Workload:
+    return _busy(setup, load, busy.JOB_KINDS, partial(busy.beside_neighbour, load, int(setup == NEIGHBOUR_OF_3)))
+
+
 FASTEST = ("ardiq", "huey")
 WORKLOADS = {
     workload.name: workload
@@ -252,5 +296,8 @@ WORKLOADS = {
         Workload("lateness", REMOTE, _percentiles("lateness of delayed jobs"), lateness, ("celery", "ardiq")),
         Workload("first-job", FIRST_JOB, (Row("worker start to first job", "ms", higher=False),), first_job, FASTEST),
         Workload("queued", QUEUED, (Row("memory per queued job", "bytes", higher=False),), queued_memory, FASTEST),
+        *(_neighbour(setup, load) for setup in (NEIGHBOUR, NEIGHBOUR_OF_3) for load in NEIGHBOUR_LOADS),
+        *(_busy(BUSY_CALLER, load, busy.JOB_KINDS, partial(busy.in_busy_caller, load)) for load in CALLER_LOADS),
+        *(_busy(GUNICORN, str(workers), ["plain"], partial(busy.under_gunicorn, workers)) for workers in (2, 4)),
     )
 }

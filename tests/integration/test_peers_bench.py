@@ -187,6 +187,16 @@ def test_feature_is_compared_with_a_plain_job() -> None:
     assert goals_of(results) == [("times plain job", 0.7, 0.7, 0.7, True)]
 
 
+def test_site_is_compared_with_huey_and_errors_have_no_ratio() -> None:
+    results = results_of("gunicorn-2", {"zhero": [1], "huey": [1]})
+    _, p99, errors = WORKLOADS["gunicorn-2"].rows
+    for name, latency_ms in (("zhero", 8), ("huey", 6)):
+        results.add(p99, name, 0, Figure(latency_ms))
+        results.add(errors, name, 0, Figure(0))
+    assert goals_of(results) == [("times huey", 0.75, 0.75, 0.75, True)]
+    assert "gunicorn-2, errors" in format_results(results, machine())
+
+
 def test_text_report_shows_guarantees_figures_kills_and_goals() -> None:
     results = results_of("bulk", {"zhero": [50_000, 100_000], "ardiq": [10_000, 10_000]})
     results.kills = {"ardiq": Outcome(100, 4, 4, 0, 4, 0.0)}
@@ -213,6 +223,15 @@ def test_system_runs_only_the_workloads_that_it_supports() -> None:
         "unique": [ZHERO],
         "plain": [ZHERO],
     }
+
+
+def test_busy_workload_runs_only_on_peers_that_support_it() -> None:
+    others = [system for system in SYSTEMS if system.name in ("huey", "dramatiq", "ardiq")]
+    schedule = peers.make_schedule(["neighbour-json", "gunicorn-2"], others)
+    assert [[system.name for system in systems] for systems in schedule.values()] == [
+        ["zhero", "huey", "dramatiq"],
+        ["zhero", "huey"],
+    ]
 
 
 # --- running zhero ----------------------------------------------------------------------------------------------------
@@ -258,6 +277,24 @@ def test_lost_or_doubled_job_fails_the_run(numbers: list[int], message: str, tmp
 
     with pytest.raises(BenchmarkError, match=message):
         asyncio.run(main())
+
+
+def test_job_of_a_failed_call_may_run_at_most_once(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with stage.Deployment(ZHERO, sys.executable, tmp_path, REMOTE) as deployment:
+            deployment.enqueued, deployment.uncertain = 3, {1, 2}
+            file = deployment.marks.folder / "one"
+            file.write_bytes(MARK.pack(1, ALIVE, 1.0))
+            with pytest.raises(BenchmarkError, match="1 of 3 jobs were lost, and 0 runs"):
+                deployment.check_runs()
+            file.write_bytes(file.read_bytes() + MARK.pack(0, ALIVE, 1.0))
+            await deployment.wait_for_jobs()
+            deployment.check_runs()
+            file.write_bytes(file.read_bytes() + MARK.pack(1, ALIVE, 1.0))
+            with pytest.raises(BenchmarkError, match="0 of 3 jobs were lost, and 1 runs"):
+                deployment.check_runs()
+
+    asyncio.run(main())
 
 
 def test_benchmark_cleanup_stops_the_producer_and_worker_processes(tmp_path: Path) -> None:

@@ -1,12 +1,13 @@
 """The producer process. It reads one JSON command per line from stdin and writes one JSON reply for each.
 
-    python -m producer MODULE
+    python -m producer MODULE [CLASS]
 
 The `do` field of a command names a method of `Commands`, and the other fields are its arguments. Jobs are numbered from
 `first`. A command stops after `count` jobs or after `seconds`, whichever comes first.
 
 A reply has the `count` of enqueued jobs and the time `began`, in seconds on the monotonic clock. Its list `at` holds
-the time of each call for `paced`, and each due time for `later`.
+the time of each call for `paced`, and each due time for `later`. For `timed`, its list `calls` holds the number, kind,
+duration in milliseconds and failure of each call.
 """
 
 from __future__ import annotations
@@ -19,15 +20,20 @@ import json
 import math
 import random
 import sys
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
+from load import Load
+
+DELAY_S = 1.0
 THREADS = 40
 """Size of the thread pool for blocking enqueue calls. Web frameworks use such a pool too."""
 
 # The threads outlive each command, because the context switches of a thread cannot be read after it has exited.
 pool = ThreadPoolExecutor(THREADS)
+load = Load()
 
 
 async def await_if_needed(result: object) -> None:
@@ -41,6 +47,7 @@ class Commands:
 
     def __init__(self, producer: object, first: int, count: int, seconds: float) -> None:
         self.at: list[float] = []
+        self.calls: list[tuple[int, str, float, bool]] = []
         self.began = time.monotonic()
         self._producer = producer
         self._range = range(first, first + count)
@@ -127,6 +134,39 @@ class Commands:
             await await_if_needed(self._producer.later(number, span_s))
             await asyncio.sleep(0)
 
+    async def timed(self, gap_s: float, kinds: list[str]) -> None:
+        """Time blocking calls on a fixed schedule, each in its own thread. The kinds of job take turns."""
+        enqueue = {
+            "plain": self._producer.one,
+            "delayed": lambda number: self._producer.later(number, DELAY_S),
+            "unique": getattr(self._producer, "unique", self._producer.one),
+        }
+
+        def call(number: int, kind: str) -> None:
+            started_at, has_failed = time.monotonic(), False
+            try:
+                enqueue[kind](number)
+            except Exception:
+                has_failed = True
+            self.calls.append((number, kind, (time.monotonic() - started_at) * 1e3, has_failed))
+
+        threads: list[threading.Thread] = []
+        for number, kind in zip(self._range, itertools.cycle(kinds)):
+            if len(threads) >= len(kinds) and time.monotonic() >= self._until:
+                break
+            threads.append(threading.Thread(target=call, args=(number, kind)))
+            threads[-1].start()
+            await asyncio.sleep(self.began + len(threads) * gap_s - time.monotonic())
+        for thread in threads:
+            thread.join()
+        self.count = len(threads)
+
+    async def start_load(self, kind: str) -> None:
+        load.start(kind)
+
+    async def stop_load(self) -> None:
+        load.stop()
+
 
 async def handle_command(
     producer: object, do: str, first: int = 0, count: int = 10**9, seconds: float = math.inf, **arguments: object
@@ -136,7 +176,7 @@ async def handle_command(
     if not hasattr(commands, do):
         raise ValueError(f"unknown command: {do}")
     await getattr(commands, do)(**arguments)
-    return {"began": commands.began, "count": commands.count, "at": commands.at}
+    return {"began": commands.began, "count": commands.count, "at": commands.at, "calls": commands.calls}
 
 
 async def main(producer: object) -> None:
@@ -150,4 +190,4 @@ async def main(producer: object) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(importlib.import_module(sys.argv[1]).Producer()))
+    asyncio.run(main(getattr(importlib.import_module(sys.argv[1]), sys.argv[2] if sys.argv[2:] else "Producer")()))

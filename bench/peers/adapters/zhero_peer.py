@@ -13,6 +13,7 @@ WORKER = ["-c", "import zhero_peer; zhero_peer.serve()"]
 BATCH = 1_000
 KEYS = 1_000
 DELAY_S = 0.01
+BUSY_KINDS = ("neighbour", "neighbour-of-3", "busy-caller", "gunicorn")
 
 
 @zhero.task
@@ -49,6 +50,11 @@ async def unique(to: str, number: int) -> None:
     mark(number)
 
 
+@zhero.task(unique="number")
+def unique_in_thread(to: str, number: int) -> None:
+    mark(number)
+
+
 @zhero.task
 async def limited(key: Annotated[int, zhero.Limit(running=1)], number: int) -> None:
     mark(number)
@@ -65,6 +71,7 @@ TASKS = {
     "blocking": [in_thread],
     "processes": [no_op, compute],
     "features": [no_op, unique, limited, retried],
+    **{kind: [in_thread, unique_in_thread] for kind in BUSY_KINDS},
 }.get(KIND, [no_op, work, wait])
 FEATURES = {
     "plain": lambda number: no_op.enqueue(to=TO, number=number),
@@ -104,6 +111,12 @@ class BlockingProducer(NodeProducer):
     def one(self, number: int, to: str = TO) -> None:
         in_thread.enqueue_sync(to=to, number=number)
 
+    def later(self, number: int, span_s: float) -> None:
+        in_thread.options(run_in=span_s).enqueue_sync(to=TO, number=number)
+
+    def unique(self, number: int) -> None:
+        unique_in_thread.enqueue_sync(to=TO, number=number)
+
 
 class AsyncProducer(NodeProducer):
     """A producer whose node runs on the application's event loop. It uses `enqueue_many` with 1,000 jobs per call."""
@@ -139,7 +152,7 @@ class AsyncProducer(NodeProducer):
         await in_batches(numbers, BATCH, put)
 
 
-Producer = BlockingProducer if KIND == "blocking" else AsyncProducer
+Producer = BlockingProducer if KIND in ("blocking", *BUSY_KINDS) else AsyncProducer
 
 
 def serve() -> None:
