@@ -29,6 +29,7 @@ from .data_dir import JournalFiles
 from .database import JournalDatabase
 from .orphans import remove_journal
 from .reserve import ErrorCause
+from .scripts import as_script
 from .tables import Op, merge_ops
 
 FULL_DISK_RETRY_S = 0.25
@@ -298,6 +299,10 @@ class Journal(JournalDatabase):
         return True
 
     def _commit(self, ops: list[Op]) -> None:
+        # A script would first commit an open transaction, which exists only if a rollback has failed.
+        if not self._db.in_transaction and (script := as_script(ops)) is not None:
+            self._db.executescript(script)
+            return
         if len(ops) == 1 and len(ops[0][1]) <= self._rows_max(ops[0][1]):  # a single statement is its own transaction
             self._execute(*ops[0])
             return

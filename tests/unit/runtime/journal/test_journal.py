@@ -695,11 +695,24 @@ def failing_at(query: str, name: str, is_bad: Callable[[], bool] = lambda: True)
 
     class Failing(sqlite3.Connection):
         def execute(self, sql: str, *args: Any) -> sqlite3.Cursor:
+            self._check(sql)
+            return super().execute(sql, *args)
+
+        def executescript(self, script: str) -> sqlite3.Cursor:
+            statements = script.split(";")
+            for index, sql in enumerate(statements):
+                try:
+                    self._check(sql)
+                except sqlite3.Error:
+                    super().executescript(";".join(statements[:index]))
+                    raise
+            return super().executescript(script)
+
+        def _check(self, sql: str) -> None:
             if sql.startswith(query) and is_bad():
                 error = sqlite3.OperationalError("something is wrong")
                 error.sqlite_errorname, error.sqlite_errorcode = name, getattr(sqlite3, name)
                 raise error
-            return super().execute(sql, *args)
 
     return Failing
 
