@@ -96,7 +96,7 @@ class Seeds:
             delay_s = min(delay_s, LONE_REFRESH_INTERVAL_S)
         return delay_s * self._rng.uniform(0.8, 1.2)
 
-    async def refresh(self, known: Collection[tuple[NodeId, int]]) -> list[str]:
+    async def refresh(self, known: Collection[tuple[NodeId, int]], entries: list[NodeEntry] | None = None) -> list[str]:
         """Return the current endpoints to send join requests to, with host names resolved.
 
         An entry of `join` that has never resolved is returned with the prefix `UNRESOLVED`.
@@ -104,9 +104,12 @@ class Seeds:
         Args:
             known: The node id and boot time of each live member. These nodes are known to be running, so they are not
                 probed.
+            entries: The registrations on this host, if the caller has just read them.
         """
         endpoints = await self._resolve_join()
-        endpoints = await self._find_local_nodes(known) + endpoints
+        endpoints = (
+            await self._find_local_nodes(known, self._discovery.entries() if entries is None else entries) + endpoints
+        )
         self._has_refreshed = True
         return list(dict.fromkeys(endpoints))[:SEEDS_MAX_COUNT]
 
@@ -134,9 +137,8 @@ class Seeds:
             return endpoints
         return [endpoint for endpoint in endpoints if (":" in _host(endpoint)) == is_ipv6] or endpoints
 
-    def _local_entries(self) -> list[NodeEntry]:
+    def _local_entries(self, entries: list[NodeEntry]) -> list[NodeEntry]:
         """Return the registrations of the other local nodes that can be seeds."""
-        entries = self._discovery.entries()
         own = next((entry for entry in entries if entry.node == self._node), None)
         others = [entry for entry in entries if entry is not own]
         # A killed node's port is soon reused, and a probe would then mistake the new node for the killed one.
@@ -154,8 +156,8 @@ class Seeds:
             if own is not None and (_host(entry.endpoint), entry.key) == (_host(own.endpoint), own.key)
         ]
 
-    async def _find_local_nodes(self, known: Collection[tuple[NodeId, int]]) -> list[str]:
-        entries = self._local_entries()
+    async def _find_local_nodes(self, known: Collection[tuple[NodeId, int]], registered: list[NodeEntry]) -> list[str]:
+        entries = self._local_entries(registered)
         self._local_member_count = sum((entry.node, entry.boot) in known for entry in entries)
         others = {(entry.node, entry.boot): entry for entry in _without_starting_crowd(entries)}
         now = time.monotonic()

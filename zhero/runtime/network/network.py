@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import threading
 import time
 from collections.abc import Collection, Coroutine
 from contextlib import AsyncExitStack, suppress
@@ -111,6 +112,8 @@ class Network:
         self._rng = rng
         self.cluster = config.cluster  # `open` replaces this if the running local nodes use another name
         self._discovery_task: asyncio.Task[None] | None = None
+        self._scan_lock = threading.Lock()  # keeps a scan from restoring a registration that `leave` removes
+        self._scan_error = ""  # of the last scan
         self._resolving: dict[Incarnation, asyncio.Task[None]] = {}
         self._tasks = BackgroundTasks("zhero-network")
         self._is_open = False
@@ -294,7 +297,8 @@ class Network:
 
     def leave(self) -> None:
         """Remove this node from local discovery and stop searching for other nodes, before this node leaves."""
-        self._directory.withdraw()
+        with self._scan_lock:
+            self._directory.withdraw()
         if self._discovery_task is not None:
             if not self._loop.is_closed():
                 self._discovery_task.cancel()
@@ -306,6 +310,8 @@ class Network:
         self._tasks.cancel()
         self.transport.close()
         await in_thread("zhero-linger", self.transport.term)
+        if self._loop is asyncio.get_running_loop():
+            await self._tasks.cancel_and_wait()  # A scan ends only when its thread has exited.
 
     def dropped(self) -> dict[str, int]:
         """Return the number of denied connections and dropped frames, by reason."""
@@ -375,24 +381,37 @@ class Network:
     # --- seeds ----------------------------------------------------------------------------------------------------
 
     async def _discover_seeds(self) -> None:
-        last_error, is_alone = "", True
+        is_alone = True
         last_seeds: list[str] | None = None
         while True:
             await asyncio.sleep(self._seeds.next_delay_s(is_alone=is_alone))
             try:
                 self._claim_shared_port()
-                self._directory.restore()
-                last_error = ""
             except (RuntimeDirInvalid, OSError) as error:
-                if str(error) != last_error:
-                    self._log.warning("! new local nodes cannot discover this node error=%s", error)
-                last_error = str(error)
+                self._warn_undiscoverable(error)
+            # A scan releases the GIL dozens of times, which would block the loop of a busy process for seconds.
+            entries = await in_thread("zhero-discovery", self._scan_directory)
             known = self._handler.known()
             is_alone = len(known) <= 1
-            seeds = await self._seeds.refresh(known)
+            seeds = await self._seeds.refresh(known, entries)
             if seeds != last_seeds:
                 last_seeds = seeds
                 self._handler.seeds(self._without_own(seeds))
+
+    def _scan_directory(self) -> list[NodeEntry]:
+        """Restore this node's files in the runtime directory, and return all registrations. This runs in a thread."""
+        with self._scan_lock:
+            try:
+                self._directory.restore()
+                self._scan_error = ""
+            except (RuntimeDirInvalid, OSError) as error:
+                self._warn_undiscoverable(error)
+            return self._directory.entries()
+
+    def _warn_undiscoverable(self, error: Exception) -> None:
+        if str(error) != self._scan_error:
+            self._log.warning("! new local nodes cannot discover this node error=%s", error)
+        self._scan_error = str(error)
 
     def _spawn(self, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = self._tasks.start(coroutine)

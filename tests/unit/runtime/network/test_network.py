@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import threading
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,8 @@ from tests.support.network import open_network
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from zhero.cluster.cluster import Cluster
-from zhero.cluster.directory import parse_endpoint
+from zhero.cluster.directory import Directory, parse_endpoint
+from zhero.cluster.discovery import LocalDiscovery
 from zhero.cluster.secrets import Secret
 from zhero.core.schema.effects import Connect, Disconnect, Probe, Send, SendToEndpoint
 from zhero.core.schema.gossip import Heartbeat, Ping
@@ -219,3 +221,41 @@ def test_failed_start_leaves_no_files_or_descriptors(own_runtime_dir: Path, monk
         await until(lambda: len(os.listdir("/proc/self/fd")) <= before)
 
     asyncio.run(main())
+
+
+def test_runtime_directory_is_scanned_outside_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zhero.cluster.seeds.INITIAL_REFRESH_DELAYS_S", (0.01,))
+    threads: list[threading.Thread] = []
+
+    async def main() -> None:
+        async with open_network(1) as one:
+            monkeypatch.setattr(LocalDiscovery, "restore", lambda _: threads.append(threading.current_thread()))
+            monkeypatch.setattr(LocalDiscovery, "entries", lambda _: threads.append(threading.current_thread()) or [])
+            await until(lambda: one.handler.seed_updates)
+
+    asyncio.run(main())
+    assert [thread.name for thread in threads] == ["zhero-discovery"] * 2
+
+
+def test_node_that_closes_during_a_scan_leaves_no_registration_and_no_thread(
+    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("zhero.cluster.seeds.INITIAL_REFRESH_DELAYS_S", (0.01,))
+    threads: list[threading.Thread] = []
+    is_withdrawn, withdraw = threading.Event(), LocalDiscovery.withdraw
+
+    def find_missing_slowly(*_: object) -> bool:
+        threads.append(threading.current_thread())
+        is_withdrawn.wait(0.2)  # The wait must time out, because the node may withdraw only after the scan.
+        return False
+
+    monkeypatch.setattr(Directory, "has", find_missing_slowly)
+    monkeypatch.setattr(LocalDiscovery, "withdraw", lambda discovery: (withdraw(discovery), is_withdrawn.set()))
+
+    async def main() -> None:
+        async with open_network(1):
+            await until(lambda: threads)
+        assert not threads[0].is_alive()
+
+    asyncio.run(main())
+    assert list(own_runtime_dir.glob("*/*")) == []
