@@ -11,7 +11,7 @@ import pytest
 
 NEEDED = """
 asyncio zmq zmq.utils.z85 msgpack
-array base64 bisect dataclasses datetime decimal fcntl gc hashlib importlib.util ipaddress json pathlib queue
+array base64 bisect ctypes dataclasses datetime decimal fcntl gc hashlib importlib.util ipaddress json pathlib queue
 random resource unicodedata urllib.parse uuid
 """
 """The external modules that a node may import, together with their own imports."""

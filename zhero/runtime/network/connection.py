@@ -28,8 +28,9 @@ from ...errors import NotReached
 from ..payload_registry import PayloadRegistry
 from .exchange import PayloadExchange
 from .large_messages import large_params, shard_name_of
+from .nonblocking import CALLS, Socket
 from .sockets import HandshakeMonitor, ZmqContext, new_socket
-from .watched import Socket, WatchedSocket
+from .watched import WatchedSocket
 
 _RECONNECT_MS = 50
 _RECONNECT_MAX_MS = 1_000
@@ -194,7 +195,7 @@ class ClientConnection:
             self._on_lost()
 
     def _read(self, socket: Socket) -> None:
-        data = socket.recv(zmq.NOBLOCK)
+        data, _ = CALLS.receive(socket)
         try:
             item = (packets.decode if data.startswith(packets.HEADER) else wire.decode)(data, self._tag)
         except wire.WireInvalid:

@@ -39,8 +39,8 @@ from ...cluster.secrets import DOMAIN, Keyring
 from .descriptors import descriptor_limit
 from .inflow import Inflow, close_inherited
 from .listening import DescriptorReserve, PausableListener, has_free_descriptors
+from .nonblocking import CALLS, Socket
 from .sockets import HANDSHAKE_FAILED, HANDSHAKE_MS, ZmqContext, open_monitor, read_parts
-from .watched import Socket
 
 LOG_INTERVAL_S = 60.0
 HANDSHAKE_WINDOW_S = HANDSHAKE_MS / 1000 + 1
@@ -226,7 +226,9 @@ class Gate:
             self._log_denial(_WRONG_SECRET, address.decode("ascii", "replace"))
         status = (b"400", b"not a member's key", b"") if user is None else (b"200", b"OK", user.encode())
         with contextlib.suppress(zmq.ZMQError):  # the connection is already gone
-            self._zap.send_multipart([*envelope, b"1.0", request_id, *status, b""], zmq.NOBLOCK)
+            for part in (*envelope, b"1.0", request_id, *status):
+                CALLS.send(self._zap, part, has_more=True)
+            CALLS.send(self._zap, b"")
 
     # --- connection events --------------------------------------------------------------------------------------------
 

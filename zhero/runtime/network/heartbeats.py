@@ -26,6 +26,7 @@ from ...core.schema.members import Incarnation
 from ...core.schema.messages import Frame
 from .gate import Gate
 from .inflow import SUBSCRIBER_MAX_BYTES, Inflow
+from .nonblocking import CALLS, Socket
 from .sockets import (
     WRONG_IDENTITY,
     DropCounter,
@@ -37,7 +38,7 @@ from .sockets import (
     new_socket,
     read_parts,
 )
-from .watched import Socket, WatchedSocket
+from .watched import WatchedSocket
 
 LOSS_REPORT_INTERVAL_S = 0.25
 """Minimum time between two "connection lost" reports for one endpoint. A report that comes sooner is delayed."""
@@ -93,7 +94,7 @@ class HeartbeatPublisher:
     def publish(self, frame: Frame) -> None:
         """Send a frame to all subscribers without blocking."""
         with contextlib.suppress(zmq.Again):
-            self._socket.send(wire.encode(frame, self._tag), zmq.NOBLOCK)
+            CALLS.send(self._socket, wire.encode(frame, self._tag))
 
     def close(self) -> None:
         self._socket.close(0)

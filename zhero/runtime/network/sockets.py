@@ -8,7 +8,8 @@ The options guard against known problems of libzmq:
 - libzmq's own heartbeats are not used, because they can abort the process (libzmq issues 3937 and 4767).
 - Routing ids are not set, because two connections can claim the same one (libzmq issue 2019).
 
-Sockets are used with plain non-blocking calls, which cost a tenth of `zmq.asyncio` per message. See `watched.py`.
+Sockets are used with plain non-blocking calls, which cost a tenth of `zmq.asyncio` per message. See `watched.py`
+and `nonblocking.py`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ import zmq
 from ...core.limits import FRAME_MAX_BYTES
 from ...errors import BindFailed
 from .inflow import Inflow
-from .watched import Socket, WatchedSocket
+from .nonblocking import CALLS, Socket
+from .watched import WatchedSocket
 
 WRONG_IDENTITY = "denied: another's name"
 """The label for counting frames that are dropped because they name a sender other than the authenticated node."""
@@ -221,9 +223,10 @@ def read_parts(socket: Socket, parts_max: int) -> list[bytes]:
     Raises:
         zmq.Again: No message is waiting.
     """
-    parts = [socket.recv(zmq.NOBLOCK)]
-    while socket.getsockopt(zmq.RCVMORE):
-        part = socket.recv()
+    parts: list[bytes] = []
+    has_more = True
+    while has_more:
+        part, has_more = CALLS.receive(socket)
         if len(parts) <= parts_max:
             parts.append(part)
     return parts
@@ -265,22 +268,22 @@ class MessageReader:
             self._skip(socket)
             return []
         inflow = self._inflow
-        first = socket.recv(zmq.NOBLOCK)
+        first, has_more = CALLS.receive(socket)
         parts = [first]
         self._descriptor = descriptor = self._descriptors.get(first, -1)
         needs_metadata = self._identify_sender or (inflow is not None and descriptor < 0)
         self.user = ""
-        while socket.getsockopt(zmq.RCVMORE):
+        while has_more:
             if len(parts) > self._parts_max:
                 self._has_excess_parts = True
                 break
             if needs_metadata:
-                part = socket.recv(copy=False)
-                parts.append(part.bytes)
-                self.user = _user_of(part) if self._identify_sender else ""
-                self._descriptor = descriptor = int(part.get(zmq.SRCFD))
+                part, has_more, source = CALLS.receive_with_source(socket)
+                self.user = source.user if self._identify_sender else ""
+                self._descriptor = descriptor = source.descriptor
             else:
-                parts.append(socket.recv())
+                part, has_more = CALLS.receive(socket)
+            parts.append(part)
         if inflow is not None:
             if needs_metadata:
                 if len(self._descriptors) >= CONNECTIONS_MAX_COUNT:
@@ -291,18 +294,10 @@ class MessageReader:
 
     def _skip(self, socket: Socket) -> None:
         for _ in range(SKIP_BATCH_COUNT):
-            socket.recv()
-            if not socket.getsockopt(zmq.RCVMORE):
+            _, has_more = CALLS.receive(socket)
+            if not has_more:
                 self._has_excess_parts = False
                 return
         # The message has very many parts, so disconnect its sender.
         if self._inflow is not None:
             self._inflow.mark_for_disconnect(self._descriptor)
-
-
-def _user_of(part: zmq.Frame) -> str:
-    """Return the authenticated user id of the connection on which this message part arrived, or else ""."""
-    try:
-        return str(part.get("User-Id"))
-    except (zmq.ZMQError, UnicodeDecodeError):
-        return ""

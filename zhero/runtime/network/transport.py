@@ -35,9 +35,10 @@ from .exchange import PayloadExchange
 from .gate import Gate
 from .heartbeats import HeartbeatPublisher, HeartbeatSubscriber
 from .inflow import Inflow
+from .nonblocking import Socket
 from .peers import PeerConnections, RejectionHandler
 from .sockets import WRONG_IDENTITY, DropCounter, MessageReader, bind, new_context, new_socket
-from .watched import Socket, WatchedSocket
+from .watched import WatchedSocket
 
 _QUEUED_FRAMES_MAX = 10_000
 """The number of queued incoming frames of one connection at which libzmq stops reading from it."""

@@ -19,15 +19,15 @@ import zmq
 
 from ...core.limits import DRAIN_TURN_MAX_MS, DRAIN_TURN_MS
 from .inflow import Inflow
+from .nonblocking import CALLS, Socket
 
-Socket = zmq.Socket[bytes]
-
-# Plain integers: an operation on an enum flag costs as much as reading a small frame.
+# A plain integer: an operation on an enum flag costs as much as reading a small frame.
 _POLLIN = int(zmq.POLLIN)
-_FIRST_PART = int(zmq.SNDMORE | zmq.NOBLOCK)
 
 _BACKLOG_SHARE = 0.1
 """The length of a turn of reading, as a fraction of the time for which the socket has not been empty."""
+_ASSURED_CPU_MAX_MS = 15
+"""The longest part of a turn that is measured in CPU time. A busy process grants the loop only 5 ms of it at once."""
 
 
 class WatchedSocket:
@@ -92,8 +92,8 @@ class WatchedSocket:
         """
         try:
             if routing_id is not None:
-                self._socket.send(routing_id, _FIRST_PART)
-            self._socket.send(data, zmq.NOBLOCK)
+                CALLS.send(self._socket, routing_id, has_more=True)
+            CALLS.send(self._socket, data)
         finally:
             self._check()
 
@@ -103,7 +103,7 @@ class WatchedSocket:
             self._delay.cancel()
             self._delay = None
             self._loop.add_reader(self._descriptor, self._drain_after_delay)
-        until = self._begin_turn()
+        until, cpu_until = self._begin_turn()
         while self._is_reading:
             self._more = None
             try:
@@ -116,23 +116,24 @@ class WatchedSocket:
                 raise
             if not (self._is_reading and self.has_more()):  # half the cost of a read that raises `Again`
                 break
-            if time.monotonic() >= until:
+            # Time in which another thread had the GIL must not use up the turn, or each turn would read few messages.
+            if time.monotonic() >= until and time.thread_time() >= cpu_until:
                 self._schedule()
                 return
         self._backlog_since_s = None
         if self._inflow is not None:
             self._inflow.drain_count += 1
 
-    def _begin_turn(self) -> float:
-        """Return the time at which `drain` must yield to the event loop."""
+    def _begin_turn(self) -> tuple[float, float]:
+        """Return the time and the thread's CPU time that must both have passed before `drain` yields to the loop."""
         now_s = time.monotonic()
         if self._backlog_since_s is None:
             self._backlog_since_s = now_s
-            return now_s + DRAIN_TURN_MS / 1000
         # The engine runs a step after each turn. A process that gets little CPU time reads only a few messages in a
         # short turn, so it would spend its time on steps and never catch up.
-        turn_ms = (now_s - self._backlog_since_s) * 1000 * _BACKLOG_SHARE
-        return now_s + min(max(turn_ms, DRAIN_TURN_MS), DRAIN_TURN_MAX_MS) / 1000
+        turn_ms = max((now_s - self._backlog_since_s) * 1000 * _BACKLOG_SHARE, DRAIN_TURN_MS)
+        cpu_until_s = time.thread_time() + min(turn_ms, _ASSURED_CPU_MAX_MS) / 1000
+        return now_s + min(turn_ms, DRAIN_TURN_MAX_MS) / 1000, cpu_until_s
 
     def has_more(self) -> bool:
         """Return whether another message is waiting after the message that is being handled."""

@@ -82,6 +82,7 @@ def test_reading_continues_after_a_handler_raises():
 def test_turns_grow_only_while_a_backlog_lasts(monkeypatch):
     received = []
     clock = SimpleNamespace(monotonic=lambda: 0.003 * len(received))  # Each message takes 3 ms.
+    clock.thread_time = clock.monotonic
     monkeypatch.setattr("zhero.runtime.network.watched.time", clock)
 
     def messages_per_turn(watched, sender):
@@ -99,5 +100,21 @@ def test_turns_grow_only_while_a_backlog_lasts(monkeypatch):
             for _ in range(2):
                 counts = messages_per_turn(watched, sender)
                 assert (counts[:8], max(counts)) == ([2] * 8, 17)
+
+    asyncio.run(scenario())
+
+
+def test_waiting_for_the_gil_does_not_use_up_a_turn(monkeypatch):
+    received = []
+    # Each message takes 0.1 ms of CPU time, and then another thread holds the GIL for 200 ms.
+    clock = SimpleNamespace(monotonic=lambda: 0.2 * len(received), thread_time=lambda: 0.0001 * len(received))
+    monkeypatch.setattr("zhero.runtime.network.watched.time", clock)
+
+    async def scenario():
+        with connected(received.append) as (watched, sender):
+            for _ in range(40):
+                sender.send(b"hello")
+            watched.drain()
+            assert len(received) == 40
 
     asyncio.run(scenario())
