@@ -41,6 +41,7 @@ from typing import TypeVar
 
 from ..concurrency import program_exit
 from ..concurrency.blocking import in_thread
+from ..concurrency.node_loop import new_node_loop
 from ..core.schema.requests import LeaveResult
 from ..diagnostics.logger import LOG
 from ..errors import Bug, NotRunning
@@ -225,7 +226,8 @@ class Lifecycle:
 
     def _run_in_thread(self, opened: Future[None]) -> None:
         try:
-            asyncio.run(self._run(opened))
+            with asyncio.Runner(loop_factory=new_node_loop) as runner:
+                runner.run(self._run(opened))
         except Exception as error:
             if opened.done():
                 raise
