@@ -23,6 +23,13 @@ from .results import ResultOrAwaitable, result_from_exception
 
 JOIN_MAX_S = 1.0
 """How long `close` waits for idle threads to exit. They normally exit within microseconds."""
+SLOW_START_S = 0.02
+"""The duration of a thread's start from which the pool starts no further thread in the same loop iteration.
+
+A start waits for the new thread, and then for the GIL. In a busy process, several would block the loop for seconds.
+"""
+START_RETRY_S = 1.0
+"""Time between attempts to start a thread for a call that is already queued."""
 
 
 class _Call:
@@ -61,6 +68,7 @@ class JobThreadPool:
         self._thread_count = 0
         self._busy_count = 0
         self._created_count = 0
+        self._next_growth: asyncio.Handle | None = None  # set while further threads must wait for a later iteration
 
     async def run(self, work: Callable[[], ResultOrAwaitable], context: Context) -> ResultOrAwaitable:
         """Call `work` in a thread of the pool, inside the given `contextvars` context.
@@ -71,7 +79,7 @@ class JobThreadPool:
         self._busy_count += 1
         try:
             if self._busy_count > self._thread_count:
-                self._add_thread()
+                self._grow()
             self._calls.put(call)
             return await call.future
         except asyncio.CancelledError:
@@ -84,6 +92,8 @@ class JobThreadPool:
 
     def close(self) -> None:
         """Stop the idle threads, without waiting for busy ones. Those exit with their job or with the process."""
+        if self._next_growth is not None:
+            self._next_growth.cancel()
         with contextlib.suppress(Empty):
             while True:
                 self._calls.get_nowait()
@@ -92,6 +102,21 @@ class JobThreadPool:
         deadline = time.monotonic() + JOIN_MAX_S
         for thread in self._threads - self._serving:
             thread.join(max(0.0, deadline - time.monotonic()))
+
+    def _grow(self) -> None:
+        """Start threads until each call has one, or until a start is slow. The existing threads take calls too."""
+        while self._busy_count > self._thread_count and self._next_growth is None:
+            started_at = time.monotonic()
+            self._add_thread()
+            if time.monotonic() - started_at >= SLOW_START_S:
+                self._next_growth = self._loop.call_soon(self._resume_growth)
+
+    def _resume_growth(self) -> None:
+        self._next_growth = None
+        try:
+            self._grow()
+        except RuntimeError:  # No thread can be started now.
+            self._next_growth = self._loop.call_later(START_RETRY_S, self._resume_growth)
 
     def _add_thread(self) -> None:
         self._created_count += 1

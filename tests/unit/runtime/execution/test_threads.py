@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -409,3 +410,44 @@ def test_call_cancelled_before_it_starts_is_skipped() -> None:
 
     asyncio.run(scenario())
     assert started == ["first", "last"]
+
+
+@pytest.mark.parametrize(("start_s", "started_at_once"), [(0.0, 4), (0.2, 1)])
+def test_slow_thread_starts_are_spread_over_loop_iterations(monkeypatch, start_s, started_at_once) -> None:
+    started: list[threading.Thread] = []
+    monkeypatch.setattr(threads_module, "start_thread", lambda thread: (started.append(thread), thread.start()))
+    monkeypatch.setattr(threads_module, "time", SimpleNamespace(monotonic=lambda: start_s * len(started)))
+    barrier = threading.Barrier(4, timeout=TIMEOUT_S)
+
+    async def scenario() -> None:
+        pool = JobThreadPool(asyncio.get_running_loop())
+        calls = asyncio.gather(*(pool.run(barrier.wait, copy_context()) for _ in range(4)))
+        await asyncio.sleep(0)
+        assert len(started) == started_at_once
+        assert sorted(await calls) == [0, 1, 2, 3]
+        pool.close()
+
+    asyncio.run(scenario())
+
+
+def test_failed_thread_start_for_a_queued_call_is_repeated(monkeypatch) -> None:
+    attempts: list[threading.Thread] = []
+
+    def start_thread(thread: threading.Thread) -> None:
+        attempts.append(thread)
+        if len(attempts) == 2:
+            raise RuntimeError("can't start new thread")
+        thread.start()
+
+    monkeypatch.setattr(threads_module, "start_thread", start_thread)
+    monkeypatch.setattr(threads_module, "SLOW_START_S", 0.0)
+    monkeypatch.setattr(threads_module, "START_RETRY_S", 0.01)
+    barrier = threading.Barrier(2, timeout=TIMEOUT_S)
+
+    async def scenario() -> None:
+        pool = JobThreadPool(asyncio.get_running_loop())
+        assert sorted(await asyncio.gather(*(pool.run(barrier.wait, copy_context()) for _ in range(2)))) == [0, 1]
+        pool.close()
+
+    asyncio.run(scenario())
+    assert len(attempts) == 3
