@@ -12,7 +12,8 @@ A session ends when one of its members leaves, dies or rejoins. Messages of an e
 frame names the incarnation of its receiver, so a new process on the same port ignores frames for the old process.
 
 At most `LINK_WINDOW_COUNT` messages and about `LINK_WINDOW_BYTES` are unacknowledged per peer. Further messages wait in
-a queue.
+a queue. While a peer acknowledges nothing, new messages are collected into a few frames a second, so that a busy peer
+does not have to read one frame for each.
 """
 
 from __future__ import annotations
@@ -47,6 +48,11 @@ FAST_RESEND_DIVISOR = 10
 
 A message counts as probably lost if the peer repeats its previous acknowledgement in a frame without reliable messages.
 """
+COLLECT_DIVISOR = 10
+"""The divisor that turns the resend timeout (`resend_ms`) into the interval between frames to a late peer.
+
+A peer is late if it has acknowledged nothing for that interval, although messages are in flight.
+"""
 ROUND_TRIP_DECAY_PERCENT = 75
 """The decay of the round-trip time estimate: each acknowledgement reduces the estimate to this percentage.
 
@@ -69,8 +75,9 @@ class _Session:
         acked: The highest sequence number that the peer has acknowledged.
         in_flight: Sent messages that are not acknowledged yet. The first message has the number `acked + 1`.
         queued: Messages that are not sent yet, because too many earlier messages are unacknowledged.
-        piggybacked: Non-urgent messages that will be added to the next frame. They are sent by `ack_at_ms` at the
-            latest.
+        piggybacked: Messages that wait for the next frame, because they are not urgent or the peer is late. They are
+            sent by `ack_at_ms` at the latest.
+        frame_at_ms: When the last frame with reliable messages was sent.
         sent_at_ms: When the oldest unacknowledged message was last sent. Each new ack resets this to the current time.
         first_sent_at_ms: Like `sent_at_ms`, but a resend does not update it.
         round_trip_ms: The longest recent time between sending a message and receiving its ack.
@@ -85,6 +92,7 @@ class _Session:
     in_flight_bytes: int = 0
     queued: deque[tuple[Message, int]] = field(default_factory=deque[tuple[Message, int]])
     piggybacked: list[tuple[Message, int]] = field(default_factory=list[tuple[Message, int]])
+    frame_at_ms: int = 0
     sent_at_ms: int = 0
     first_sent_at_ms: int = 0
     round_trip_ms: int = 0
@@ -113,6 +121,15 @@ class _Session:
         return (
             min_ms if 2 * self.round_trip_ms <= min_ms else min(2 * self.round_trip_ms, ROUND_TRIP_MAX_FACTOR * min_ms)
         )
+
+    def is_late(self, now_ms: int, collect_ms: int) -> bool:
+        """Return whether the peer has acknowledged none of the messages in flight for `collect_ms`."""
+        return bool(self.in_flight) and now_ms - self.first_sent_at_ms >= collect_ms
+
+    def schedule_frame(self, at_ms: int) -> None:
+        """Make sure that a frame, with the ack and the piggybacked messages, is sent by `at_ms`."""
+        if self.ack_at_ms is None or at_ms < self.ack_at_ms:
+            self.ack_at_ms = at_ms
 
     def needs_flush(self, now_ms: int) -> bool:
         """Return whether `Link.flush` has work to do for this connection.
@@ -158,6 +175,7 @@ class Link:
         self._introductions = introductions
         self._local = local
         self._profile = profile
+        self._collect_ms = profile.resend_ms // COLLECT_DIVISOR
         self._outbox = outbox
         # Only an ack proves delivery. libzmq can drop queued messages on a reconnect, at a high-water mark, before the
         # peer exists, on close and when a connection breaks.
@@ -238,8 +256,8 @@ class Link:
         self.active_peers[frame.sender] = None
         if not new_messages or session.received - session.last_ack_sent >= ACK_COUNT:
             session.ack_at_ms = now_ms  # after a duplicate or a gap, the sender needs our position at once
-        elif session.ack_at_ms is None:
-            session.ack_at_ms = now_ms + ACK_DELAY_MS
+        else:
+            session.schedule_frame(now_ms + ACK_DELAY_MS)
         return new_messages
 
     def _handle_ack(self, session: _Session, frame: Frame, now_ms: int) -> None:
@@ -253,6 +271,8 @@ class Link:
                 session.resend_factor, session.resend_at_ms = 1, at_ms
         if not session.acked < ack <= session.acked + len(session.in_flight):
             return
+        if session.piggybacked and session.is_late(now_ms, self._collect_ms):
+            session.ack_at_ms = now_ms  # The peer reads again, so the collected messages need not wait.
         while session.acked < ack:
             session.acked += 1
             session.in_flight_bytes -= session.in_flight.popleft()[1]
@@ -281,7 +301,12 @@ class Link:
                 messages, session.piggybacked = session.piggybacked + new, []
                 if type(new[0][0]) is ReportsAcked and all(type(message) is ReportsAcked for message, _ in new):
                     # This message only lets the peer free memory, so it waits for the next frame as an ack does.
-                    session.piggybacked, session.ack_at_ms = messages, session.ack_at_ms or now_ms + ACK_DELAY_MS
+                    session.piggybacked = messages
+                    session.schedule_frame(now_ms + ACK_DELAY_MS)
+                elif session.is_late(now_ms, self._collect_ms) and self._may_collect(session, messages, now_ms):
+                    # Do not wait for the ack: after an outage, the reply to a new frame is what ends the backoff.
+                    session.piggybacked = messages
+                    session.schedule_frame(session.frame_at_ms + self._collect_ms)
                 elif not unreliable and self._try_send_fast(peer, session, messages, now_ms):
                     continue
                 else:
@@ -290,6 +315,14 @@ class Link:
                 self._flush_session(peer, session, unreliable.pop(peer, []), now_ms)
         for peer in unreliable:
             self._send_frame(peer, unreliable[peer], [], 0, self._sessions.get(peer))
+
+    def _may_collect(self, session: _Session, messages: list[tuple[Message, int]], now_ms: int) -> bool:
+        """Return whether a late peer has got a frame recently, and the messages do not fill the next one yet."""
+        return (
+            now_ms < session.frame_at_ms + self._collect_ms
+            and len(messages) < LINK_WINDOW_COUNT
+            and sum(map(_SIZE, messages)) < LINK_FRAME_BYTES
+        )
 
     def _try_send_fast(
         self, peer: Incarnation, session: _Session, reliable: list[tuple[Message, int]], now_ms: int
@@ -311,6 +344,7 @@ class Link:
             return False
         session.in_flight += reliable
         session.in_flight_bytes += size
+        session.frame_at_ms = now_ms
         if not in_flight_count:
             session.first_sent_at_ms = now_ms
             session.record_send(now_ms, self._profile.resend_ms)
@@ -327,6 +361,8 @@ class Link:
         elif session.resend_at_ms is None and session.in_flight:
             session.first_sent_at_ms = now_ms
             session.record_send(now_ms, self._profile.resend_ms)
+        if new_messages:
+            session.frame_at_ms = now_ms
         if new_messages and first == 1 and not session.received:
             unreliable = [*self._introductions(), *unreliable]
         ack_is_due = session.ack_at_ms is not None and now_ms >= session.ack_at_ms

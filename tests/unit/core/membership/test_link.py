@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
+
 from tests.support.engine_cluster import Cluster
 from zhero.core.limits import LINK_FRAME_BYTES, PROFILES
-from zhero.core.membership.link import ACK_DELAY_MS, FAST_RESEND_DIVISOR, RESEND_MAX_FACTOR, Link
+from zhero.core.membership.link import ACK_DELAY_MS, COLLECT_DIVISOR, FAST_RESEND_DIVISOR, RESEND_MAX_FACTOR, Link
 from zhero.core.schema.effects import Outbox, Send
 from zhero.core.schema.gossip import Ping, Pong
 from zhero.core.schema.ids import JobId, NodeId
@@ -202,3 +204,61 @@ def test_pending_ack_for_job_reports_shares_a_frame_with_an_unreliable_message()
     local.outbox.send_reliable(THERE, REPORTS_ACKED)
     local.outbox.send(THERE, Pong(1))
     assert [(frame.messages, frame.reliable) for frame in local.flush(0)] == [([Pong(1)], [REPORTS_ACKED])]
+
+
+# --- late peers -------------------------------------------------------------------------------------------------------
+
+COLLECT_MS = LAN.resend_ms // COLLECT_DIVISOR
+
+
+def with_late_peer() -> tuple[LinkEnd, LinkEnd, list[Frame]]:
+    """Return two ends at the time `COLLECT_MS`, and the two frames that the second has not read."""
+    local, remote = pair()
+    return local, remote, local.send_ping(1, 0) + local.send_ping(2, COLLECT_MS - 1)
+
+
+@pytest.mark.parametrize("gap_ms", [4, 20])
+def test_frames_to_a_late_peer_do_not_grow_with_the_message_rate(gap_ms: int) -> None:
+    local, remote, frames = with_late_peer()
+    number = 2
+    for now_ms in range(COLLECT_MS, 9 * COLLECT_MS):
+        number += now_ms % gap_ms == 0
+        frames += local.flush(now_ms) if now_ms % gap_ms else local.send_ping(number, now_ms)
+    assert len(frames) == 2 + 8
+    remote.receive(frames, 9 * COLLECT_MS)
+    assert remote.received == [Ping(sent) for sent in range(1, number + 1)]
+
+
+def test_collected_messages_are_sent_when_the_peer_acknowledges() -> None:
+    local, _, _ = with_late_peer()
+    assert local.send_ping(3, COLLECT_MS) + local.send_ping(4, COLLECT_MS) == []
+    assert local.link.deadline_ms() == 2 * COLLECT_MS - 1
+    assert [frame.reliable for frame in local.receive(ack_frames(1), COLLECT_MS + 1)] == [[Ping(3), Ping(4)]]
+    assert len(local.send_ping(5, COLLECT_MS + 1)) == 1
+
+
+def test_unreliable_message_to_a_late_peer_is_not_delayed() -> None:
+    local, _, _ = with_late_peer()
+    assert local.send_ping(3, COLLECT_MS) == []
+    local.outbox.send(THERE, Ping(9))
+    assert [(frame.messages, frame.reliable) for frame in local.flush(COLLECT_MS)] == [([Ping(9)], [Ping(3)])]
+
+
+def test_ack_to_a_late_peer_is_not_delayed() -> None:
+    local, remote, _ = with_late_peer()
+    assert local.send_ping(3, COLLECT_MS) == []
+    local.receive(remote.send_ping(1, COLLECT_MS), COLLECT_MS)
+    assert local.link.deadline_ms() == COLLECT_MS + ACK_DELAY_MS
+
+
+def test_full_frame_for_a_late_peer_is_sent_at_once() -> None:
+    local, _, _ = with_late_peer()
+    local.outbox.send_reliable(THERE, Ping(3), LINK_FRAME_BYTES)
+    assert [frame.reliable for frame in local.flush(COLLECT_MS)] == [[Ping(3)]]
+
+
+def test_distant_peer_that_keeps_acknowledging_gets_each_message_at_once() -> None:
+    local, _ = pair()
+    for number in range(1, 100):  # The round trip takes 90 ms.
+        local.receive(ack_frames(number - 9) if number > 9 else [], 10 * number)
+        assert len(local.send_ping(number, 10 * number)) == 1
