@@ -115,14 +115,18 @@ class Mailbox:
         """Deliver the calls in `own` now. Those of other threads must wait for their turn; see `_collect`."""
         self._hand_over([*self.own])
 
-    def _collect(self, waking_call: ThreadCall | None = None) -> None:
-        self._is_wakeup_pending = False
+    def _take_incoming(self) -> list[ThreadCall]:
         thread_calls: list[ThreadCall] = []
         try:
             while self.incoming:
                 thread_calls.append(self.incoming.popleft())
         except IndexError:  # after `close` several threads may collect
             pass
+        return thread_calls
+
+    def _collect(self, waking_call: ThreadCall | None = None) -> None:
+        self._is_wakeup_pending = False
+        thread_calls = self._take_incoming()
         if self._loop is None:
             self._refuse(thread_calls)
         elif thread_calls == [waking_call] and not self._collected:
@@ -133,8 +137,15 @@ class Mailbox:
             # scheduled on the loop before them (tasks, event listeners) must run first.
             self._loop.call_soon(self._deliver)
 
-    def _deliver(self) -> None:
-        if self._collected:  # empty if the mailbox was closed meanwhile
+    def _deliver(self, may_wait: bool = True) -> None:
+        if self._loop is None or not self._collected:  # the mailbox was closed meanwhile
+            return
+        if may_wait and self.incoming and len(self._collected) == 1:
+            # Threads that were answered together get the GIL one by one. Wait once for the later ones, so that their
+            # calls share a frame and a journal write again.
+            self._collected[0] += self._take_incoming()
+            self._loop.call_soon(self._deliver, False)
+        else:
             self._hand_over(self._collected.popleft())
 
     def _hand_over(self, thread_calls: list[ThreadCall]) -> None:

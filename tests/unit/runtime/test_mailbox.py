@@ -32,3 +32,21 @@ def test_exception_from_a_signal_handler_does_not_block_later_calls(error):
             assert await asyncio.wrap_future(mailbox.put(GetStats())) == ActionResult(True)
 
     asyncio.run(scenario())
+
+
+def test_batch_waits_once_for_later_calls_and_their_earlier_callbacks():
+    events = []
+
+    async def scenario():
+        loop, mailbox = asyncio.get_running_loop(), Mailbox(lambda calls: events.append(len(calls)), NotRunning)
+        mailbox.open()
+        mailbox.put(GetStats())
+        for number in range(3):  # Each loop iteration has one more call.
+            loop.call_soon(events.append, f"before call {number}")
+            mailbox.put(GetStats())
+            await asyncio.sleep(0)
+        for _ in range(3):
+            await asyncio.sleep(0)
+
+    asyncio.run(scenario())
+    assert events == ["before call 0", "before call 1", 3, "before call 2", 1]
