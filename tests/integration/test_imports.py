@@ -51,3 +51,21 @@ def test_node_imports_no_modules_after_startup(has_journal: bool, tmp_path: Path
     assert [name for name in at_start if not name.startswith("zhero.")] == ["zhero"]
     assert {name.split(".")[1] for name in at_start if name != "zhero"} == set(OWN.split())
     assert later == []  # By then a deploy may have replaced the files, or file descriptors may have run out.
+
+
+def test_node_runs_on_a_python_without_ctypes() -> None:
+    program = """
+import sys
+sys.modules["_ctypes"] = None
+import zhero
+
+@zhero.task
+def answer() -> int:
+    return 42
+
+node = zhero.Node([answer])
+node.start()
+print(answer.enqueue_sync().result_sync())
+node.stop()
+"""
+    assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "42\n"

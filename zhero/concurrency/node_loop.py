@@ -9,10 +9,13 @@ makes both through `ctypes.PyDLL`, which keeps the GIL.
 from __future__ import annotations
 
 import asyncio
-import ctypes
+import contextlib
 import socket
 import sys
 from collections.abc import Callable
+
+with contextlib.suppress(ImportError):  # Python can be built without it.
+    import ctypes
 
 _READ_BYTES = 4_096
 
@@ -49,7 +52,7 @@ class NodeLoop(asyncio.SelectorEventLoop):
 def new_node_loop() -> asyncio.AbstractEventLoop:
     """Return a `NodeLoop`, unless the application has chosen another kind of event loop, such as uvloop."""
     loop = asyncio.new_event_loop()
-    if sys.platform != "win32" and type(loop) is asyncio.SelectorEventLoop:
+    if sys.platform != "win32" and sys.modules.get("ctypes") and type(loop) is asyncio.SelectorEventLoop:
         loop.close()
         return NodeLoop(ctypes.PyDLL(None))
     return loop

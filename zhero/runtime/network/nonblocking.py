@@ -12,13 +12,15 @@ If pyzmq does not expose the functions of libzmq, as with a statically linked bu
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import sys
 from typing import Any, NamedTuple
 
 import zmq
 import zmq.backend
+
+with contextlib.suppress(ImportError):  # Python can be built without it.
+    import ctypes
 
 Socket = zmq.Socket[bytes]
 
@@ -27,8 +29,6 @@ _LAST_PART = int(zmq.NOBLOCK)
 _EARLIER_PART = int(zmq.NOBLOCK | zmq.SNDMORE)
 _SRCFD = int(zmq.SRCFD)
 _USER_ID = "User-Id"
-_Message = ctypes.c_uint64 * 8
-"""A `zmq_msg_t`, which has 64 opaque bytes in libzmq 4.2 and later, and fewer in earlier versions."""
 
 
 class Source(NamedTuple):
@@ -87,6 +87,8 @@ class DirectCalls:
             function.restype, function.argtypes = result, arguments
             return function
 
+        # A `zmq_msg_t` has 64 opaque bytes in libzmq 4.2 and later, and fewer in earlier versions.
+        self._new_message = ctypes.c_uint64 * 8
         integer, pointer, text = ctypes.c_int, ctypes.c_void_p, ctypes.c_char_p
         self._send = declare("zmq_send", integer, pointer, text, ctypes.c_size_t, integer)
         self._init = declare("zmq_msg_init", integer, pointer)
@@ -103,7 +105,7 @@ class DirectCalls:
             _raise_unless_interrupted()
 
     def receive(self, socket: Socket) -> tuple[bytes, bool]:
-        message = _Message()
+        message = self._new_message()
         self._init(message)
         try:
             return self._read(socket, message), self._more(message) == 1
@@ -111,7 +113,7 @@ class DirectCalls:
             self._close(message)
 
     def receive_with_source(self, socket: Socket) -> tuple[bytes, bool, Source]:
-        message, user = _Message(), ""
+        message, user = self._new_message(), ""
         self._init(message)
         try:
             data = self._read(socket, message)
@@ -139,7 +141,8 @@ def _raise_unless_interrupted() -> None:
 
 def choose_calls() -> DirectCalls | PyzmqCalls:
     """Return the direct calls if this build of pyzmq allows them."""
-    if sys.platform == "win32":  # There, libzmq may set the `errno` of another C runtime than Python's.
+    # On Windows, libzmq may set the `errno` of another C runtime than Python's.
+    if sys.platform == "win32" or not sys.modules.get("ctypes"):
         return PyzmqCalls()
     try:
         return DirectCalls()
