@@ -47,6 +47,7 @@ PUBLIC = [
     "MemberView",
     "Outcomes",
     "Plan",
+    "Problem",
     "Progress",
     "Queue",
     "QueueLength",

@@ -83,6 +83,7 @@ from .views.exports import ExportSummary, ImportSummary
 from .views.limits import LimitView
 from .views.models import AttemptView, ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView, StepView
 from .views.outcomes import MemberOutcome, Outcomes
+from .views.problems import Problem
 from .views.queues import QueueView
 from .views.reasons import WaitReason
 
@@ -125,6 +126,7 @@ __all__ = [
     "NodeEvent",
     "Outcomes",
     "Plan",
+    "Problem",
     "Progress",
     "Queue",
     "QueueLength",

@@ -40,6 +40,7 @@ from .history.views import HistoryPage, LastRuns, Timeline
 from .queries import filters, jobs
 from .queries.failures import FailureGroups, group_attempts, group_failures
 from .queries.jobs import parse_stage
+from .queries.problems import collect_problems
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
 from .tasks import schedules
@@ -54,6 +55,7 @@ from .tasks.template import HubBase, template_for
 from .tasks.times import time_left_ms, timeout_s
 from .views.exports import ExportSummary, ImportSummary
 from .views.models import ClusterView, JobView, JobViews, QueueLength, StatsView, to_cluster_view, to_stats_view
+from .views.problems import Problem
 
 T = TypeVar("T")
 
@@ -799,6 +801,13 @@ class Hub(HubBase):
         """
         return to_cluster_view(await self._channel.request(GetStatus(), ClusterStatus))
 
+    async def problems(self) -> list[Problem]:
+        """Return what needs an operator's attention, errors first. The list is empty if the cluster is healthy.
+
+        A stuck inbox and journals that no node uses are found only in the data directory of this process's project.
+        """
+        return await collect_problems(self, await self.status())
+
     # --- backup and restore ---------------------------------------------------------------------------------------
 
     async def export_jobs(self, file: str | PathLike[str], *, salvage: bool = False) -> ExportSummary:
@@ -874,6 +883,7 @@ class Hub(HubBase):
     remove_plan_sync = blocking(remove_plan)
     stats_sync = blocking(stats, needs_loop=False)
     status_sync = blocking(status, needs_loop=False)
+    problems_sync = blocking(problems)
     export_jobs_sync = blocking(export_jobs)
     import_jobs_sync = blocking(import_jobs)
 

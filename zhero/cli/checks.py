@@ -16,6 +16,7 @@ from ..cluster.addresses import is_loopback
 from ..cluster.cluster import SET_CLUSTER_HINT, Cluster
 from ..cluster.directory import NodeEntry, parse_endpoint
 from ..settings.resolve import Settings
+from ..views.problems import Problem
 
 Level = Literal["ok", "warning", "problem"]
 
@@ -99,9 +100,7 @@ class NodeProbe:
         ahead_ms: The node's clock minus the local clock, or None if the node does not report its time.
         uncertainty_ms: The maximum measurement error of `ahead_ms`.
         members: The node's member list as a mapping from id to name, or None if the node did not report the list.
-        lagging: The names of members whose event loop is delayed.
-        suspects: The names of members that the node suspects to be dead.
-        silent: The names of members that did not reply to the node.
+        problems: The problems in the cluster's status, as this node reports it.
     """
 
     error: str = ""
@@ -112,9 +111,7 @@ class NodeProbe:
     ahead_ms: int | None = None
     uncertainty_ms: int = 0
     members: Mapping[str, str] | None = None
-    lagging: tuple[str, ...] = ()
-    suspects: tuple[str, ...] = ()
-    silent: tuple[str, ...] = ()
+    problems: tuple[Problem, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +129,7 @@ class SetupState:
         results: The probe results, by endpoint. In a very large cluster, some endpoints are not probed.
         journals: The free space on the disk that holds the journals, or None if there are no journals yet.
         secret_warning: A warning that other users can read the secret file, or "".
+        problems: The problems in the data directory.
     """
 
     settings: Settings
@@ -145,6 +143,7 @@ class SetupState:
     results: Mapping[str, NodeProbe] = field(default_factory=dict[str, NodeProbe])
     journals: JournalDisk | None = None
     secret_warning: str = ""
+    problems: tuple[Problem, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +209,20 @@ def evaluate(observations: Observations) -> list[Finding]:
     findings.append(_check_bind(setup))
     findings += [_check_seed(seed, setup) for seed in setup.seeds]
     findings += _check_nodes(setup, observations.versions["zhero"])
+    findings += [
+        Finding(f"{item.kind} {item.subject}".rstrip(), "problem" if item.severity == "error" else "warning", item.text)
+        for item in _all_problems(setup)
+    ]
     return findings
+
+
+def _all_problems(setup: SetupState) -> list[Problem]:
+    """Merge the problems that the nodes report. The parts of a divided cluster report different ones."""
+    merged: list[Problem] = []
+    for problems in (*(result.problems for result in setup.results.values()), setup.problems):
+        known = {(problem.kind, problem.subject) for problem in merged}  # The counts in the texts may differ.
+        merged += [problem for problem in problems if (problem.kind, problem.subject) not in known]
+    return merged
 
 
 def stale_entries(setup: SetupState) -> list[LocalEntry]:
@@ -345,7 +357,7 @@ def _check_seed(seed: SeedState, setup: SetupState) -> Finding:
 def _check_nodes(setup: SetupState, version: str) -> Iterator[Finding]:
     stale = {local.endpoint for local in stale_entries(setup)}
     names = {**{local.endpoint: local.entry.name for local in setup.entries}, **setup.discovered}
-    lagging = {name for result in setup.results.values() for name in result.lagging}
+    lagging = {problem.subject for problem in _all_problems(setup) if problem.kind == "lagging_node"}
     responses: dict[str, NodeProbe] = {}  # By node id, because a node may have several endpoints.
     for endpoint, result in setup.results.items():
         if result.node in responses:
@@ -400,7 +412,7 @@ def _check_unresponsive_node(name: str, endpoint: str, result: NodeProbe, is_lag
 
 
 def _check_membership(responses: list[NodeProbe]) -> Finding:
-    """Check that the responding nodes agree on the member list, and that all members are healthy."""
+    """Check that the responding nodes agree on the member list."""
     views = {result.name: result.members for result in responses if result.members is not None}
     if not views:
         return Finding("cluster", "ok", "no node responds, so there is no cluster to check")
@@ -410,16 +422,6 @@ def _check_membership(responses: list[NodeProbe]) -> Finding:
         return Finding("cluster", "problem", f"nodes do not agree on the member list: {summary}", advice)
     count = len(next(iter(views.values())))
     summary = f"{count} members, and all responding nodes agree on the member list" if count > 1 else "one member"
-    suspects = {name for result in responses for name in result.suspects}
-    silent = {name for result in responses for name in result.silent}
-    lagging = {name for result in responses for name in result.lagging}
-    for names, problem, advice in (
-        (suspects, "no recent heartbeat from {}", "check again soon"),
-        (silent, "{} did not reply to other members", "check the logs of the members that did not reply"),
-        (lagging, "the event loop is lagging on {}", "check the logs of the lagging members"),
-    ):
-        if names:
-            return Finding("cluster", "warning", f"{summary}; {problem.format(', '.join(sorted(names)))}", advice)
     return Finding("cluster", "ok", summary)
 
 

@@ -7,32 +7,30 @@ succeeded. Exceptions propagate to `main`, which prints them.
 from __future__ import annotations
 
 import argparse
+import asyncio
 import shlex
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
 from typing import cast
 
 from ..client import Client
-from ..core.schema.ids import NodeId
 from ..core.schema.workflows import WORKFLOW_TASK
-from ..errors import JobNotFound
+from ..errors import JobNotFound, NotReached
 from ..queries.failures import CONCURRENT_COUNT, count_successes
-from ..runtime.journal.data_dir import unlocked_slots
-from ..settings import resolve as settings
-from ..settings.fields import AUTO
+from ..queries.problems import collect_problems
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.template import JobTemplate
 from ..views.internal_tasks import fold_internal_tasks, is_internal_task
 from ..views.models import ClusterView
 from ..views.outcomes import Outcomes
+from ..views.problems import Problem
 from .durations import durations
 from .job_details import job, run_again
 from .job_lists import failed, history, jobs, search
 from .job_text import return_value
 from .output import (
     format_duration,
-    format_time,
     pluralize,
     print_notice,
     report_if_failed,
@@ -47,6 +45,9 @@ from .ui import ui
 from .workflows import workflow
 
 Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
+
+WAIT_POLL_S = 0.5
+"""The time between two queries of `zhero status --wait`."""
 
 
 async def enqueue(client: Client, args: argparse.Namespace) -> bool:
@@ -77,78 +78,36 @@ async def enqueue(client: Client, args: argparse.Namespace) -> bool:
 
 
 async def status(client: Client, args: argparse.Namespace) -> bool:
-    view = await client.status()
+    view, problems = await _status_when_safe(client, args.wait or 0)
     if args.json:
-        show_json({"cluster": client.cluster, **view.to_dict()})
-        return True
-    if args.long:
-        await _show_details(client, view)
+        show_json({"cluster": client.cluster, **view.to_dict(), "problems": [item.to_dict() for item in problems]})
     else:
-        print(f"cluster {client.cluster}: {', '.join(summary(view))}")
-        warn_unresponsive(view.silent)
-    if view.degraded:
-        print_notice(f"{pluralize(view.degraded, 'job')} under-replicated (fewer backups than configured)")
-    for name in view.full_disks:
-        print_notice(f"the journal disk of {name} is full, so it stores no new jobs: free some space")
-    if view.held:
-        print_notice(
-            f"{pluralize(view.held, 'job')} may already have run and will not start: `zhero jobs` lists such jobs as "
-            "doubtful; start any missing node, or decide with `zhero retry` or `zhero discard` (ID or --held)"
-        )
-    for folder, contents in _orphaned_journals(args, view):
-        print_notice(f"no node uses the journal in {folder}: start one more node to recover {contents} from it")
-    for member in view.members:
-        if member.slow:
-            cause, advice = "its process is busy with other code", "calls that need this node wait for it"
-            if member.slow_task:
-                cause = f"the task {member.slow_task} holds its GIL or blocks its event loop"
-                advice = 'give that task executor="process"'
-            print_notice(f"{member.name} is slow, so the cluster prefers other nodes: {cause}; {advice}")
-        if member.fenced:
-            print_notice(
-                f"{member.name} sees no majority of the cluster: it neither starts nor accepts jobs until it can "
-                "reach a majority again"
-            )
-    for name, endpoint in view.unreachable_nodes.items():
-        print_notice(
-            f"{name} connects to the cluster but cannot be reached at {endpoint}, so it gets no jobs: allow "
-            "connections to its ports, or correct its `bind` or `advertise` setting"
-        )
-    for loss in view.losses:
-        jobs = "an unknown number of jobs" if loss.jobs is None else pluralize(loss.jobs, "job")
-        print_notice(f"{loss.node} died at {format_time(loss.at)} with {jobs}: {loss.explanation}")
-    for task in view.missing:
-        print_notice(
-            f"jobs are waiting for {task}, but no member defines it: was the task renamed? "
-            f"(`zhero jobs --name {shlex.quote(task)}`)"
-        )
-    for queue in view.named_queues.values():
-        if queue.is_unserved:
-            print_notice(
-                f"jobs are waiting in the queue {queue.name}, but no member that has their task serves it: add it to "
-                f"the `queues` of a node (`zhero jobs --queue {shlex.quote(queue.name)}`)"
-            )
-    for task in view.mixed:
-        print_notice(
-            f"members have different definitions of {task}: the highest version is used; if the versions are equal, "
-            "the owner's definition is used"
-        )
-    return True
+        if args.long:
+            await _show_details(client, view)
+        else:
+            print(f"cluster {client.cluster}: {', '.join(summary(view))}")
+        for problem in problems:
+            print_notice(problem.text)
+    if args.wait is None:
+        return not (args.check and problems)
+    kinds = ", ".join(dict.fromkeys(problem.kind for problem in problems if problem.blocks_restart))
+    return report_if_failed(not kinds, f"it is not safe to restart a node yet: {kinds}")
 
 
-def _orphaned_journals(args: argparse.Namespace, view: ClusterView) -> Iterator[tuple[Path, str]]:
-    """Yield the folders of journals that still contain jobs but that no running node uses.
-
-    Each folder is paired with a description of its contents, such as "3 jobs".
-    """
-    alive = {NodeId(bytes.fromhex(member.id)) for member in view.members if member.standing in ("alive", "suspect")}
-    for slots in settings.resolve(cluster=args.cluster, data_dir=AUTO).slots():
-        for folder in unlocked_slots(slots):
-            from ..runtime.journal.orphans import inspect_journal  # Imported late: most commands need no database.
-
-            journal = inspect_journal(folder)
-            if journal.is_needed(alive):
-                yield folder, pluralize(journal.jobs, "job") if journal.jobs else "jobs"
+async def _status_when_safe(client: Client, wait_s: float) -> tuple[ClusterView, list[Problem]]:
+    """Return the status and its problems as soon as none of them blocks a restart, or else after `wait_s`."""
+    deadline = time.monotonic() + wait_s
+    while True:
+        try:
+            view = await client.status()
+        except NotReached:  # The client's node may be the one that is restarting.
+            if time.monotonic() >= deadline:
+                raise
+        else:
+            problems = await collect_problems(client, view)
+            if time.monotonic() >= deadline or not any(problem.blocks_restart for problem in problems):
+                return view, problems
+        await asyncio.sleep(min(WAIT_POLL_S, deadline - time.monotonic()))
 
 
 def summary(view: ClusterView) -> Iterator[str]:
@@ -201,11 +160,11 @@ async def members(client: Client, args: argparse.Namespace) -> bool:
         show_json(view.members)
     else:
         _show_members(view)
+        warn_unresponsive(view.silent)
     return True
 
 
 def _show_members(view: ClusterView) -> None:
-    """Print a table of the members, and a notice about those that did not reply."""
     show_table(
         (
             *("MEMBER", "STATE", "LAGGING", "OWNER", "JOINED", "BUSY", "UNDER-REPLICATED", "REPLIED", "LAST SEEN"),
@@ -230,7 +189,6 @@ def _show_members(view: ClusterView) -> None:
             for member in view.members
         ),
     )
-    warn_unresponsive(view.silent)
 
 
 def _yes_no(flag: bool) -> str:

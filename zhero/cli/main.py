@@ -3,7 +3,7 @@
 | exit code | meaning |
 |---|---|
 | 0 | Success. |
-| 1 | The operation failed: a job failed, a port is in use, jobs were lost, or `doctor` found a problem. |
+| 1 | The operation failed: a job failed, a port is in use, jobs were lost, or a check found a problem. |
 | 2 | Usage error: an invalid option, setting, task or argument, or an unknown task. |
 | 3 | No cluster was reached. |
 | 130 | Interrupted by Ctrl-C. |

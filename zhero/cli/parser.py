@@ -51,6 +51,8 @@ class Parser(argparse.ArgumentParser):
             command.error(problem)
         if args.command in ("pause", "resume") and args.queue is not None and args.params:
             command.error("-p selects jobs of a task, and cannot be used with --queue")
+        if args.command == "status" and args.wait is not None and not args.check:
+            command.error("--wait needs --check")
         if getattr(args, "task_filter", None) is not None:
             args.name = args.task_filter
         counts = Counter[str](name for name, _ in getattr(args, "params", ()))
@@ -143,6 +145,13 @@ def build_parser(version: str) -> Parser:
 def _add_cluster_queries(add: _AddCommand) -> None:
     status = add("status", "summarize the cluster: members, jobs and problems", "zhero status --long")
     status.add_argument("--long", action="store_true", help="show each member, queue and schedule")
+    status.add_argument("--check", action="store_true", help="exit with 1 if there is a problem")
+    status.add_argument(
+        "--wait",
+        type=_parse_duration,
+        metavar="DURATION",
+        help="with --check: wait until it is safe to restart the next node, and exit with 1 only if it is not",
+    )
     members = add("members", "list the members of the cluster", "zhero members")
     schedules = add("schedules", "list the schedules with their last and next runs", "zhero schedules")
     stats = add(

@@ -29,9 +29,11 @@ from ..cluster.addresses import is_loopback, is_refused, resolve
 from ..cluster.directory import ANY_HOST, PORT_MAX, connectable_endpoint, parse_endpoint, refuse_shared
 from ..cluster.secrets import permissions_warning
 from ..errors import RuntimeDirInvalid, ZheroError
+from ..queries.problems import find_stranded_jobs
 from ..settings.fields import AUTO
 from ..settings.resolve import Settings
 from ..settings.resolve import resolve as resolve_settings
+from ..views.problems import find_problems
 from .checks import (
     JournalDisk,
     LocalEntry,
@@ -99,7 +101,8 @@ async def _observe_setup(settings: Settings) -> SetupState:
         # Member lists differ briefly after each join, so only a lasting difference is a problem.
         await asyncio.sleep(RECHECK_DELAY_S)
         setup = await _probe_cluster(setup)
-    return setup
+    alive = {node for result in setup.results.values() for node in result.members or ()}
+    return replace(setup, problems=tuple(find_problems(None, find_stranded_jobs(settings, alive))))
 
 
 # --- this host ----------------------------------------------------------------------------------------------------
@@ -264,13 +267,8 @@ async def _probe(endpoint: str, setup: SetupState, known: _KnownMembers) -> Node
     except ZheroError as error:
         return NodeProbe(str(error).removeprefix(endpoint).lstrip(": "))
     known.update((member.endpoint, (member.id, member.name)) for member in status.members)
-    return replace(
-        result,
-        members={member.id: member.name for member in status.members},
-        lagging=tuple(member.name for member in status.members if member.lagging),
-        suspects=tuple(member.name for member in status.members if member.standing == "suspect"),
-        silent=status.silent,
-    )
+    members = {member.id: member.name for member in status.members}
+    return replace(result, members=members, problems=tuple(find_problems(status)))
 
 
 def _result_from_handshake(client: Client, started_ms: float, ended_ms: float) -> NodeProbe:

@@ -13,6 +13,7 @@ from ..core.schema.requests import GetStats, Stats
 from ..cron.expressions import describe
 from ..hub import Hub
 from ..node import Node
+from ..queries.problems import collect_problems
 from ..tasks.schedules import Plan
 from ..views.models import ClusterView, JobView, PlanView, to_json_value
 from .messages import Query
@@ -26,6 +27,7 @@ async def overview(hub: Hub, query: Query) -> dict[str, Any]:
     )
     return {
         "cluster": _cluster_name(hub),
+        "problems": [problem.to_dict() for problem in await collect_problems(hub, status)],
         "queues": dict(status.queues),
         "dead": status.dead,
         "waits_ms": status.waits_ms,

@@ -28,6 +28,9 @@ from ..core.schema.requests import (
 )
 from ..core.schema.values import QUEUE_BY_STATE, JobState
 from ..hub import Hub
+from ..queries.problems import collect_problems
+from ..views.models import to_cluster_view
+from ..views.problems import KINDS, Problem
 from ..views.queues import QueueView, queue_views
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -54,7 +57,14 @@ async def render_metrics(hub: Hub) -> str:
     status, stats = await asyncio.gather(
         channel.request(GetStatus(), ClusterStatus), channel.request(GetStats(per_member=True), Stats)
     )
-    return "".join(_families(status, stats))
+    problems = await collect_problems(hub, to_cluster_view(status))
+    return "".join([*_families(status, stats), _problem_family(problems)])
+
+
+def _problem_family(problems: Iterable[Problem]) -> str:
+    counts = Counter(problem.kind for problem in problems)
+    samples = [("", {"kind": kind, "severity": severity}, counts[kind]) for kind, (severity, _) in KINDS.items()]
+    return _format_family("zhero_problems", "gauge", "Number of problems that `zhero status` lists, by kind", samples)
 
 
 def _families(status: ClusterStatus, stats: Stats) -> Iterator[str]:

@@ -14,7 +14,6 @@ from datetime import UTC, datetime
 from functools import cache
 from pathlib import Path
 
-from ..concurrency.blocking import in_thread
 from ..diagnostics.logger import LOG
 from ..errors import ConfigError, JobNotFound, NodeError, NotBound, NotReached, TaskError, ZheroError
 from ..hub import Hub
@@ -35,6 +34,7 @@ from .guard import (
 )
 from .messages import Request, Response, json_response, text_response
 from .metrics import CONTENT_TYPE, render_metrics
+from .readiness import why_not_ready
 
 STATIC = Path(__file__).parent / "static"
 CONTENT_TYPES = {
@@ -176,17 +176,10 @@ class Dashboard:
         """Reply to the readiness probe: succeed if the node has joined the cluster and accepts jobs."""
         try:
             hub = self._hub()
-            if isinstance(hub, Node):
-                if hub.state != "running":
-                    return text_response(503, f"the node is {hub.state}")
-                members = await in_thread("zhero-ready", hub.members)
-                if not any(member.is_me and member.joined and not member.fenced for member in members):
-                    return text_response(
-                        503, "the node has not joined the cluster yet, or cannot reach a majority of its members"
-                    )
+            reason = await why_not_ready(hub) if isinstance(hub, Node) else None
         except ZheroError as error:
-            return text_response(503, str(error))
-        return text_response(200, "ready")
+            reason = str(error)
+        return text_response(200, "ready") if reason is None else text_response(503, reason)
 
     async def _metrics(self, request: Request) -> Response:
         if self._metrics_token is not None and not matches(bearer_token(request), [self._metrics_token]):

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.commands import STATUS
 from zhero.cli import checks
 from zhero.cli.checks import (
     Finding,
@@ -33,6 +34,8 @@ from zhero.cli.probes import inspect_journal_disk
 from zhero.cluster.directory import Directory, NodeEntry, ensure_runtime_dir
 from zhero.core.schema.ids import NodeId
 from zhero.settings.resolve import resolve
+from zhero.views.models import to_cluster_view
+from zhero.views.problems import Problem, find_problems
 
 ROOT = Path(__file__).parents[3]
 VERSIONS = {"python": "3.11.7", "zhero": "0.1.0", "pyzmq": "26.0.0", "libzmq": "4.3.5", "msgpack": "1.2.4"}
@@ -51,6 +54,15 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "zhero.toml").write_text('cluster = "garden"\n')
     monkeypatch.chdir(tmp_path)
     return tmp_path
+
+
+def problems_with(**changes: Any) -> tuple[Problem, ...]:
+    """Return the problems of a cluster in which the member web-2 has the given changes."""
+    status = to_cluster_view(STATUS)
+    member = replace(status.members[0], name="web-2", **changes)
+    return tuple(
+        find_problems(replace(status, members=(member,), missing=(), silent=() if member.answered else ("web-2",)))
+    )
 
 
 def observations(
@@ -337,7 +349,10 @@ def test_known_member_that_does_not_respond_is_a_problem(
 ) -> None:
     result = finding_for(
         "node web-2",
-        observations(discovered={TWO: "web-2"}, results={ONE: replace(WEB_1, lagging=lagging), TWO: answer}),
+        observations(
+            discovered={TWO: "web-2"},
+            results={ONE: replace(WEB_1, problems=problems_with(lagging=bool(lagging))), TWO: answer},
+        ),
     )
     assert result.level == "problem"
     assert TWO in result.found
@@ -348,16 +363,33 @@ def test_known_member_that_does_not_respond_is_a_problem(
     ("first", "second", "level", "word"),
     [
         ({}, {"members": {"2": "web-2"}}, "problem", "web-2 sees web-2"),
-        ({"suspects": ("web-2",)}, {}, "warning", "no recent heartbeat from web-2"),
-        ({"silent": ("web-2",)}, {}, "warning", "web-2 did not reply"),
-        ({"lagging": ("web-2",)}, {}, "warning", "lagging on web-2"),
         ({"members": None}, {}, "ok", "2 members"),
     ],
 )
-def test_cluster_check_reports_differing_member_lists_and_unhealthy_members(
+def test_cluster_check_reports_differing_member_lists(
     first: dict[str, Any], second: dict[str, Any], level: str, word: str
 ) -> None:
     result = finding_for("cluster", observations(results={ONE: replace(WEB_1, **first), TWO: replace(WEB_2, **second)}))
+    assert result.level == level
+    assert word in result.found
+
+
+@pytest.mark.parametrize(
+    ("change", "kind", "level", "word"),
+    [
+        ({"standing": "suspect"}, "suspected_node", "warning", "no recent heartbeat from web-2"),
+        ({"answered": False}, "silent_node", "warning", "no reply from web-2"),
+        ({"lagging": True}, "lagging_node", "warning", "lagging on web-2"),
+        ({"fenced": True}, "no_majority", "problem", "web-2 sees no majority"),
+    ],
+)
+@pytest.mark.parametrize("reporters", [(ONE,), (TWO,), (ONE, TWO)])
+def test_unhealthy_member_is_reported_once(
+    change: dict[str, Any], kind: str, level: str, word: str, reporters: tuple[str, ...]
+) -> None:
+    results = {ONE: WEB_1, TWO: WEB_2}
+    results |= {endpoint: replace(results[endpoint], problems=problems_with(**change)) for endpoint in reporters}
+    (result,) = [item for item in evaluate(observations(results=results)) if item.what == f"{kind} web-2"]
     assert result.level == level
     assert word in result.found
 

@@ -19,20 +19,17 @@ function updateThroughput(data) {
   return samples.length > 1 ? (succeeded - samples[0].succeeded) / ((atMs - samples[0].atMs) / 1000) : null;
 }
 
+// Return the screen that has the details of a problem.
+function problemLink({ kind, subject }) {
+  if (kind === "missing_task") return `#/jobs?task=${encodeURIComponent(subject)}`;
+  return { held_jobs: "#/jobs", unserved_queue: "#/queues", mixed_definitions: "#/tasks", lagging_node: "#/running" }[kind] ?? "#/members";
+}
+
 // Yield [class name, text, link] for each condition that needs attention.
 function* warnings(data) {
+  for (const problem of data.problems) yield [problem.severity === "error" ? "bad" : "wait", problem.text, problemLink(problem)];
   for (const pause of data.pauses) yield ["wait", `${pause} is paused: its jobs wait.`, "#/tasks"];
   for (const queue of data.paused_queues) yield ["wait", `The queue ${queue} is paused: its jobs wait.`, "#/queues"];
-  for (const queue of data.unserved_queues) yield ["bad", `Jobs are waiting in the queue ${queue}, but no member that has their task serves it.`, "#/queues"];
-  for (const task of data.missing) {
-    yield ["bad", `Jobs are waiting for ${task}, but no member defines that task. Was it renamed?`, `#/jobs?task=${encodeURIComponent(task)}`];
-  }
-  for (const task of data.mixed) yield ["wait", `Members have different definitions of ${task}.`, "#/tasks"];
-  if (data.degraded) yield ["wait", `${pluralize(data.degraded, "job is", "jobs are")} under-replicated.`, "#/members"];
-  for (const member of data.members) {
-    if (member.lagging) yield ["wait", `The event loop of ${member.name} is lagging: a job blocks it.`, "#/running"];
-    if (member.fenced) yield ["bad", `${member.name} sees no majority of the cluster, so it starts no jobs.`, "#/members"];
-  }
 }
 
 const nameCell = (member) => [
@@ -54,7 +51,6 @@ export const overview = {
     const waiting = data.queues.global + data.queues.local;
     return [
       title("Overview", h("span", { class: "muted" }, data.cluster)),
-      unreachableNote(data),
       [...warnings(data)].map(([className, text, href]) => h("a", { class: `note ${className}`, href }, text)),
       slowerNotes(timeline, route),
       h("div", { class: "tiles", key: "tiles" },

@@ -1,0 +1,274 @@
+"""Each problem is caused on real nodes, and must appear in Python, the commands, the overview and the metrics."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sqlite3
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zhero
+from tests.support.waiting import until
+from zhero.cli.main import main
+from zhero.codec import values as codec
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.requests import Enqueue
+from zhero.queries.problems import INBOX_STUCK_AFTER_S
+from zhero.runtime.inbox.files import Inbox
+from zhero.runtime.journal import orphans
+from zhero.web.messages import Request, Response
+from zhero.web.site import Dashboard
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+
+Capture = pytest.CaptureFixture[str]
+
+OTHER_NODE = """
+import asyncio, sys, time, zhero
+
+@zhero.task
+async def mail() -> None: ...
+
+@zhero.task
+async def block() -> None:
+    until = time.monotonic() + 120
+    while time.monotonic() < until:
+        time.sleep(0.3)
+        await asyncio.sleep(0)
+
+async def main():
+    async with zhero.Node([mail, block], name="other", workers=int(sys.argv[1]), backups=0):
+        await asyncio.sleep(120)
+
+asyncio.run(main())
+"""
+
+
+@zhero.task
+async def mail(text: str = "") -> None: ...
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "zhero.toml").write_text('cluster = "problems"\nprofile = "fast"\ndrain_timeout = 1\n')
+    monkeypatch.chdir(tmp_path)
+
+
+@contextmanager
+def other_node(workers: int = 0) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen([sys.executable, "-c", OTHER_NODE, str(workers)]) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+async def get(node: zhero.Node, path: str) -> Response:
+    return await Dashboard(node, lambda _: True).handle(Request("GET", path, {"minutes": "no"}))
+
+
+async def run(*argv: str) -> int:
+    return await asyncio.to_thread(main, argv)
+
+
+async def wait_for_members(node: zhero.Node, count: int) -> None:
+    await until(lambda: sum(bool(member.joined and member.tasks) for member in node.members()) == count)
+
+
+async def wait_for_problem(node: zhero.Node, kind: str) -> zhero.Problem:
+    async def find() -> zhero.Problem | None:
+        return next((problem for problem in await node.problems() if problem.kind == kind), None)
+
+    return await until(find, f"no problem of the kind {kind}")
+
+
+async def check_reports(node: zhero.Node, capsys: Capture, kind: str, text: str, *, ready: int = 200) -> None:
+    """Wait for a problem, and check that every place reports it."""
+    problem = await wait_for_problem(node, kind)
+    assert text in problem.text
+    assert problem.to_dict() in json.loads((await get(node, "/api/overview")).body)["problems"]
+    assert (
+        f'zhero_problems{{kind="{kind}",severity="{problem.severity}"}} 1'
+        in (await get(node, "/metrics")).body.decode()
+    )
+    assert (await get(node, "/ready")).status == ready
+    assert await run("status") == 0
+    assert problem.text in capsys.readouterr().err
+    assert await run("status", "--check", "--json") == 1
+    assert problem.to_dict() in json.loads(capsys.readouterr().out)["problems"]
+    code = await run("doctor", "--json")
+    levels = {check["found"]: check["level"] for check in json.loads(capsys.readouterr().out)["checks"]}
+    assert levels[problem.text] == {"error": "problem", "warning": "warning"}[problem.severity]
+    assert code == 1 or problem.severity == "warning"
+
+
+async def test_healthy_cluster_has_no_problems(capsys: Capture) -> None:
+    async with zhero.Node([mail], data_dir="auto") as node:
+        await wait_for_members(node, 1)
+        assert await node.problems() == await asyncio.to_thread(node.problems_sync) == []
+        assert [await run("status", "--check"), await run("status", "--check", "--wait", "1m")] == [0, 0]
+        assert not capsys.readouterr().err
+        assert 'zhero_problems{kind="lost_jobs",severity="error"} 0' in (await get(node, "/metrics")).body.decode()
+
+
+async def test_wait_is_refused_without_check(capsys: Capture) -> None:
+    assert await run("status", "--wait", "1m") == 2
+    assert "--wait needs --check" in capsys.readouterr().err
+
+
+async def test_missing_task_and_unserved_queue_are_reported(capsys: Capture) -> None:
+    async with zhero.Node([]) as node:
+        async with zhero.Node([mail], queues={"default": 1}) as leaving:
+            await wait_for_members(node, 2)
+            await leaving.enqueue(mail, queue="video")
+            await check_reports(node, capsys, "unserved_queue", "in the queue video")
+        await check_reports(node, capsys, "missing_task", "jobs are waiting for mail")
+
+
+async def test_mixed_definitions_are_reported_but_do_not_hold_up_a_deploy(capsys: Capture) -> None:
+    @zhero.task(name="mail", version=2, scope="all")
+    async def new_mail(text: str = "") -> None: ...
+
+    async with zhero.Node([mail]) as node, zhero.Node([new_mail]):
+        await check_reports(node, capsys, "mixed_definitions", "different definitions of mail")
+        assert await run("status", "--check", "--wait", "30s") == 0
+
+
+async def test_wait_ends_when_under_replicated_jobs_have_a_backup_again(capsys: Capture) -> None:
+    async with zhero.Node([mail], workers=0) as node:
+        async with zhero.Node([mail], workers=0):
+            await wait_for_members(node, 2)
+            await node.enqueue(mail)
+        await check_reports(node, capsys, "under_replicated", "1 job under-replicated")
+        waiting = asyncio.ensure_future(run("status", "--check", "--wait", "30s"))
+        assert await run("status", "--check", "--wait", "0.2s") == 1
+        assert "not safe to restart a node yet: under_replicated" in capsys.readouterr().err
+        assert not waiting.done()
+        async with zhero.Node([mail], workers=0):
+            assert await waiting == 0
+
+
+async def test_full_disk_fails_the_readiness_of_only_its_node(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_full = threading.Event()
+
+    class LimitedConnection(sqlite3.Connection):
+        """A connection with which SQLite cannot grow one node's journal while `is_full` is set."""
+
+        def __init__(self, file: object, *args: Any, **kwargs: Any) -> None:
+            super().__init__(file, *args, **kwargs)
+            self.is_limited = str(file).endswith("small-disk/journal.sqlite")
+
+        def execute(self, *args: Any) -> sqlite3.Cursor:
+            if self.is_limited:
+                super().execute(f"PRAGMA max_page_count = {1 if is_full.is_set() else 1_000_000}")
+            return super().execute(*args)
+
+    async def is_ready() -> bool:
+        return (await get(full, "/ready")).status == 200
+
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=LimitedConnection))
+    async with zhero.Node([mail], name="full", data_dir="small-disk") as full, zhero.Node([mail]) as healthy:
+        await wait_for_members(full, 2)
+        is_full.set()
+        try:
+            call = asyncio.ensure_future(full.enqueue_many(mail, [{"text": "x" * 100}] * 1_000))
+            await check_reports(full, capsys, "full_disk", "the journal disk of full is full", ready=503)
+            assert b"free some space" in (await get(full, "/ready")).body
+            assert (await get(healthy, "/ready")).status == 200
+        finally:
+            is_full.clear()
+        await asyncio.gather(call, return_exceptions=True)  # The call may have timed out meanwhile.
+        await until(is_ready)
+
+
+async def test_node_without_a_majority_is_reported_and_not_ready(capsys: Capture) -> None:
+    async with zhero.Node([mail], name="alone", partition="majority", quorum=2, drain_timeout=0) as node:
+        await check_reports(node, capsys, "no_majority", "alone sees no majority", ready=503)
+
+
+async def test_held_jobs_are_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zhero.core.jobs.lineage.LOGS_MAX_COUNT", 1)  # so that the cluster cannot vouch for a journal
+    async with zhero.Node([mail], data_dir="old", workers=0) as old:
+        await old.enqueue(mail)
+    async with zhero.Node([mail], data_dir="new") as node:
+        await (await node.enqueue(mail)).result()
+        async with zhero.Node([mail], data_dir="old"):
+            await check_reports(node, capsys, "held_jobs", "1 job may already have run")
+
+
+async def test_call_that_stays_in_the_inbox_is_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("ZHERO_DATA_DIR")
+    async with zhero.Node([mail], data_dir="auto") as node:
+        inbox = Inbox(node.settings.data_dir)
+        for number, age_s in enumerate((0, INBOX_STUCK_AFTER_S + 1), 1):
+            call = Enqueue("renamed", [(JobId(number), codec.encode({}, "params"))])
+            inbox.write(call, time.time_ns() - age_s * 10**9)
+        await check_reports(node, capsys, "stuck_inbox", f"1 enqueue call from the inbox {inbox.folder}")
+    assert await run("doctor") == 0
+    assert "stuck_inbox" in capsys.readouterr().out
+
+
+async def test_unused_journal_is_reported_and_read_once(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with zhero.Node([mail], data_dir="auto", workers=0) as stopped:
+        await stopped.enqueue(mail)
+    inspected: list[Path] = []
+    inspect = orphans.inspect_journal
+    monkeypatch.setattr(orphans, "inspect_journal", lambda folder: inspected.append(folder) or inspect(folder))
+    async with zhero.Node([mail]) as node:  # A node without a journal recovers none.
+        await check_reports(node, capsys, "unused_journal", "start one more node to recover 1 job")
+    assert len(inspected) == 1
+
+
+@pytest.mark.release
+async def test_unreachable_node_is_reported(capsys: Capture) -> None:
+    async with zhero.Node([mail]) as node, zhero.Node([mail], name="hidden", advertise="tcp://127.0.0.9:0"):
+        await check_reports(node, capsys, "unreachable_node", "hidden connects to the cluster but cannot be reached")
+
+
+@pytest.mark.release
+async def test_lost_jobs_are_reported_but_do_not_hold_up_a_deploy(capsys: Capture) -> None:
+    async with zhero.Node([], workers=0, backups=0) as node:
+        with other_node():
+            await wait_for_members(node, 2)
+            (endpoint,) = [member.endpoint for member in node.members() if not member.is_me]
+            async with zhero.Client(join=endpoint) as client:
+                await client.enqueue_many("mail", [{}] * 3)
+            await asyncio.sleep(2)  # Only a heartbeat reports the number of jobs, and no query shows its arrival.
+        await check_reports(node, capsys, "lost_jobs", "with 3 jobs")
+        assert await run("status", "--check", "--wait", "30s") == 0
+
+
+@pytest.mark.release
+async def test_slow_node_is_reported(capsys: Capture) -> None:
+    async with zhero.Node([], workers=0, backups=0) as node:
+        with other_node(workers=1):
+            await wait_for_members(node, 2)
+            await node.enqueue("block")
+            await check_reports(node, capsys, "slow_node", "the task block holds its GIL")
+
+
+@pytest.mark.release
+async def test_silent_node_is_reported_and_leaves_the_others_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZHERO_PROFILE", "wan")  # so that the suspended node stays a member
+    async with zhero.Node([], workers=0, backups=0) as node:
+        with other_node() as other:
+            await wait_for_members(node, 2)
+            other.send_signal(signal.SIGSTOP)
+            problem, overview, metrics, ready = await asyncio.gather(
+                wait_for_problem(node, "silent_node"),
+                *(get(node, path) for path in ("/api/overview", "/metrics", "/ready")),
+            )
+    assert (problem.subject, problem.blocks_restart, ready.status) == ("other", True, 200)
+    assert problem.to_dict() in json.loads(overview.body)["problems"]
+    assert b'zhero_problems{kind="silent_node",severity="warning"} 1' in metrics.body

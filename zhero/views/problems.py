@@ -1,0 +1,188 @@
+"""The list of problems that `zhero status`, `zhero doctor`, the dashboard, the metrics and `/ready` report."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, field
+from pathlib import Path
+from typing import Any, Literal
+
+from ..core.lazy_dataclass import dataclass
+from .models import ClusterView, LossView, MemberView
+
+Severity = Literal["error", "warning"]
+
+KINDS: Mapping[str, tuple[Severity, bool]] = {
+    # kind: (severity, blocks a restart)
+    "lost_jobs": ("error", False),  # A loss stays in the status for a day, and waiting does not undo it.
+    "held_jobs": ("error", True),
+    "full_disk": ("error", True),
+    "no_majority": ("error", True),
+    "unreachable_node": ("error", True),
+    "missing_task": ("error", False),  # The rest of a deploy may be what adds the task or the queue.
+    "unserved_queue": ("error", False),
+    "possible_loss": ("warning", False),
+    "awaited_journal": ("warning", True),
+    "under_replicated": ("warning", True),
+    "silent_node": ("warning", True),
+    "suspected_node": ("warning", True),
+    "lagging_node": ("warning", True),
+    "slow_node": ("warning", False),
+    "mixed_definitions": ("warning", False),  # This lasts until the last node of a deploy has restarted.
+    # These two are no errors, because `zhero doctor` must not fail before the start of the node that resolves them.
+    "stuck_inbox": ("warning", False),
+    "unused_journal": ("warning", True),
+}
+"""The kinds of problems, in the order in which they are listed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """A condition that needs an operator's attention.
+
+    Attributes:
+        kind: A stable name for the condition, such as "lost_jobs" or "full_disk".
+        severity: "error" if jobs are lost, refused or cannot run, and otherwise "warning".
+        subject: The node, task, queue or directory that has the problem, or "" for the whole cluster.
+        text: What is wrong, and what to do about it.
+        blocks_restart: Whether a rolling restart should wait until the problem is gone.
+    """
+
+    kind: str
+    severity: Severity
+    subject: str
+    text: str
+    blocks_restart: bool
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the problem as a JSON-compatible dict."""
+        return asdict(self)
+
+
+@dataclass(frozen=True, slots=True)
+class StrandedJobs:
+    """The jobs in this host's data directory that the cluster does not have.
+
+    Attributes:
+        inboxes: The number of enqueue calls that have waited too long, by inbox directory.
+        journals: The number of jobs in each journal that no node uses. It is None or 0 if the number is unknown.
+    """
+
+    inboxes: Mapping[Path, int] = field(default_factory=dict[Path, int])
+    journals: Mapping[Path, int | None] = field(default_factory=dict[Path, int | None])
+
+
+_Found = Iterator[tuple[str, str, str]]
+"""The kind, subject and text of each problem."""
+
+
+def find_problems(status: ClusterView | None, stranded: StrandedJobs | None = None) -> list[Problem]:
+    """Return the problems that the cluster's status and the data directory show, errors first. Either may be None."""
+    found = [*(_in_cluster(status) if status else ()), *(_in_data_dir(stranded) if stranded else ())]
+    return [
+        Problem(kind, severity, subject, text, blocks_restart)
+        for kind, (severity, blocks_restart) in KINDS.items()
+        for found_kind, subject, text in found
+        if found_kind == kind
+    ]
+
+
+def _in_cluster(status: ClusterView) -> _Found:
+    import shlex  # Imported late: a node starts faster without it.
+
+    yield from map(_describe_loss, status.losses)
+    for member in status.members:
+        yield from _in_member(member)
+    if status.held:
+        text = (
+            f"{_count(status.held, 'job')} may already have run and will not start: `zhero jobs` lists such jobs as "
+            "doubtful; start any missing node, or decide with `zhero retry` or `zhero discard` (ID or --held)"
+        )
+        yield "held_jobs", "", text
+    if status.degraded:
+        text = (
+            f"{_count(status.degraded, 'job')} under-replicated (fewer backups than configured): stop no node now; "
+            "if this lasts, start another node"
+        )
+        yield "under_replicated", "", text
+    for name in status.full_disks:
+        yield "full_disk", name, f"the journal disk of {name} is full, so it stores no new jobs: free some space"
+    for name in status.silent:
+        yield "silent_node", name, f"no reply from {name}: its jobs are not counted; check its process and its log"
+    for name, endpoint in status.unreachable_nodes.items():
+        text = (
+            f"{name} connects to the cluster but cannot be reached at {endpoint}, so it gets no jobs: allow "
+            "connections to its ports, or correct its `bind` or `advertise` setting"
+        )
+        yield "unreachable_node", name, text
+    for task in status.missing:
+        text = (
+            f"jobs are waiting for {task}, but no member defines it: was the task renamed? Start a node that has it, "
+            f"or cancel the jobs (`zhero jobs --name {shlex.quote(task)}`)"
+        )
+        yield "missing_task", task, text
+    for name in [name for name, queue in status.named_queues.items() if queue.is_unserved]:
+        text = (
+            f"jobs are waiting in the queue {name}, but no member that has their task serves it: add it to "
+            f"the `queues` of a node (`zhero jobs --queue {shlex.quote(name)}`)"
+        )
+        yield "unserved_queue", name, text
+    for task in status.mixed:
+        text = (
+            f"members have different definitions of {task}: the highest version is used; if the versions are equal, "
+            "the owner's definition is used; deploy the same code to every node"
+        )
+        yield "mixed_definitions", task, text
+
+
+def _describe_loss(loss: LossView) -> tuple[str, str, str]:
+    if loss.awaits_journal:
+        kind, advice = "awaited_journal", "start a node with that disk"
+    else:
+        kind = "possible_loss" if loss.jobs == 0 else "lost_jobs"
+        advice = "restart the node if it has a journal, or else enqueue the jobs again"
+    jobs = "an unknown number of jobs" if loss.jobs is None else _count(loss.jobs, "job")
+    at = f"{loss.at.astimezone():%Y-%m-%d %H:%M:%S %Z}"
+    return kind, loss.node, f"{loss.node} died at {at} with {jobs}: {loss.explanation}; {advice}"
+
+
+def _in_member(member: MemberView) -> _Found:
+    name = member.name
+    if member.fenced:
+        text = (
+            f"{name} sees no majority of the cluster: it neither starts nor accepts jobs until it can reach a "
+            "majority again; start the missing nodes, or repair the network"
+        )
+        yield "no_majority", name, text
+    if member.standing == "suspect":
+        yield "suspected_node", name, f"no recent heartbeat from {name}: check its process and the network"
+    if member.lagging:
+        text = (
+            f"the event loop is lagging on {name}: if its log names a job that blocks the loop, run that job in a "
+            "thread or a process"
+        )
+        yield "lagging_node", name, text
+    if member.slow:
+        cause = "its process is busy with other code"
+        advice = "calls that need this node wait for it, so reduce the load on that process"
+        if member.slow_task:
+            cause = f"the task {member.slow_task} holds its GIL or blocks its event loop"
+            advice = 'give that task executor="process"'
+        yield "slow_node", name, f"{name} is slow, so the cluster prefers other nodes: {cause}; {advice}"
+
+
+def _in_data_dir(stranded: StrandedJobs) -> _Found:
+    for folder, calls in stranded.inboxes.items():
+        text = (
+            f"no node has accepted {_count(calls, 'enqueue call')} from the inbox {folder}: start a node with this "
+            'data directory, or find the reason in its log, after "jobs stay in the inbox"'
+        )
+        yield "stuck_inbox", str(folder), text
+    for folder, jobs in stranded.journals.items():
+        contents = _count(jobs, "job") if jobs else "jobs"
+        text = f"no node uses the journal in {folder}: start one more node to recover {contents} from it"
+        yield "unused_journal", str(folder), text
+
+
+def _count(count: int, noun: str) -> str:
+    return f"{count} {noun}{'' if count == 1 else 's'}"

@@ -1,0 +1,39 @@
+"""The rule of `/ready`: a node is ready unless a problem of its own keeps it from accepting jobs."""
+
+from __future__ import annotations
+
+from ..channel import channel_of
+from ..concurrency.blocking import in_thread
+from ..core.schema.ids import NO_JOB
+from ..core.schema.requests import Enqueue, Refusal
+from ..core.schema.workflows import WORKFLOW_TASK
+from ..node import Node
+from ..runtime.node_channel import NodeChannel
+from ..views.models import ClusterView
+from ..views.problems import find_problems
+
+REFUSING_KINDS = ("no_majority", "full_disk")
+"""The kinds of problems with which a node refuses jobs."""
+
+
+async def why_not_ready(node: Node) -> str | None:
+    """Return the reason why the node accepts no jobs, or None if it accepts them."""
+    if node.state != "running":
+        return f"the node is {node.state}"
+    # Contact no other node. Otherwise one silent node would delay the probes of all nodes beyond their time limit.
+    me = tuple(member for member in await in_thread("zhero-ready", node.members) if member.is_me and member.joined)
+    if not me:
+        return "the node has not joined the cluster yet"
+    full_disks = (node.name,) if _is_disk_full(node) else ()
+    own_status = ClusterView(me, queues={}, dead=0, plans=(), missing=(), uptime_ms=0, full_disks=full_disks)
+    return next((problem.text for problem in find_problems(own_status) if problem.kind in REFUSING_KINDS), None)
+
+
+def _is_disk_full(node: Node) -> bool:
+    """Return whether the node would now refuse a job because of its disk."""
+    channel = channel_of(node)
+    if not isinstance(channel, NodeChannel):
+        return False
+    # Every node has the workflow task. The call is only examined, and enqueues nothing.
+    refused = channel.running().foresee_refusal(Enqueue(WORKFLOW_TASK, [(NO_JOB, b"")]))
+    return refused is not None and refused.reason is Refusal.DISK_FULL
