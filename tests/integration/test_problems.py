@@ -232,7 +232,9 @@ async def test_unused_journal_is_reported_and_read_once(capsys: Capture, monkeyp
 
 @pytest.mark.release
 async def test_unreachable_node_is_reported(capsys: Capture) -> None:
-    async with zhero.Node([mail]) as node, zhero.Node([mail], name="hidden", advertise="tcp://127.0.0.9:0"):
+    # The problem is listed only while the node tries to join, so the node must not start a cluster of its own.
+    hidden = zhero.Node([mail], name="hidden", advertise="tcp://127.0.0.9:0", solo_after=3600)
+    async with zhero.Node([mail]) as node, hidden:
         await check_reports(node, capsys, "unreachable_node", "hidden connects to the cluster but cannot be reached")
 
 
@@ -272,3 +274,21 @@ async def test_silent_node_is_reported_and_leaves_the_others_ready(monkeypatch: 
     assert (problem.subject, problem.blocks_restart, ready.status) == ("other", True, 200)
     assert problem.to_dict() in json.loads(overview.body)["problems"]
     assert b'zhero_problems{kind="silent_node",severity="warning"} 1' in metrics.body
+
+
+@pytest.mark.release
+async def test_wait_continues_after_its_node_has_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
+    has_asked, status = threading.Event(), zhero.Client.status
+
+    async def record_status(client: zhero.Client) -> zhero.ClusterView:
+        view = await status(client)
+        has_asked.set()
+        return view
+
+    monkeypatch.setattr(zhero.Client, "status", record_status)
+    async with zhero.Node([mail], partition="majority", quorum=2, drain_timeout=0) as node:
+        await wait_for_problem(node, "no_majority")
+        waiting = asyncio.ensure_future(run("status", "--check", "--wait", "1m"))
+        await until(has_asked.is_set)
+    async with zhero.Node([mail]):
+        assert await waiting == 0
