@@ -13,9 +13,13 @@ import contextlib
 import socket
 import sys
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-with contextlib.suppress(ImportError):  # Python can be built without it.
+if TYPE_CHECKING:
     import ctypes
+else:
+    with contextlib.suppress(ImportError):  # Python can be built without it.
+        import ctypes
 
 _READ_BYTES = 4_096
 

@@ -84,7 +84,7 @@ class Calls:
         self._deferred: list[tuple[Caller, Call]] = []
         self._deferred_count = self._deferred_bytes = 0  # The number of deferred jobs, and the size of their arguments.
         replies = self._replies = Replies(context, lambda caller, answer: self.routing.correct_refusal(caller, answer))
-        self.transfers = Transfers(context, self.reroute)
+        self.transfers = Transfers(context, self.reroute, lambda now_ms: self.routing.send_queued(now_ms))
         routing = self.routing = Routing(
             context, self._try_locally, self._has_job, replies.send, self.transfers.must_precede
         )

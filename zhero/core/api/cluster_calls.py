@@ -34,7 +34,6 @@ from ..schema.requests import (
     estimate_answer_bytes,
 )
 from ..schema.validation import is_valid_pause
-from ..schema.values import QUEUE_BY_STATE
 from .context import Context
 from .exports import Exports
 from .gather import Gather
@@ -92,8 +91,7 @@ class ClusterCalls:
             return
         own = self._own_answers[type(call)](call, now_ms)
         if isinstance(own, JobCounts | ClusterStatus):
-            for state in self._transfers.counted_elsewhere():
-                own.queues[QUEUE_BY_STATE[state].value] -= 1
+            self._transfers.subtract_duplicates(own)
         missing = self._missing_nodes(call)
         if self._member_list.others or missing or isinstance(call, ReadExport | FindJob):
             self.gather.start(caller, call, own, now_ms, missing=missing)

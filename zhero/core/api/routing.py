@@ -148,9 +148,18 @@ class Routing:
         if not isinstance(caller, int):  # A client may repeat a request.
             self.abandon(caller)
         request = _PendingRequest(caller, call, to_owner, now_ms)
-        if self.has_queued_calls and type(call) is Enqueue and not self._must_queue(call):
-            self.process_pending(now_ms)  # The queued calls are older, and may be free to go.
+        if self.has_queued_calls and not self._must_queue(call):
+            self.send_queued(now_ms)  # The queued calls are older, and may be free to go.
         self._send(request, now_ms)
+
+    def send_queued(self, now_ms: int) -> None:
+        """Send the calls that no longer have to wait for a transfer."""
+        if self.has_queued_calls:
+            queued = [ref for ref, request in self._requests.items() if request.is_queued]
+            free = [self._forget(ref) for ref in queued if not self._must_queue(self._requests[ref].call)]
+            self.has_queued_calls = len(free) < len(queued)
+            for request in free:
+                self._send(request, now_ms)
 
     def _send(self, request: _PendingRequest, now_ms: int) -> None:
         request.retry_at_ms, request.is_queued = None, self._must_queue(request.call)
@@ -388,10 +397,9 @@ class Routing:
 
     def process_pending(self, now_ms: int) -> None:
         """Resend the forwarded calls whose retry is due. Fail the calls that the owner did not answer in time."""
+        self.send_queued(now_ms)
         for ref, request in list(self._requests.items()):
-            if request.is_queued and not self._must_queue(request.call):
-                self._send(self._forget(ref), now_ms)
-            elif request.retry_at_ms is not None and now_ms >= request.retry_at_ms:
+            if request.retry_at_ms is not None and now_ms >= request.retry_at_ms:
                 if self._awaits_primary(request):
                     request.retry_at_ms = None
                     continue
@@ -403,7 +411,6 @@ class Routing:
             ):
                 request.awaiting.clear()
                 self._retry_or_refuse(ref, request, now_ms)
-        self.has_queued_calls = self.has_queued_calls and any(item.is_queued for item in self._requests.values())
 
     def _awaits_primary(self, request: _PendingRequest) -> bool:
         """Return whether the job's primary has probably received the request and will answer when the job finishes."""

@@ -36,11 +36,12 @@ from ..schema.members import Incarnation
 from ..schema.messages import JobsTransferred, TransferJobs
 from ..schema.payloads import params_bytes
 from ..schema.policies import limits_of
+from ..schema.queues import DEFAULT_QUEUE
 from ..schema.records import Chunk
-from ..schema.requests import Call, Enqueue
+from ..schema.requests import Call, CancelJob, ClusterStatus, Enqueue, JobCounts
 from ..schema.timestamps import earliest
 from ..schema.validation import is_valid_chunk
-from ..schema.values import JobState
+from ..schema.values import QUEUE_BY_STATE, JobState
 from .context import Context
 
 BATCH_COUNT = 200
@@ -78,9 +79,13 @@ class Transfers:
 
     Args:
         reroute: Redirects a caller that waits for a job to the job's new primary.
+        on_sent: Called after a batch has been sent, because `must_precede` may have changed.
     """
 
-    def __init__(self, context: Context, reroute: Callable[[Caller, JobId, bool, int], None]) -> None:
+    def __init__(
+        self, context: Context, reroute: Callable[[Caller, JobId, bool, int], None], on_sent: Callable[[int], None]
+    ) -> None:
+        self._on_sent = on_sent
         self._context = context
         self._shards = context.shards
         self._reroute = reroute
@@ -129,7 +134,10 @@ class Transfers:
         return True
 
     def must_precede(self, call: Call) -> bool:
-        """Return whether a call for the owner must wait, so that it does not overtake this node's earlier calls."""
+        """Return whether a call must wait, so that it does not overtake the jobs that this node is transferring."""
+        if type(call) is CancelJob:  # Right behind the transfer, it reaches the owner before the job can start.
+            batch = self._batch
+            return batch is not None and not batch.is_sent and call.job in batch.jobs
         if not self._reserved or type(call) is not Enqueue:
             return False
         return call.task in self._shards.own.shard.queue.coordinated_tasks and self._has_reserved()
@@ -139,16 +147,20 @@ class Transfers:
             self._reserved.popleft()
         return bool(self._reserved)
 
-    def counted_elsewhere(self) -> list[JobState]:
-        """Return the states of the local jobs that the other side will also count, if this node starts a query now."""
+    def subtract_duplicates(self, counts: JobCounts | ClusterStatus) -> None:
+        """Remove the jobs that the other side of a transfer will count too from this node's answer to its own query."""
         # The query follows `TransferJobs` to the owner, and precedes `JobsTransferred` to the source.
-        own, delayed, batch = self._shards.own, self._shards.delayed, self._batch
-        local = self._context.members.local.incarnation
-        states = [own.shard.jobs.state(job) for job in batch.jobs] if batch is not None and batch.is_sent else []
+        batch, delayed, members = self._batch, self._shards.delayed, self._context.members
+        moving = [(batch.log.shard, job) for job in batch.jobs] if batch is not None and batch.is_sent else []
         for source, jobs in self._unconfirmed.items():
-            if delayed is not None and source in self._context.members and source != local:
-                states += map(delayed.shard.jobs.state, jobs)
-        return [state for state in states if state in _WAITING]
+            if delayed is not None and source in members and source != members.local.incarnation:
+                moving += [(delayed.shard, job) for job in jobs]
+        for shard, job in moving:
+            if (state := shard.jobs.state(job)) in _WAITING:
+                counts.queues[QUEUE_BY_STATE[state].value] -= 1
+            if state is JobState.READY and isinstance(counts, JobCounts):
+                name = shard.queue.queue_of(job) or DEFAULT_QUEUE
+                counts.named_queues[name] = max(0, counts.named_queues.get(name, 0) - 1)
 
     # --- source -------------------------------------------------------------------------------------------------------
 
@@ -167,6 +179,7 @@ class Transfers:
         is_due = batch is not None and batch.send_at_ms is not None and batch.send_at_ms <= now_ms
         if batch is not None and is_due:
             self._send(batch, now_ms)
+            self._on_sent(now_ms)
         if self._shards.delayed is not None:
             is_sending = self._batch is not None and self._batch.is_ordered
             self._shards.delayed.shard.queue.expects_older_jobs = (

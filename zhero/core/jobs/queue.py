@@ -298,7 +298,8 @@ class JobQueue:
         for group in self.uncommitted:
             work, count = work_of(group.header, self.policies), len(group.jobs)
             yield work, (0, count, 0, 0) if is_paused(work) else (count, 0, 0, 0)
-        for job in filter(self.is_ready, self.parked):
+        moving = [job for job in self.misplaced if self._jobs.state(job) is JobState.READY]
+        for job in (*filter(self.is_ready, self.parked), *moving):
             yield work_of(self._jobs.header_of(job), self.policies), (0, 0, 1, 0)
         for job in filter(self.is_ready, self._paused):
             yield work_of(self._jobs.header_of(job), self.policies), (0, 1, 0, 0)

@@ -14,13 +14,16 @@ from __future__ import annotations
 import contextlib
 import errno
 import sys
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import zmq
 import zmq.backend
 
-with contextlib.suppress(ImportError):  # Python can be built without it.
+if TYPE_CHECKING:
     import ctypes
+else:
+    with contextlib.suppress(ImportError):  # Python can be built without it.
+        import ctypes
 
 Socket = zmq.Socket[bytes]
 

@@ -295,7 +295,24 @@ def test_job_is_counted_once_during_its_transfer(name):
         refs.append(cluster.peers[name].ask(CountJobs()))
         cluster.run(1)
     cluster.run(100)
-    assert {sum(cluster.peers[name].replies[ref].queues.values()) for ref in refs} == {3}
+    answers = [cluster.peers[name].replies[ref] for ref in refs]
+    assert {(sum(answer.queues.values()), answer.named_queues["default"]) for answer in answers} == {(3, 3)}
+
+
+@pytest.mark.parametrize("names", ["ab", "abc"])
+@pytest.mark.parametrize("stall_ms", [0, 900])
+@pytest.mark.parametrize("wait_ms", range(0, 12, 2))
+def test_cancellation_follows_its_job_to_the_owner_at_once(names, stall_ms, wait_ms):
+    cluster = shared_cluster(names)
+    a, b = cluster.peers["a"], cluster.peers["b"]
+    a.stopped = stall_ms > 0
+    (job,) = b.put("limited", 1, 50)
+    cluster.run(wait_ms)
+    b.ask(CancelJob(job))
+    cluster.run(stall_ms)
+    a.stopped = False
+    cluster.run(1_000)
+    assert (b.answer, cluster.runs_of([job])) == (ActionResult(True), [])
 
 
 @pytest.mark.parametrize("names", ["a", "ab"])
