@@ -14,6 +14,7 @@ STATEMENT_MAX_BYTES = 4_096
 Parsing the values takes about 15 µs per kilobyte, whereas the saving is the same for each statement.
 """
 SCRIPT_MAX_BYTES = 256 * 1024
+"""The total size of the binary values up to which a script is used."""
 
 
 def as_script(ops: list[Op]) -> str | None:
