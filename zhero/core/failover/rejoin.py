@@ -24,7 +24,7 @@ from .hold import Doubt, Hold
 from .owner import Ownership
 from .recovery_query import RecoveryQueries, RecoveryQuery
 from .replica_import import ReplicaImports
-from .workers import adopt_query_result, apply_final_report, requeue_orphans
+from .workers import adopt_query_result, apply_final_report, requeue_orphans, requeue_unreceived
 
 
 class Rejoin:
@@ -119,6 +119,7 @@ class Rejoin:
         if is_restarted:
             # Requeue the runs of the old process now. Otherwise the successor would count its crash a second time.
             requeue_orphans(self._context, log, now_ms, only_node=local.node)
+            requeue_unreceived(log, query)
         self._handoffs.hand_off(log, successor, now_ms)
 
     def _find_successor(self, log: ShardLog, query: RecoveryQuery) -> Incarnation | None:

@@ -15,6 +15,7 @@ from ..jobs.crashes import (
     rerun_delay_ms,
     suspect_outcome,
 )
+from ..jobs.lineage import INDEX_BITS, covers, log_id_of
 from ..jobs.shard import Shard
 from ..replication.log import ShardLog
 from ..replication.roles import Role
@@ -98,6 +99,25 @@ def requeue_orphans(context: FailoverContext, log: ShardLog, now_ms: int, *, onl
     for worker in sorted({*_pinned_members(log.shard), *log.shard.jobs.assigned_counts, *former}):
         if worker not in context.members and only_node in (None, worker.node):
             release_worker(context, log, worker, now_ms, is_progress_unknown=True)
+
+
+def requeue_unreceived(log: ShardLog, query: RecoveryQuery) -> None:
+    """Requeue the jobs that a restarted primary had assigned to its backup, although no member has received them.
+
+    Such a job may have been accepted locally. Otherwise the successor would notice only later that it is not running.
+    """
+    shard, origins = log.shard, log.shard.lineage.origins
+    held = {assignment.run.job for assignments in query.assignments.values() for assignment in assignments}
+    # An at-most-once job is assigned only after its commit, so an absent node has received it.
+    jobs = [
+        job
+        for job, record in shard.jobs.records.items()
+        if record.worker in query.assignments and job not in held and job in origins and record.attempt == 1
+        if origins[job] >> INDEX_BITS == log_id_of(log.id) and not covers(query.known_logs, origins[job])
+        if not (record.header.once or record.cancel_requested or record.target) and shard.allows(job, Unassigned)
+    ]
+    if jobs:
+        log.append(Unassigned(jobs))
 
 
 def apply_final_report(context: FailoverContext, log: ShardLog, final: FinalReport, now_ms: int) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sized
 from dataclasses import replace
-from itertools import groupby
+from itertools import filterfalse, groupby
 
 from ..limits import UNPACKED_BYTES, Limits
 from ..schema.entries import (
@@ -654,13 +654,15 @@ class Shard:
         if chunk.ready or chunk.records:
             self.queue.last_import_index = self.last_index
         ready, delayed = self.jobs.import_packed(chunk)
+        for record in filter(_was_returned, chunk.records):  # These are older than the jobs that were never assigned.
+            self._import_record(replace(record))
         for number, group in groupby(ready, lambda item: item[1][:4]):
             self.queue.enqueue_ready(self.jobs.headers.header_of(number), [job for job, _ in group])
         self.queue.due.push_all((int.from_bytes(packed[10:PREFIX_BYTES]), job) for job, packed in delayed)
         self.unique.add_packed(chunk)
         for item in chunk.broadcasts:
             self.broadcasts[item.job] = BroadcastState(dict(item.pending), dict(item.finished))
-        for record in chunk.records:
+        for record in filterfalse(_was_returned, chunk.records):
             self._import_record(replace(record))
         if chunk.origins:
             added = {*chunk.jobs, *[dead.job for dead in chunk.dead]}
@@ -797,3 +799,9 @@ def _queued_state(header: Header, due_at_ms: int) -> JobState:
     if not due_at_ms:
         return JobState.READY
     return JobState.WAITING if header.step is not None and is_never(due_at_ms) else JobState.DELAYED
+
+
+def _was_returned(record: JobRecord) -> bool:
+    """Return whether an ordinary job was assigned, and is ready again without having started."""
+    is_ordinary = record.target is None and record.header.step is None and record.header.unique is None
+    return record.has_turn and not record.attempt and record.state is JobState.READY and is_ordinary

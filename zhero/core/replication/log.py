@@ -298,8 +298,7 @@ class ShardLog:
         if len(self.backups) != 1 or min(replica_count, self.peer_count) != 1:
             return None
         ((incarnation, backup),) = self.backups.items()
-        # If this node died, an accepted job that is assigned only in its journal would lose its place in the queue.
-        is_complete = backup.acked_index >= self.unreplicated.last_index and backup.result_chunks is None
+        is_complete = backup.acked_index >= 0 and backup.result_chunks is None
         return incarnation if is_complete and not self.is_strict else None
 
     def when_committed(self, replica_count: int, callback: Callable[[], None]) -> None:

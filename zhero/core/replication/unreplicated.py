@@ -13,17 +13,13 @@ UNREPLICATED_MAX_BYTES = 16 * MIB
 
 
 class UnreplicatedJobs:
-    """Counts the locally accepted jobs of one shard until their log entries are committed.
+    """Counts the locally accepted jobs of one shard until their log entries are committed."""
 
-    Attributes:
-        last_index: The log index of the latest such job, or 0.
-    """
-
-    __slots__ = ("_bytes", "_calls", "_count", "last_index")
+    __slots__ = ("_bytes", "_calls", "_count")
 
     def __init__(self) -> None:
         self._calls: deque[tuple[int, int, int]] = deque()  # the log index, the number of jobs, and their size
-        self._count = self._bytes = self.last_index = 0
+        self._count = self._bytes = 0
 
     def has_room(self, commit_index: int, count: int, size: int) -> bool:
         """Return whether `count` more jobs with `size` bytes fit, now that the log is committed up to this index."""
@@ -35,6 +31,5 @@ class UnreplicatedJobs:
 
     def add(self, index: int, count: int, size: int) -> None:
         self._calls.append((index, count, size))
-        self.last_index = index
         self._count += count
         self._bytes += size
