@@ -383,7 +383,10 @@ class Engine:
         return self._cluster_input(now_ms, self._context.journal.handle_disk_space)
 
     def set_slow(self, is_slow: bool, task: str, now_ms: int) -> list[Effect]:
-        """Set whether the application keeps this node from answering promptly, and the responsible task or ""."""
+        """Set whether the application keeps this node from answering promptly, and the responsible task or "".
+
+        Repeat the call about once a second while the node is slow.
+        """
         local = self._context.members.local
         local.is_slow, local.slow_task = is_slow, task
         return self._cluster_input(now_ms, lambda: None)

@@ -61,6 +61,14 @@ class CpuUsage:
     def __init__(self) -> None:
         self._times_s = _times_s()
         self._by_thread_s: dict[int, float] = {}
+        self._starved_ms = 0
+
+    def starved_ms(self) -> int:
+        """Return how long the event loop has waited for a core since the last call. Only Linux reveals that."""
+        before_ms = self._starved_ms
+        with contextlib.suppress(OSError, ValueError, IndexError), open("/proc/thread-self/schedstat", "rb", 0) as file:
+            self._starved_ms = int(file.read(100).split()[1]) // 1_000_000
+        return self._starved_ms - before_ms
 
     def sample(self, job_threads: Mapping[int, str]) -> tuple[bool, str]:
         """Return whether the other threads were busy, and the task that has used most of their time, or "".

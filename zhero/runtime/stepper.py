@@ -205,10 +205,11 @@ class Stepper:
 
     def _sample_slowness(self) -> None:
         slowness, thread = self._slowness, self.timers.heartbeat_thread
-        before = slowness.is_slow, slowness.task
+        was_slow = slowness.is_slow
         are_threads_busy, task = self._cpu_usage.sample(self.executor.tasks_by_thread())
-        slowness.add_sample(thread.lags_ms[-1], are_threads_busy, task or self._task_on_loop)
-        if (slowness.is_slow, slowness.task) != before:
+        lag_ms = thread.lags_ms[-1] - (0 if are_threads_busy else self._cpu_usage.starved_ms())
+        slowness.add_sample(lag_ms, are_threads_busy, task or self._task_on_loop)
+        if slowness.is_slow or was_slow:
             self._apply_effects(self._engine.set_slow(slowness.is_slow, slowness.task, self._clock.now_ms()))
 
     def _note_task_on_loop(self) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
-from tests.support.engine_cluster import Cluster, Peer, T, form_cluster
+from tests.support.engine_cluster import Cluster, Peer, T, form_cluster, owner_of
+from zhero.core.failover.durable_owner import SLOW_OWNER_MIN_MS
 from zhero.core.schema.events import OwnerChanged
 from zhero.core.schema.messages import StartReplica
 from zhero.core.schema.requests import GetStatus, Leave
@@ -45,6 +46,18 @@ def test_nothing_moves_if_all_members_are_slow():
     cluster.frames.clear()
     cluster.run(30_000)
     assert (cluster.peers["a"].is_owner, cluster.sent(StartReplica)) == (True, [])
+
+
+def test_ownership_does_not_circulate_among_members_that_become_slow_in_turn():
+    cluster = form_cluster("a", "b", "c")
+    set_slow(cluster.peers["a"])
+    second = owner_of(cluster)
+    for _ in range(10):
+        set_slow(second)
+    assert second.is_owner
+    cluster.run(SLOW_OWNER_MIN_MS)
+    set_slow(second)
+    assert not second.is_owner
 
 
 def test_safety_comes_before_speed():

@@ -27,6 +27,8 @@ REQUEST_INTERVAL_MS = 2_000
 """How long a node waits before it repeats a request or a failed handoff. An owner ignores requests in a failover."""
 REPLICA_WAIT_MS = 2_000
 """How long a node waits for a replica of the delayed shard, which makes the handoff almost instantaneous."""
+SLOW_OWNER_MIN_MS = 30_000
+"""How long a node keeps a shard that it has received, even if it is slow. Each handoff delays the cluster's calls."""
 FULL_DISK_WAIT_MS = 10_000
 """How long a disk must have had space again before its node requests the shard. The handoff itself frees some space."""
 
@@ -45,6 +47,8 @@ class DurableOwner:
         self._has_space_at_ms = 0
         self._was_full = False
         self._hand_off_at_ms = 0
+        self._served: ShardId | None = None
+        self._kept_until_ms = 0
 
     def process_pending(self, now_ms: int, *, is_settled: bool) -> None:
         """Request the delayed shard or give it away, if another member would be the better owner.
@@ -56,7 +60,9 @@ class DurableOwner:
         if self._was_full and not is_full:
             self._has_space_at_ms = now_ms + FULL_DISK_WAIT_MS
         self._was_full = is_full
-        is_unfit = is_full or self._members.local.is_slow
+        if log is not None and log.id != self._served:
+            self._served, self._kept_until_ms = log.id, now_ms + SLOW_OWNER_MIN_MS if log.term > 1 else 0
+        is_unfit = is_full or (self._members.local.is_slow and now_ms >= self._kept_until_ms)
         if is_unfit and is_settled and log is not None and now_ms >= self._hand_off_at_ms and self._can_hand_off(log):
             self._give_away(log, now_ms, is_full=is_full)
         self._request(self._shard_to_request() if is_settled else None, now_ms)
