@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 REDIS_ONLY = "Redis, in memory, one copy"
-JOURNALS = "two processes and their journals"
+JOURNALS = "a journal, and a second process before it starts"
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +91,12 @@ def other_zhero(path: Path) -> System:
 SYSTEMS = (
     ZHERO,
     replace(ZHERO, name="zhero-memory", held="two processes, in memory", settings=(("ZHERO_DATA_DIR", "none"),)),
-    replace(ZHERO, name="zhero-power", held=f"{JOURNALS}, synced", settings=(("ZHERO_DURABILITY", "power"),)),
+    replace(
+        ZHERO,
+        name="zhero-power",
+        held="a synced journal, and a second process before it starts",
+        settings=(("ZHERO_DURABILITY", "power"),),
+    ),
     replace(ZHERO, name="zhero-no-history", settings=(("ZHERO_HISTORY", "false"),)),
     replace(ZHERO, name="zhero-insecure", settings=(("ZHERO_INSECURE", "true"),)),
     HUEY,
