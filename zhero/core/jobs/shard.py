@@ -804,4 +804,4 @@ def _queued_state(header: Header, due_at_ms: int) -> JobState:
 def _was_returned(record: JobRecord) -> bool:
     """Return whether an ordinary job was assigned, and is ready again without having started."""
     is_ordinary = record.target is None and record.header.step is None and record.header.unique is None
-    return record.has_turn and not record.attempt and record.state is JobState.READY and is_ordinary
+    return bool(record.has_turn) and not record.attempt and record.state is JobState.READY and is_ordinary
