@@ -29,7 +29,7 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "lagging_node": ("warning", True),
     "slow_node": ("warning", False),
     "mixed_definitions": ("warning", False),  # This lasts until the last node of a deploy has restarted.
-    # These two are no errors, because `zhero doctor` must not fail before the start of the node that resolves them.
+    # These two are warnings, because `zhero doctor` must not fail before the start of the node that resolves them.
     "stuck_inbox": ("warning", False),
     "unused_journal": ("warning", True),
 }
