@@ -27,7 +27,7 @@ from ..core.lazy_dataclass import dataclass
 from ..core.limits import CLUSTER_PATTERN, ENTRIES_MAX_COUNT, ENTRY_MAX_BYTES
 from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
-from .files import privacy_command, write_atomically
+from .files import make_private_directory, privacy_command, write_atomically
 
 PORT_MAX = 65_535
 SUFFIX = ".json"
@@ -96,7 +96,6 @@ def ensure_runtime_dir(path: Path) -> Path:
         RuntimeDirInvalid: The directory cannot be created or written, or is not private.
     """
     try:
-        path.parent.mkdir(parents=True, exist_ok=True)
         _make_private(path)
     except OSError as error:
         raise RuntimeDirInvalid(
@@ -219,8 +218,7 @@ def _temp_dirs() -> list[Path]:
 
 def _make_private(path: Path) -> None:
     """Create the directory if needed, and check that it is private to this user."""
-    with contextlib.suppress(FileExistsError):
-        path.mkdir(mode=0o700)
+    make_private_directory(path, parents=True)
     refuse_shared(path)
 
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
 from .directory import Directory, NodeEntry, ensure_runtime_dir, list_clusters, runtime_dirs
+from .files import private_opener
 from .secrets import Secret, keys_of, own_secret, refresh_key_file
 
 LOCK_FILE = ".starting"
@@ -93,7 +94,7 @@ class LocalDiscovery:
         """
         directories = self._for_each_directory(ensure_runtime_dir)
         try:
-            return os.open(directories[-1] / LOCK_FILE, os.O_RDWR | os.O_CREAT | getattr(os, "O_CLOEXEC", 0), 0o600)
+            return private_opener(directories[-1] / LOCK_FILE, os.O_RDWR | os.O_CREAT)
         except OSError as error:
             raise RuntimeDirInvalid(f"can't write {directories[-1] / LOCK_FILE}: {error.strerror}") from error
 

@@ -22,14 +22,38 @@ BYTE_ORDER_MARKS = (
 """Each byte order mark with the name of its Python codec."""
 
 
+def private_opener(path: str | Path, flags: int) -> int:
+    """Open a file, creating it with mode 0600 if needed. This function can be the `opener` of `open`."""
+    return os.open(path, flags, 0o600)
+
+
+def make_private_directory(folder: Path, *, parents: bool = False) -> list[Path]:
+    """Create a directory with mode 0700 unless it exists, and return the directories that were created.
+
+    Args:
+        parents: Whether to create missing parents, also with mode 0700. `Path.mkdir` leaves their mode to the umask.
+
+    Raises:
+        OSError: A directory cannot be created.
+    """
+    is_parent_missing = parents and not os.path.lexists(folder.parent)
+    created = make_private_directory(folder.parent, parents=True) if is_parent_missing else []
+    try:
+        folder.mkdir(mode=0o700)
+    except FileExistsError:
+        return created
+    if folder.stat().st_mode & 0o700 != 0o700:  # A umask such as 177 would lock out the owner too.
+        folder.chmod(0o700)
+    return [*created, folder]
+
+
 def write_new(file: Path, text: str) -> None:
     """Create a file with mode 0600 and write the text to it.
 
     Raises:
         OSError: The file exists or cannot be written.
     """
-    descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with open(descriptor, "w", encoding="utf-8") as stream:
+    with open(file, "x", encoding="utf-8", opener=private_opener) as stream:
         stream.write(text)
 
 

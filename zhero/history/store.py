@@ -16,6 +16,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
+from ..cluster.files import private_opener
 from ..codec.search import ParamsSearch
 from ..codec.values import decode_dict
 from ..core.limits import MIB
@@ -113,7 +114,7 @@ class Store:
         if file is not None:
             # Never open an existing file here: closing it would release the locks of other nodes in this process.
             with contextlib.suppress(FileExistsError):
-                os.close(os.open(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+                os.close(private_opener(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY))
         self._inode = None if file is None else file.stat().st_ino
         connect = partial(
             sqlite3.connect, file or ":memory:", timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False

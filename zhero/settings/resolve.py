@@ -244,7 +244,7 @@ class Settings:
         if self.origins["cluster"] == "default":
             candidates += self.project.former_clusters(self.title)
         paths = dict.fromkeys(folder / JOURNAL_ROOT / name for folder, name in candidates)
-        return [path for path in paths if path != self.data_dir and path.is_dir()]
+        return [path for path in paths if path != self.data_dir and os.path.isdir(path)]
 
     @property
     def limits(self) -> Limits:

@@ -16,12 +16,12 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from ...cluster.files import sync_file
+from ...cluster.files import make_private_directory, private_opener, sync_file
 from ...codec.encodings import WireInvalid
 from ...codec.records import packer
 from ...core.schema.ids import JobId, format_job_id
 from ...core.schema.requests import Enqueue
-from ..journal.data_dir import LOCATION_FILE, last_holders, private_opener, sync_directory
+from ..journal.data_dir import LOCATION_FILE, last_holders, sync_directory
 
 FOLDER = "inbox"
 JOINED_FILE = "joined"
@@ -94,8 +94,7 @@ class Inbox:
         Raises:
             OSError: The file cannot be written. The inbox then does not contain the call.
         """
-        with contextlib.suppress(FileExistsError):
-            self.folder.mkdir(mode=0o700)
+        if make_private_directory(self.folder):
             sync_directory(self.data_dir)
         body = _pack(call)
         entry = InboxEntry(called_at_ns, call.jobs[0][0], len(body))
@@ -124,7 +123,7 @@ class Inbox:
         """Record whether the node that now uses the data directory has the `join` setting."""
         with contextlib.suppress(OSError):  # the disk may be full
             if has_join:
-                (self.data_dir / JOINED_FILE).touch(0o600)
+                os.close(private_opener(self.data_dir / JOINED_FILE, os.O_WRONLY | os.O_CREAT))
             else:
                 (self.data_dir / JOINED_FILE).unlink(missing_ok=True)
 

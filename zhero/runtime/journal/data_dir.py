@@ -23,7 +23,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
 
-from ...cluster.files import privacy_command, sync_file, try_lock, write_atomically
+from ...cluster.files import (
+    make_private_directory,
+    privacy_command,
+    private_opener,
+    sync_file,
+    try_lock,
+    write_atomically,
+    write_new,
+)
 from ...diagnostics.logger import LOG
 from ...errors import DataDirInvalid, DataDirLocked
 from .wal import system_boot_id
@@ -49,7 +57,7 @@ class DataDir:
         self.folder = folder
         try:
             _make_directories(folder)
-            self._lock = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self._lock = private_opener(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT)
         except OSError as error:
             raise DataDirInvalid(
                 f"can't use {folder} for the journal: {error.strerror or error}; choose another directory (data_dir), "
@@ -161,17 +169,9 @@ def shared_directory_id(root: Path, zone: str) -> int:
     return int.from_bytes(blake2b(repr(identity).encode(errors="replace"), digest_size=6).digest())
 
 
-def private_opener(path: str, flags: int) -> int:
-    """Open a file, creating it with mode 0600 if needed. Pass this function as the `opener` of `open`."""
-    return os.open(path, flags | getattr(os, "O_CLOEXEC", 0), 0o600)
-
-
 def _make_directories(folder: Path) -> None:
     """Create the directory and its parents, and sync them to disk so that they survive a power failure."""
-    missing = [folder] if not folder.exists() else []
-    missing += [parent for parent in folder.parents if missing and not parent.exists()]
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    for created in missing:
+    for created in make_private_directory(folder, parents=True):
         sync_directory(created.parent)
 
 
@@ -201,7 +201,7 @@ def make_private(file: Path) -> None:
         DataDirInvalid: The file cannot be created, or belongs to another user.
     """
     try:
-        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = private_opener(file, os.O_RDWR | os.O_CREAT)
         try:
             if os.name == "posix" and os.fstat(descriptor).st_mode & 0o077:
                 os.fchmod(descriptor, 0o600)
@@ -237,8 +237,8 @@ def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path]
                 raise
             warnings.append(str(error))
             continue
-        with contextlib.suppress(OSError), (root.parent / ".gitignore").open("x", encoding="utf-8") as file:
-            file.write("*\n")
+        with contextlib.suppress(OSError):
+            write_new(root.parent / ".gitignore", "*\n")
         return data_dir
     raise DataDirInvalid(
         f"no data directory is free for this node: all {SLOTS_MAX_COUNT} numbered directories under {root} are in use"

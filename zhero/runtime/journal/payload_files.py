@@ -19,12 +19,13 @@ from zlib import crc32
 
 from msgpack import unpackb
 
+from ...cluster.files import make_private_directory, private_opener
 from ...codec.encodings import Encoding, WireInvalid
 from ...codec.large_values import has_value_above, reference_hook, with_references
 from ...codec.records import pack_row
 from ...core.limits import LARGE_BYTES
 from ..payload_registry import PayloadRegistry
-from .data_dir import private_opener, sync_directory
+from .data_dir import sync_directory
 from .spool import GARBAGE_MAX_BYTES, Spool
 
 PAYLOADS_DIR = "payloads"
@@ -168,7 +169,7 @@ class PayloadFiles:
         file = self._folder / payload_id.hex()
         if not file.exists():
             if not self._folder.exists():
-                self._folder.mkdir(mode=0o700, exist_ok=True)
+                make_private_directory(self._folder)
                 sync_directory(self._folder.parent)
             unfinished = file.with_suffix(f".{threading.get_ident()}")
             try:

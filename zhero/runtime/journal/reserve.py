@@ -7,7 +7,7 @@ import os
 from enum import Enum, auto
 from pathlib import Path
 
-from .data_dir import private_opener
+from ...cluster.files import private_opener
 
 RESERVE_BYTES = 4 * 1024 * 1024
 # The test write must need more space than the journal write that failed. File systems allocate space in whole blocks,

@@ -20,6 +20,7 @@ import struct
 from pathlib import Path
 from zlib import crc32
 
+from ...cluster.files import make_private_directory, private_opener
 from ...core.lazy_dataclass import dataclass
 from .data_dir import sync_directory
 
@@ -126,8 +127,8 @@ class Spool:
         """Write the data of the added rows. After an `OSError`, the call can be repeated."""
         for file, offset, data in self._unwritten:
             if not offset and not self._folder.exists():
-                self._folder.mkdir(mode=0o700, exist_ok=True)
-            descriptor = os.open(file.path, os.O_WRONLY | os.O_CREAT, 0o600)
+                make_private_directory(self._folder)
+            descriptor = private_opener(file.path, os.O_WRONLY | os.O_CREAT)
             try:
                 written = 0
                 while written < len(data):

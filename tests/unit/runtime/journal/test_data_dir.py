@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from zhero.cluster.directory import ensure_runtime_dir
 from zhero.errors import DataDirInvalid, DataDirLocked
 from zhero.runtime.journal.data_dir import (
     DATABASE_FILE,
@@ -48,6 +49,18 @@ def test_journal_files_are_private_regardless_of_umask(tmp_path: Path) -> None:
     assert {"lock", "place", "reserve", DATABASE_FILE, f"{DATABASE_FILE}-wal"} <= found.keys()
     assert found.pop("data") == 0o700
     assert set(found.values()) == {0o600}
+
+
+@pytest.mark.parametrize("umask", [0, 0o022, 0o177])
+def test_created_parent_directories_are_private_regardless_of_umask(tmp_path: Path, umask: int) -> None:
+    before = os.umask(umask)
+    try:
+        lock_free_slot(tmp_path / "state" / "zhero" / "shop", []).close()
+        ensure_runtime_dir(tmp_path / "state" / "run" / "user")
+    finally:
+        os.umask(before)
+    directories = dict.fromkeys(["state", "zhero", "shop", "0", "run", "user"], 0o700)
+    assert modes(tmp_path / "state") == {**directories, **dict.fromkeys([".gitignore", "lock", "place"], 0o600)}
 
 
 def test_opening_a_world_readable_journal_restricts_its_permissions(tmp_path: Path) -> None:
