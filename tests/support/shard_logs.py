@@ -25,9 +25,13 @@ def merged(name: str, *sources: ShardLog) -> ShardLog:
     """Return a new shard into which the sources were merged one after the other."""
     target = new_log(name)
     for source in sources:
-        merge = ShardMerge(target, source.id, export_lineage(source.shard, source.id, 0))
-        for chunk in (*export_all(source.shard), export_schedules(source.shard)):
-            merge.add(chunk, 1_000)
-        merge.finish(1_000)
-        target.shard.check()
+        merge_into(target, source)
     return target
+
+
+def merge_into(target: ShardLog, source: ShardLog) -> None:
+    merge = ShardMerge(target, source.id, export_lineage(source.shard, source.id, 0))
+    for chunk in (*export_all(source.shard), export_schedules(source.shard)):
+        merge.add(chunk, 1_000)
+    merge.finish(1_000)
+    target.shard.check()

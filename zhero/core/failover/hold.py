@@ -169,11 +169,16 @@ def release_answered(log: ShardLog, answered: Collection[NodeId], forgetful: Col
         if any(node in answered for node in record.awaited_nodes)
     ]
     _update_held(log, [record for record in remaining if record.awaited_nodes])
-    released = [record for record in remaining if not record.awaited_nodes]
-    for record in released:
-        if record.former_worker is not None:  # The job may have started, so it is treated like any job of that worker.
+    _release(log, [record for record in remaining if not record.awaited_nodes])
+
+
+def _release(log: ShardLog, records: list[JobRecord]) -> None:
+    """End the holds of these jobs. A job that may have started is treated like any other job of its former worker."""
+    unassigned = [record.job for record in records if record.former_worker is None]  # `Adopted` clears that field.
+    for record in records:
+        if record.former_worker is not None:
             log.append(Adopted([record.job], [record.attempt], record.former_worker))
-    if unassigned := [record.job for record in released if record.former_worker is None]:
+    if unassigned:
         log.append(DoubtCleared(unassigned))
 
 
@@ -187,8 +192,7 @@ def release_unjournaled(log: ShardLog, now_ms: int) -> None:
     records = [record for record in held_records(log.shard) if _is_answered(record, log.shard.lineage.known)]
     # The primary cannot tell a kill from a power cut, after which a job may have started without a trace.
     lost = {record.job: LOST for record in records if record.header.once and _may_have_been_due(record, now_ms)}
-    if released := [record.job for record in records if record.job not in lost]:
-        log.append(DoubtCleared(released))
+    _release(log, [record for record in records if record.job not in lost])
     if lost:
         append_final(log, Done([*lost], [*lost.values()], now_ms))
 
@@ -214,8 +218,9 @@ def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: 
     # The state of the peer that took the job over is now here, even if that peer has since been removed.
     nodes = tuple(dict.fromkeys(node if item in (local.held_by, incoming.held_by) else item for item in nodes))
     held = replace(local, target=deciding.target, awaited_log=deciding.awaited_log, awaited_nodes=nodes)
-    worker, attempt = deciding.former_worker or incoming.former_worker, max(local.attempt, incoming.attempt)
-    return replace(held, former_worker=worker, attempt=attempt)
+    # The latest assignment may be in progress, even if the copy that knows of it is the older one.
+    latest = max((deciding, incoming, local), key=lambda item: (item.former_worker is not None, item.attempt))
+    return replace(held, former_worker=latest.former_worker, attempt=max(local.attempt, incoming.attempt))
 
 
 def merge_holds(log: ShardLog, chunk: Chunk, source: ShardId, source_logs: Container[int]) -> set[JobId]:

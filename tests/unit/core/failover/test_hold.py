@@ -8,17 +8,18 @@ import pytest
 
 from tests.support.engine_cluster import Cluster, Peer, form_cluster
 from tests.support.merging import SPECS, live_jobs, prepared, replace_node
-from tests.support.shard_logs import HEADER, new_log
+from tests.support.shard_logs import HEADER, merge_into, merged, new_log
 from zhero.core.failover import placement
-from zhero.core.failover.hold import Doubt, Hold, release_unjournaled
+from zhero.core.failover.hold import Doubt, Hold, release_answered, release_unjournaled
 from zhero.core.jobs import lineage
 from zhero.core.limits import Limits
 from zhero.core.membership import swim
-from zhero.core.schema.entries import Put, TransferStarted
+from zhero.core.schema.entries import Adopted, Put, TransferStarted
 from zhero.core.schema.events import JobsHeld
 from zhero.core.schema.ids import JobId
 from zhero.core.schema.records import Chunk
 from zhero.core.schema.requests import ActionResult, DiscardFailedJob, RetryFailedJob
+from zhero.core.schema.values import JobState
 
 
 @pytest.fixture(autouse=True)
@@ -102,3 +103,30 @@ def test_at_most_once_job_that_its_primary_lacks_is_lost_unless_it_is_being_tran
 
     release_unjournaled(log, 2_000)
     assert log.shard.jobs.is_live(job) is is_transferring
+
+
+def test_job_that_a_merge_holds_returns_to_the_worker_of_its_latest_attempt() -> None:
+    job, worker, absent = JobId(1), new_log("worker").primary, new_log("absent").primary.node
+    first = new_log("first")
+    first.append(Put(HEADER, [(job, b"")], 1_000, 0, log_id=lineage.log_id_of(first.id), index=1))
+    served, outdated = merged("served", first), merged("outdated", first)
+    served.append(Adopted([job], [1], worker))
+    Hold(Doubt.OUTDATED, awaited_log=lineage.log_id_of(outdated.id), awaited_nodes=(absent,)).apply_to_jobs(
+        outdated, [job]
+    )
+
+    merge_into(served, outdated)
+    assert served.shard.jobs.state(job) is JobState.DOUBTFUL
+    release_answered(served, [absent])
+    assert served.shard.jobs.record_of(job).worker == worker
+
+
+def test_job_that_its_primary_lacks_returns_to_its_worker() -> None:
+    log, job, awaited_log, worker = new_log("a"), JobId(1), 7, new_log("worker").primary
+    log.append(Put(HEADER, [(job, b"")], 1_000, 0))
+    log.append(Adopted([job], [1], worker))
+    Hold(Doubt.OUTDATED, awaited_log=awaited_log).apply_to_jobs(log, [job])
+    log.amend(Chunk(known_logs=[(lineage.end_mark(awaited_log), 1)]))
+
+    release_unjournaled(log, 2_000)
+    assert log.shard.jobs.record_of(job).worker == worker
