@@ -17,7 +17,7 @@ from ...core.schema.effects import Caller, Emit, Persist
 from ...core.schema.entries import Assigned, Done, Imported, Put, Revived, ScheduleAdvanced
 from ...core.schema.events import JobFinished
 from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, reissued_id, step_id
-from ...core.schema.journal import AppendToSegment
+from ...core.schema.journal import AppendToSegment, CompactSegment, JournalOp
 from ...core.schema.members import Incarnation
 from ...core.schema.requests import (
     AbandonRequest,
@@ -113,6 +113,7 @@ class JobHistory:
         number: For a periodic task, the sequence number of the scheduled run. Otherwise 0.
         acceptor: The first node that replied that the job was accepted.
         journaled_by: The addresses of the primaries that have written the job's `Put` entry to their journals.
+        copied_by: The addresses of the nodes that have written the job to their journals in any way.
         is_accepted_locally: Whether the job was accepted while it had no replica, because a shared directory had it.
         pending_count: The number of enqueue calls for the job that were not refused. A `NOT_ACCEPTED` reply does not
             count as a refusal, because the job may have been stored anyway.
@@ -148,6 +149,7 @@ class JobHistory:
     acceptor: SimNode | None = None
     accepted_us: int = 0
     journaled_by: set[str] = field(default_factory=set[str])
+    copied_by: set[str] = field(default_factory=set[str])
     is_accepted_locally: bool = False
     pending_count: int = 0
     runs: list[ObservedRun] = field(default_factory=list[ObservedRun])
@@ -477,6 +479,8 @@ class JobHistories:
         assert node.disk is not None
         for persist in persists:
             for step in persist.ops:
+                for job in filter(self.jobs.__contains__, _stored_jobs(step)):
+                    self.jobs[job].copied_by.add(node.address)
                 if not isinstance(step, AppendToSegment) or not node.disk.is_primary(step.segment):
                     continue
                 for entry in step.entries:
@@ -490,6 +494,17 @@ class JobHistories:
     def enqueued_jobs(self) -> Iterator[JobHistory]:
         """Return the jobs that callers enqueued. Jobs that schedules and broadcasts created are left out."""
         return (history for history in self.jobs.values() if history.enqueues)
+
+
+def _stored_jobs(step: JournalOp) -> Iterator[JobId]:
+    """Yield the unfinished jobs that a journal operation stores, except for those of an incomplete replica."""
+    for entry in step.entries if isinstance(step, AppendToSegment) else ():
+        if isinstance(entry, Put):
+            yield from (job for job, _ in entry.jobs)
+        elif isinstance(entry, Imported):
+            yield from entry.chunk.jobs
+    for chunk in step.chunks if isinstance(step, CompactSegment) and step.last_index >= 0 else ():
+        yield from chunk.contents.jobs
 
 
 def _step_ids(call: Enqueue) -> list[JobId]:

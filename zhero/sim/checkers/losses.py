@@ -92,8 +92,9 @@ class LossChecker:
         backups = self._histories.backups(history)
         disk_history = self._fault_history.disk_history
         damaged = disk_history.addresses_that_may_have_lost(history)
-        if history.is_accepted_locally and not damaged.isdisjoint(history.journaled_by):
-            return True  # The shared disk has failed, on which a replica would have been too.
+        is_unreplicated = history.is_accepted_locally and len(history.copied_by - history.journaled_by) < backups
+        if is_unreplicated and not damaged.isdisjoint(history.journaled_by):
+            return True  # The shared disk has failed before the backups had stored the job on it.
         if not disk_history.all_have_journals:
             return self._fault_history.may_be_lost(backups, history.stored_since_us)
         return bool(damaged) and (
