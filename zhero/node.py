@@ -47,7 +47,8 @@ from .runtime.execution.handlers import Handler
 from .runtime.execution.main_module import is_importing_tasks, refuse_while_imported
 from .runtime.inbox.files import Inbox
 from .runtime.inbox.reader import InboxReader
-from .runtime.journal.data_dir import DataDir, lock_free_slot, shared_directory_id
+from .runtime.journal.data_dir import DataDir, lock_free_slot
+from .runtime.journal.location import JournalLocation
 from .runtime.lifecycle import Lifecycle
 from .runtime.network.network import NetworkConfig
 from .runtime.node_channel import NodeChannel
@@ -235,7 +236,7 @@ class Node(Hub):
         self._tasks_lock = threading.RLock()
         self._checked_for_children: set[str] = set()
         self._driver: Driver | None = None
-        self._data_directory: DataDir | None = None
+        self._data_directory: JournalLocation | None = None
         self._adoption: JournalAdopter | None = None
         self._inbox: InboxReader | None = None
         self._lifecycle = Lifecycle(self.name, self.settings.drain_timeout, self._open, self._on_fork)
@@ -427,6 +428,7 @@ class Node(Hub):
             open_journal=None
             if data_directory is None
             else partial(open_journal_in, data_directory.folder, cluster, config.durability),
+            journal_location=data_directory,
             is_journal_optional=config.is_journal_optional,
             zone=config.zone or "",
             durable_disk=config.durable_disk,
@@ -449,17 +451,17 @@ class Node(Hub):
             and config.uses_journal_slot
             and can_run_recovery_nodes(setup.network_config, driver.endpoint, majority=config.limits.majority)
         )
-        directory_id = 0
-        if data_directory is not None and recovers_journals:
-            directory_id = shared_directory_id(data_directory.folder.parent, setup.zone)
-        driver.set_directory_id(directory_id)
+        if data_directory is not None:
+            data_directory.is_shared = recovers_journals
+            driver.set_directory_id(data_directory.directory_id())
         inbox = None if data_directory is None or config.data_dir is None else Inbox(config.data_dir)
         awaits_inbox = inbox is not None and inbox.has_entries()
         with self._tasks_lock:
             self._driver = self._own_channel.driver = driver
             driver.start(self._specs(), awaits_local_journals=recovers_journals, awaits_inbox=awaits_inbox)
         running_nodes.append(self)
-        if recovers_journals:
+        if data_directory is not None and recovers_journals:
+            directory_id = data_directory.directory_id
             self._adoption = adoption = JournalAdopter(setup, config.slots, config.durability, driver, directory_id)
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.stop
@@ -500,7 +502,7 @@ class Node(Hub):
         for events in self._events:
             events.end()
 
-    def _open_data_dir(self) -> DataDir | None:
+    def _open_data_dir(self) -> JournalLocation | None:
         """Lock and return this node's data directory, or return None if the node has no journal.
 
         Raises:
@@ -511,7 +513,7 @@ class Node(Hub):
         if config.data_dir is None or config.durability == "memory":
             return None
         if not config.uses_journal_slot:
-            return DataDir(config.data_dir)
+            return JournalLocation(DataDir(config.data_dir), None, config.zone or "")
         warnings: list[str] = []
         try:
             found = lock_free_slot(config.data_dir, warnings, config.former_slots())
@@ -522,7 +524,7 @@ class Node(Hub):
             return None
         for text in warnings:
             LOG.warning("! %s", text)
-        return found
+        return JournalLocation(found, config.data_dir, config.zone or "")
 
     async def aclose(self, drain_timeout: float | timedelta | None = None) -> int:
         """Shut the node down gracefully: take no new jobs, and let running jobs finish. Safe to call from any loop.

@@ -169,22 +169,40 @@ async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers):
         assert await client.result(job, timeout=PATIENCE_S) == int(n)
 
 
-@pytest.mark.parametrize("reason", ["deleted", "setting"])
-async def test_enqueue_waits_for_the_replica_if_the_journal_is_not_enough(workers, reason):
+async def test_enqueue_waits_for_the_replica_if_the_setting_requires_it(workers):
     backup = await workers.start("backup")
     caller = await workers.start("caller")
-    waiting = caller if reason == "deleted" else await workers.start("waiting", ZHERO_WAIT_FOR_REPLICA="true")
+    waiting = await workers.start("waiting", ZHERO_WAIT_FOR_REPLICA="true")
     await workers.suspend_unneeded(backup, caller)
-    if reason == "deleted":
-        shutil.rmtree(workers.folder / ".zhero")
-    else:
-        caller.send_signal(signal.SIGSTOP)
+    caller.send_signal(signal.SIGSTOP)
     workers.submit(waiting)
     assert await workers.answer(waiting, 0.5) is None
     for process in (backup, caller):
         process.send_signal(signal.SIGCONT)
     assert await workers.answer(waiting)
-    assert ("journal was deleted or moved" in (workers.folder / "log").read_text()) == (reason == "deleted")
+
+
+@pytest.mark.parametrize("deleted", ["directory", pytest.param("lock", marks=pytest.mark.release)])
+async def test_job_that_only_a_deleted_journal_had_survives_a_kill(workers, deleted):
+    backup = await workers.start("backup")
+    caller = await workers.start("caller")
+    await workers.suspend_unneeded(backup, caller)
+    caller.stdin.write(b"pad\n")
+    for _ in range(30):
+        workers.submit(caller)
+        assert await workers.answer(caller)
+
+    if deleted == "lock":
+        next(workers.folder.glob(".zhero/*/1/lock")).unlink()
+    else:
+        shutil.rmtree(workers.folder / ".zhero")
+        workers.submit(caller)
+        if await workers.answer(caller, 0.5) is None:  # An answer would mean that the new journal has every job.
+            workers.count -= 1
+            await until(lambda: "has been written again" in (workers.folder / "log").read_text())
+    caller.kill()
+    backup.send_signal(signal.SIGCONT)
+    await until(lambda: workers.runs().keys() >= set(range(1, workers.count + 1)))
 
 
 @pytest.mark.parametrize("task", [pytest.param("spin", marks=pytest.mark.release), "block"])

@@ -74,6 +74,9 @@ LINES: dict[str, LineMutation] = {
     "a job is accepted locally although a member has another disk": LineMutation(
         "P1", "api.local_acceptance", "if member.directory_id != directory_id:", "if False:", "shared"
     ),
+    "a journal that is written again lacks the unchanged jobs": LineMutation(
+        "P1", "journal.writer", "for chunk in export_all(shard):", "for chunk in ():", "shared"
+    ),
     "backups are chosen without regard to zones": LineMutation(
         "P1", "replication.ranking", "            closeness(member, copies[0]),\n", "", "zones"
     ),

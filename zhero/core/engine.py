@@ -382,6 +382,10 @@ class Engine:
         """Record that the journal can write again after its disk was full."""
         return self._cluster_input(now_ms, self._context.journal.handle_disk_space)
 
+    def rewrite_journal(self, now_ms: int) -> list[Effect]:
+        """Write the node's whole state again, because its journal was deleted or replaced."""
+        return self._cluster_input(now_ms, self._context.journal.rewrite)
+
     def set_slow(self, is_slow: bool, task: str, now_ms: int) -> list[Effect]:
         """Set whether the application keeps this node from answering promptly, and the responsible task or "".
 

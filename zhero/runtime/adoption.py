@@ -93,7 +93,7 @@ class JournalAdopter:
         roots: Callable[[], Iterable[Path]],
         durability: str,
         driver: Driver,
-        directory_id: int = 0,
+        directory_id: Callable[[], int] = lambda: 0,
     ) -> None:
         self._setup = setup
         self._roots = roots
@@ -274,11 +274,12 @@ class JournalAdopter:
             pools={ANY_QUEUE: 0},
             limits=replace(self._setup.limits, journal_wait_ms=0),  # a handoff counts only once it is in the journal
             is_journal_optional=False,
+            journal_location=None,
             on_failure=lambda: None,
             has_job_listeners=lambda: False,
             open_journal=partial(open_journal_in, data_dir.folder, config.cluster, self._durability),
         )
-        return _RecoveryNode(data_dir, setup, self._directory_id)
+        return _RecoveryNode(data_dir, setup, self._directory_id())
 
 
 class _RecoveryNode:

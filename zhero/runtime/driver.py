@@ -188,7 +188,8 @@ class Driver:
         self._stepper.step(check_deadline=True)  # The engine must know the executor's capacity before the first call.
 
     def _recover_from_journal(self, journal: Journal) -> None:
-        engine, feed = self._engine, self._stepper.feed
+        engine, feed, watch = self._engine, self._stepper.feed, self._stepper.journal_watch
+        assert watch is not None
         for text in journal.damage:
             self._log.error("! journal is damaged path=%s: %s", journal.folder, text)
         journal.start(
@@ -196,6 +197,8 @@ class Driver:
             lambda fault, reason: call_on_loop(self.loop, lambda: feed(engine.handle_persist_failed, fault, reason)),
             lambda: call_on_loop(self.loop, lambda: feed(engine.handle_disk_space)),
             is_optional=self._setup.is_journal_optional,
+            location=self._setup.journal_location,
+            on_rewritten=lambda: call_on_loop(self.loop, watch.on_rewritten),
         )
         contents, journal.contents = journal.contents, JournalContents()
         feed(engine.restore, contents)
@@ -234,6 +237,7 @@ class Driver:
             A future that resolves to a `LeaveResult` once the node has left the cluster.
         """
         self.before_leaving()
+        self._stepper.check_journal()
         self._history.begin_leaving()
         self._executor.runner.processes.stop_within(drain_s)
         if self._journal is not None:

@@ -15,6 +15,7 @@ from ..core.schema.requests import Answer, Call, ChangeSchedule, Enqueue, PauseJ
 from ..errors import ConfigError, NotRunning
 from .clock import Clock
 from .execution.runner import Runner
+from .journal.location import JournalLocation
 from .network.network import NetworkConfig
 from .preloader import Feed
 
@@ -68,6 +69,7 @@ class DriverSetup:
     has_job_listeners: Callable[[], bool]
     open_history: Callable[[Engine, Clock, Callable[[Call], Awaitable[Answer]], Feed, bool], History]
     open_journal: Callable[[int], Journal] | None = None
+    journal_location: JournalLocation | None = None
     is_journal_optional: bool = False
     zone: str = ""
     durable_disk: bool = False

@@ -28,6 +28,7 @@ from .clock import Clock
 from .driver_setup import DriverSetup
 from .execution.executor import Executor
 from .execution.handlers import Handler
+from .journal.watch import JournalWatch
 from .log_limit import EventLogger
 from .lookups import LOOKUPS, HeldLookups
 from .network.heartbeat_thread import HeartbeatThread
@@ -84,6 +85,8 @@ class Stepper:
         self._slowness, self._cpu_usage = Slowness(), CpuUsage()
         self._task_on_loop = ""  # the task that the heartbeat thread has last seen running on the loop
         self.events = EventSink(engine, setup, logger)
+        warn = self.events.limited_log.warn
+        self.journal_watch = None if journal is None else JournalWatch(engine, journal, setup.journal_location, warn)
         self.lookups = HeldLookups()
         self.callers = Callers(self._submit, self.wake, self._abandon, setup.not_running_error, clock.now_ms)
         self.executor = Executor(
@@ -185,20 +188,24 @@ class Stepper:
             self._is_idle = not more
 
     def _report_written(self, ticket: int, now_ms: int, *, more: bool) -> list[Effect]:
-        assert self._journal is not None
-        if self._engine.relies_on_journal and not self._journal.files.are_in_place():
-            self._engine.set_directory_id(0)
-            self.events.limited_log.warn(
-                f"! journal was deleted or moved path={self._journal.folder}: this node's jobs now survive only "
-                "through their replicas; restart the node to get a new journal"
-            )
-        return self._engine.handle_persisted(ticket, now_ms, more=more)
+        effects = self._check_journal(now_ms) if self._engine.relies_on_journal else []
+        return effects + self._engine.handle_persisted(ticket, now_ms, more=more)
+
+    def _check_journal(self, now_ms: int) -> list[Effect]:
+        return [] if self.journal_watch is None else self.journal_watch.check(now_ms)
+
+    def check_journal(self) -> None:
+        """Write the journal again if it was deleted or replaced."""
+        if self.is_running and (effects := self._check_journal(self._clock.now_ms())):
+            self._apply_effects(effects)
+            self.wake()
 
     def _on_heartbeat_tick(self, next_in_s: float) -> None:
         if not self.is_running:
             return
         self.timers.on_heartbeat_tick(next_in_s)
         self._sample_slowness()
+        self.check_journal()
         if self._step_handle is not None:
             self._step_handle.cancel()
         self.step(check_deadline=True)

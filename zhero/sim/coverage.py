@@ -195,7 +195,7 @@ ADDED_SITUATIONS = {
     "expiry": ("job expired", "retry expired", "job started by its deadline"),
     "handlers": ("failure handler enqueued",),
     "batching": ("work postponed under steady load", "assignment without arguments"),
-    "shared": ("job accepted locally", "journal opened by a recovery node"),
+    "shared": ("job accepted locally", "journal opened by a recovery node", "journal written again"),
     "slow": ("node became slow",),
 }
 """For each of `ADDED_FEATURES`, the situations that must occur if `FEATURES_MIN_SEEDS` or more simulations use it."""

@@ -20,7 +20,7 @@ from dataclasses import field, replace
 
 from ...errors import Bug
 from ..jobs.shard import Shard
-from ..jobs.snapshot import export_schedules
+from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
 from ..limits import LARGE_BYTES
 from ..membership.member_list import MemberList
@@ -118,7 +118,7 @@ class JournalWriter:
         self._new_ids: dict[ShardLog, tuple[int, ShardId]] = {}  # The unconfirmed ids, each with its write's ticket.
         self._wait_ms = wait_ms
         self._check_at_ms: int | None = None  # When to check for an overdue write.
-        self._is_late = self._is_disk_full = self._is_finishing = False
+        self._is_late = self._is_disk_full = self._is_finishing = self._is_rewrite_due = False
         self._deferred_ops: list[JournalOp] = []  # Segment operations deferred while the journal is late.
         self._catch_up_ticket: int | None = None  # The ticket of the write that brings a late journal up to date.
         self._written_metadata: tuple[object, ...] | None = None
@@ -203,9 +203,21 @@ class JournalWriter:
                 ops, self._deferred_ops = self._deferred_ops + ops, []
                 self._catch_up_ticket = self._ticket
             self._in_flight.append((self._ticket, now_ms, written))
-            self._outbox.add_effect(Persist(self._ticket, ops))
+            self._outbox.add_effect(Persist(self._ticket, ops, self._is_rewrite_due))
+            self._is_rewrite_due = False
             if self._wait_ms and self._check_at_ms is None:
                 self._check_at_ms = now_ms + self._wait_ms
+
+    def rewrite(self) -> None:
+        """Write the whole state to a new journal, as if the journal had fallen behind when the node started."""
+        self._deferred_ops, self._written_metadata, self._is_rewrite_due = [], None, True
+        for segment in self._segments.values():
+            shard, segment.compaction, segment.header_count = segment.log.shard, Compaction(), 0
+            for chunk in export_all(shard):
+                segment.compaction.track_entry(Imported(segment.name, chunk), shard)
+            self._deferred_ops.append(_creation_of(segment))
+        if not self._is_late or self._catch_up_ticket is not None:  # Otherwise `_catch_up` will schedule the write.
+            self._catch_up_ticket = NEXT_TICKET
 
     def _all_logs(self) -> list[tuple[ShardLog | Replica, ShardId]]:
         return [*[(log, log.id) for log in self._shards], *[(replica, name) for name, replica in self._replicas]]
@@ -229,10 +241,7 @@ class JournalWriter:
     def _create_segment(self, log: ShardLog | Replica, name: ShardId, ops: list[JournalOp]) -> _Segment:
         segment = self._segments[id(log)] = _Segment(self._next_segment, log, name)
         self._next_segment += 1
-        is_replica = isinstance(log, Replica)
-        ops.append(
-            CreateSegment(segment.number, name, is_replica, log.clock_offset_ms if isinstance(log, Replica) else 0)
-        )
+        ops.append(_creation_of(segment))
         return segment
 
     def _peer_nodes(self) -> list[NodeId]:
@@ -463,6 +472,11 @@ class JournalWriter:
             key: item.name for key, item in self._segments.items()
         }:
             raise Bug("the shards in the journal differ from this node's shards and replicas")
+
+
+def _creation_of(segment: _Segment) -> CreateSegment:
+    behind_ms = segment.log.clock_offset_ms if isinstance(segment.log, Replica) else 0
+    return CreateSegment(segment.number, segment.name, isinstance(segment.log, Replica), behind_ms)
 
 
 def _track_unwritten(segment: _Segment, log: ShardLog | Replica) -> None:

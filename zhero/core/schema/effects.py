@@ -108,10 +108,14 @@ class Persist:
     """Write these operations to the journal atomically. Writes must happen in the order of their `ticket` numbers.
 
     The runtime must then call `Engine.handle_persisted` or `Engine.handle_persist_failed`.
+
+    Attributes:
+        is_rewrite: Whether the operations store the node's whole state, and belong in a new, empty journal.
     """
 
     ticket: int
     ops: list[JournalOp]
+    is_rewrite: bool = False
 
 
 @dataclass(slots=True)

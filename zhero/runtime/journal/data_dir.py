@@ -18,7 +18,6 @@ import os
 import socket
 import stat
 import sys
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from pathlib import Path
@@ -37,8 +36,6 @@ from ...errors import DataDirInvalid, DataDirLocked
 from .wal import system_boot_id
 
 SLOTS_MAX_COUNT = 1_000
-MTIME_RESOLUTION_S = 2.0
-"""The coarsest resolution with which a file system records when a directory was changed."""
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
 WAL_FILE, SHM_FILE = f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm"
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
@@ -115,38 +112,12 @@ class DataDir:
         with contextlib.suppress(OSError):  # the disk may be full
             write_atomically(file, " ".join(current))
 
+    def lock_stat(self) -> os.stat_result:
+        """Return the status of the locked file, which may have been moved or deleted."""
+        return os.fstat(self._lock)
+
     def close(self) -> None:
         os.close(self._lock)
-
-
-class JournalFiles:
-    """The identity of an open journal's files. Writes still succeed after they were deleted, moved or replaced."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = str(folder)
-        self._inodes = self._current_inodes()
-        self._checked_version: tuple[int, int] | None = None
-
-    def are_in_place(self) -> bool:
-        """Return whether another process would find the journal. This usually takes one system call."""
-        try:
-            folder_stat = os.stat(self._folder)
-        except OSError:
-            return False
-        version = folder_stat.st_ino, folder_stat.st_mtime_ns
-        if version != self._checked_version:
-            if self._current_inodes() != self._inodes:
-                return False
-            if time.time() - folder_stat.st_mtime > MTIME_RESOLUTION_S:  # Otherwise a change may not alter the time.
-                self._checked_version = version
-        return True
-
-    def _current_inodes(self) -> dict[str, int]:
-        inodes: dict[str, int] = {}
-        for name in (DATABASE_FILE, WAL_FILE, LOCK_FILE):
-            with contextlib.suppress(OSError):
-                inodes[name] = os.stat(os.path.join(self._folder, name)).st_ino
-        return inodes
 
 
 def shared_directory_id(root: Path, zone: str) -> int:
@@ -211,12 +182,15 @@ def make_private(file: Path) -> None:
         raise DataDirInvalid(f"can't make {file} private to this user: {error.strerror or error}") from error
 
 
-def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path] = ()) -> DataDir:
+def lock_free_slot(
+    root: Path, warnings: list[str], former_roots: Sequence[Path] = (), *, only_empty: bool = False
+) -> DataDir:
     """Lock and return the first free data directory under `root`.
 
     Args:
         warnings: Receives a message for each slot that is skipped because of a problem.
         former_roots: Directories that were used as `root` earlier. Their unlocked slots are moved to `root` first.
+        only_empty: Whether to skip the slots that have a journal.
 
     Raises:
         DataDirInvalid: No slot can be used.
@@ -236,6 +210,9 @@ def lock_free_slot(root: Path, warnings: list[str], former_roots: Sequence[Path]
             if not os.path.exists(folder / LOCATION_FILE):
                 raise
             warnings.append(str(error))
+            continue
+        if only_empty and has_journal(folder):
+            data_dir.close()
             continue
         with contextlib.suppress(OSError):
             write_new(root.parent / ".gitignore", "*\n")
@@ -280,7 +257,7 @@ def _slots(root: Path) -> list[Path]:
     return [root / str(number) for number in numbers[:SLOTS_MAX_COUNT]]
 
 
-def _has_journal(folder: Path) -> bool:
+def has_journal(folder: Path) -> bool:
     return (folder / DATABASE_FILE).exists() or (folder / RENAMED_DATABASE_FILE).exists()
 
 
@@ -289,7 +266,7 @@ def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
     holders: dict[Path, int] = {}
     for folder in [folder for root in roots for folder in _slots(root)]:
         with contextlib.suppress(OSError, ValueError):  # another user's slot
-            if _has_journal(folder):
+            if has_journal(folder):
                 holders[folder] = int((folder / LOCK_FILE).read_bytes() or 0)
     return holders
 
@@ -297,13 +274,13 @@ def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
 def unlocked_slots(root: Path) -> Iterator[Path]:
     """Yield the numbered data directories under `root` that have a journal and are not locked by any process."""
     for folder in _slots(root):
-        try:
-            lock = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CLOEXEC)
+        try:  # A deleted lock file must not hide a journal.
+            lock = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError:
             continue
         try:
             _lock(lock, folder)
-            if _has_journal(folder):
+            if has_journal(folder):
                 yield folder
         except DataDirLocked:
             pass

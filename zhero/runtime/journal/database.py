@@ -71,18 +71,28 @@ class JournalDatabase:
         prefix: bytes = b"",
         was_named: Callable[[str], bool] = lambda name: False,
     ) -> None:
-        self.folder = folder
         self.damage: list[str] = []
         self._cluster = cluster.encode()
         self._was_named = was_named
         self._sync = "FULL" if level == "power" else "NORMAL"
         self._prefix = prefix
-        self._file, self._renamed_file = folder / DATABASE_FILE, folder / RENAMED_DATABASE_FILE
         self.payloads = PayloadRegistry()
+        self.contents = JournalContents()
+        self._use_folder(folder)
+        self._open(now_ms)
+
+    def _use_folder(self, folder: Path) -> None:
+        self.folder = folder
+        self._file, self._renamed_file = folder / DATABASE_FILE, folder / RENAMED_DATABASE_FILE
         self._tables = self._new_tables()
         self._reserve = DiskReserve(folder)
-        self.contents = JournalContents()
-        self._open(now_ms)
+
+    def _create_again(self, folder: Path) -> None:
+        """Continue with an empty database for the same node, in a locked directory that has no journal."""
+        self._use_folder(folder)
+        self._connect()
+        self._store_identity(is_new=True)
+        self._reserve.allocate()
 
     def _new_tables(self) -> Tables:
         return Tables(self.damage, PayloadFiles(self.folder, self.payloads))
@@ -145,11 +155,14 @@ class JournalDatabase:
             node = b""
         self.node = new_id(self._prefix) if not node else NodeId(node)
         self.boot = max(now_ms, boot + 1)
+        self._store_identity(is_new=not node)
+
+    def _store_identity(self, *, is_new: bool) -> None:
         identity, spool = self._identity(), self._tables.files.spool
         spool.is_enabled = bool(identity["unsynced"])
         spool.sync()
         # Use one transaction, so that a crash or a full disk leaves either a complete journal or none.
-        self._db.executescript("BEGIN;" if node else f"BEGIN; {SCHEMA} PRAGMA user_version = {VERSION};")
+        self._db.executescript(f"BEGIN; {SCHEMA} PRAGMA user_version = {VERSION};" if is_new else "BEGIN;")
         self._write_meta(identity)
         self._execute("DELETE FROM log WHERE shelf = ? AND id >= ?", [*self._tables.torn_logs.items()])
         self._db.execute("COMMIT")

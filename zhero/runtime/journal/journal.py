@@ -25,8 +25,8 @@ from typing import NamedTuple
 
 from ...core.schema.effects import Persist
 from ...core.schema.journal import AppendToSegment, DiskFault
-from .data_dir import JournalFiles
 from .database import JournalDatabase
+from .location import JournalFiles, JournalLocation
 from .orphans import remove_journal
 from .reserve import ErrorCause
 from .scripts import as_script
@@ -100,6 +100,8 @@ class Journal(JournalDatabase):
         on_space_available: Callable[[], None],
         *,
         is_optional: bool = False,
+        location: JournalLocation | None = None,
+        on_rewritten: Callable[[], None] = lambda: None,
     ) -> None:
         """Start the thread that writes to the journal. That thread also calls the callbacks.
 
@@ -108,8 +110,10 @@ class Journal(JournalDatabase):
             on_fault: Called when the disk becomes full or a write fails permanently.
             on_space_available: Called when a full disk has free space again.
             is_optional: Whether the node keeps running without a journal after a write has failed permanently.
+            location: Provides the directory for a write that replaces the journal (see `location.py`).
+            on_rewritten: Called after the commit of such a write.
         """
-        self._is_optional = is_optional
+        self._is_optional, self._location, self._on_rewritten = is_optional, location, on_rewritten
         self._on_written, self._on_fault, self._on_space_available = on_written, on_fault, on_space_available
         self._thread = threading.Thread(target=self._run, name="zhero-journal", daemon=True)
         self._thread.start()
@@ -214,7 +218,11 @@ class Journal(JournalDatabase):
 
     def _write(self, batch: list[Persist | _Statements]) -> bool:
         """Write a batch in one transaction, retrying while the disk is full. Return False if writing must stop."""
+        rewrites = [index for index, write in enumerate(batch) if type(write) is Persist and write.is_rewrite]
         try:
+            if rewrites:
+                batch = batch[rewrites[-1] :]
+                self._replace_database()
             ops = self._statements(batch)
             pages = estimate_pages(ops)
             loop_errors = [batch[0].error] if isinstance(batch[0], _Statements) and batch[0].error else []
@@ -234,9 +242,20 @@ class Journal(JournalDatabase):
                     return False
         except Exception as error:  # after any other error, the contents of the disk are unknown
             return self._fail(error)
+        if rewrites:
+            self._on_rewritten()
         self._on_written(batch[-1].ticket)
         self._wal_pages += pages
         return self._maintain()
+
+    def _replace_database(self) -> None:
+        assert self._location is not None
+        # First, because SQLite would otherwise delete the WAL by its path, which may now be that of another node.
+        self.files.remove_remains()
+        with contextlib.suppress(sqlite3.Error):
+            self._db.close()
+        self._create_again(self._location.renew())
+        self.files, self._wal_pages = JournalFiles(self.folder), 0
 
     def _try_write(self, write: Callable[[], object]) -> bool:
         """Perform a write. Return False if the disk is full, and raise any other error.
@@ -262,7 +281,7 @@ class Journal(JournalDatabase):
 
     def _fail(self, error: Exception) -> bool:
         name = getattr(error, "sqlite_errorname", type(error).__name__)
-        if self._is_optional:
+        if self._is_optional and self.files.are_in_place():  # Otherwise the directory may belong to another node.
             # The node continues without a journal. Remove it, so that no later node recovers its outdated contents.
             self._close_unchanged()
             with contextlib.suppress(OSError):

@@ -99,7 +99,9 @@ class SimDisk:
 
     def write(self, persists: Sequence[Persist], at_us: int = 0) -> None:
         """Write the operations to the disk as one transaction. The data then survives if the process exits."""
-        steps = [step for persist in persists for step in persist.ops]
+        steps: list[JournalOp | None] = []  # None stands for the deletion of the journal.
+        for persist in persists:
+            steps += [None, *persist.ops] if persist.is_rewrite else persist.ops
         for step in steps:
             if isinstance(step, CreateSegment) and not step.is_replica:
                 self._primary_segments.add(step.segment)
@@ -164,8 +166,10 @@ class SimDisk:
             recovered.segments, self._salvaged = self._salvaged, []
         return recovered
 
-    def _apply(self, step: JournalOp) -> None:
-        if isinstance(step, ClusterMetadata):
+    def _apply(self, step: JournalOp | None) -> None:
+        if step is None:
+            self._segments, self._metadata = {}, ClusterMetadata([], None)
+        elif isinstance(step, ClusterMetadata):
             self._metadata = step
         elif isinstance(step, CreateSegment):
             number = -1 if step.is_replica else 0

@@ -1,7 +1,8 @@
 """The other processes of a host: they recover the journals of dead nodes, and they make nodes slow.
 
 With the feature `shared`, all journals are in one directory, so nodes accept jobs locally. As in `runtime/adoption.py`,
-a journal that no process uses is opened by a *recovery node*, which passes its jobs to the cluster and leaves.
+a journal that no process uses is opened by a *recovery node*, which passes its jobs to the cluster and leaves. Now and
+then, a node writes its journal again as if it had been deleted. No process is killed between the two events.
 
 With the feature `slow`, the application of one node after another keeps blocking that node's loop for a moment.
 """
@@ -19,6 +20,7 @@ from .target import FaultTarget
 
 SCAN_EVERY_MS = 700
 SLOW_EVERY_MS = 4_000
+REWRITE_EVERY_MS = 3_000
 _POLL_US = 50_000
 _RECONCILE_MAX_US = 15_000_000
 _HANDOFF_MS = 5_000
@@ -36,8 +38,14 @@ class Neighbours:
         simulation = self._simulation
         if simulation.shares_directory:
             simulation.repeat_while(lambda: self._faults.is_active, self._scan, SCAN_EVERY_MS, self._rng)
+            simulation.repeat_while(lambda: self._faults.is_active, self._rewrite, REWRITE_EVERY_MS, self._rng)
         if "slow" in simulation.features:
             simulation.repeat_while(lambda: self._faults.is_active, self._slow_down, SLOW_EVERY_MS, self._rng)
+
+    def _rewrite(self) -> None:
+        if nodes := [node for node in self._simulation.live_nodes if node.disk and not node.is_recovery_node]:
+            self._simulation.coverage["journal written again"] += 1
+            self._rng.choice(nodes).rewrite_journal()
 
     # --- recovery nodes -----------------------------------------------------------------------------------------------
 

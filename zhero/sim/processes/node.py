@@ -437,6 +437,10 @@ class SimNode:
         """Report to the engine whether the application keeps the node from answering promptly."""
         self._submit_input("slow", is_slow, lambda now_ms: self.engine.set_slow(is_slow, "", now_ms))
 
+    def rewrite_journal(self) -> None:
+        """Replace the journal with a new one, as a node does when it finds that its directory was deleted."""
+        self._submit_input("rewrite_journal", None, self.engine.rewrite_journal)
+
     def suspend(self) -> None:
         """Suspend the process for a moment, during which the simulation can skip any amount of time."""
         self.loop.pause(1)

@@ -14,8 +14,6 @@ from zhero.cluster.directory import ensure_runtime_dir
 from zhero.errors import DataDirInvalid, DataDirLocked
 from zhero.runtime.journal.data_dir import (
     DATABASE_FILE,
-    LOCK_FILE,
-    WAL_FILE,
     DataDir,
     lock_free_slot,
     shared_directory_id,
@@ -214,19 +212,3 @@ def test_directory_id_differs_between_machines_containers_and_users(tmp_path, mo
     with monkeypatch.context() as patch:
         patch.setattr(f"zhero.runtime.journal.data_dir.{source}", other)
         assert shared_directory_id(tmp_path, "") != original
-
-
-@pytest.mark.parametrize("name", [DATABASE_FILE, WAL_FILE, LOCK_FILE, ""])
-@pytest.mark.parametrize("is_old", [False, True])
-def test_journal_notices_that_one_of_its_files_was_moved(tmp_path: Path, name: str, is_old: bool) -> None:
-    data_dir = DataDir(tmp_path / "0")
-    journal = Journal(data_dir.folder, "shop", "process", 1)
-    try:
-        if is_old:
-            os.utime(data_dir.folder, (0, 0))
-        assert journal.files.are_in_place()
-        (data_dir.folder / name).rename(tmp_path / "elsewhere")
-        assert not journal.files.are_in_place()
-    finally:
-        journal.close()
-        data_dir.close()
