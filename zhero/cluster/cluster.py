@@ -10,10 +10,9 @@ that they join the same cluster.
 from __future__ import annotations
 
 import asyncio
-import os
 import re
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -21,12 +20,12 @@ from ..core.lazy_dataclass import dataclass
 from .addresses import LOCAL_PROBE_TIMEOUT_S, is_vacant
 from .directory import NodeEntry
 from .discovery import LocalDiscovery
-from .files import try_lock
+from .files import try_lock, unlock_and_close
 from .identity import Identity
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 
 START_LOCK_TIMEOUT_S = 2.0
-"""How long a node waits for the lock that makes nodes that start together choose the same cluster name."""
+"""How long a node waits for the lock that makes nodes that start together choose the same name and secret."""
 START_LOCK_POLL_S = 0.01
 SET_CLUSTER_HINT = "set `cluster` (ZHERO_CLUSTER) to the same name on all nodes and clients"
 
@@ -43,6 +42,7 @@ class Cluster:
         former_names: The default names that an older version of zhero gave to this cluster, newest first.
         name_origin: A description of where the default name came from, or "" if the name was set explicitly.
         name_warning: A warning that unrelated programs might get the same default name, or "".
+        data_dir: The directory with the cluster's journals, if any. Processes that share it find each other there.
     """
 
     name: str
@@ -54,6 +54,7 @@ class Cluster:
     former_names: tuple[str, ...] = ()
     name_origin: str = ""
     name_warning: str = ""
+    data_dir: Path | None = None
 
     @property
     def shares_user_key(self) -> bool:
@@ -66,7 +67,7 @@ class Cluster:
         return b"" if self.identity is None else self.identity.prefix
 
     def local_discovery(self) -> LocalDiscovery:
-        return LocalDiscovery(self.name, self.runtime_dir)
+        return LocalDiscovery(self.name, self.runtime_dir, self.data_dir)
 
     def keyring(self, discovery: LocalDiscovery) -> Keyring:
         """Return the encryption keys that this process uses for incoming and outgoing connections.
@@ -79,7 +80,10 @@ class Cluster:
             return self.identity.keyring()
         if self.insecure:
             return PLAIN
-        return keyring_of(self.secret or discovery.own_secret(), self.name)
+        if self.secret is not None:
+            return keyring_of(self.secret, self.name)
+        generated = discovery.own_secret()
+        return replace(keyring_of(generated, self.name), generated_secret=generated.texts[0])
 
     def was_named(self, name: str) -> bool:
         """Return whether this cluster may have had the name `name` in an earlier deployment."""
@@ -99,17 +103,24 @@ class Cluster:
 
     @asynccontextmanager
     async def lock_active_name(self) -> AsyncGenerator[Cluster]:
-        """Choose the cluster name for a starting node, and hold a file lock for the duration of the `with` block.
+        """Choose the cluster name for a starting node, and hold file locks for the duration of the `with` block.
 
-        Yield a copy of this object with the name that the running nodes on this host use. Register the new node inside
-        the `with` block, so that the next node to get the lock sees the chosen name.
+        Yield a copy of this object with the name that the running nodes on this host use. Get the keys and register
+        the new node inside the `with` block, so that the next node to get a lock sees the chosen name and secret.
         """
-        # Without former names, or with `join`, there is no name to choose: take no lock and contact no node.
-        if not self.former_names or self.join:
+        if not self.shares_user_key and (self.join or not self.former_names):  # There is nothing to choose.
             yield self
             return
-        async with _hold_lock(self.local_discovery().open_lock_file()):
-            yield await self.with_active_name()
+        async with _hold_locks(self.local_discovery().open_lock_files()):
+            cluster = await self.with_active_name()
+            discovery = cluster.local_discovery()
+            entries = discovery.entries()
+            # The secret of a killed node must not be preferred to the secret of a running one.
+            if len({entry.key for entry in entries}) > 1:
+                for entry, has_stopped in zip(entries, await asyncio.gather(*map(is_gone, entries)), strict=True):
+                    if has_stopped:
+                        discovery.remove_stale(entry)
+            yield cluster
 
     async def with_active_name(self) -> Cluster:
         """Return the cluster under the name that the running local nodes use, which may be a former name."""
@@ -121,19 +132,20 @@ class Cluster:
 
 
 @asynccontextmanager
-async def _hold_lock(descriptor: int) -> AsyncGenerator[None]:
-    """Lock an open file for the duration of the `with` block, and then close the file.
+async def _hold_locks(descriptors: Iterable[int]) -> AsyncGenerator[None]:
+    """Lock open files for the duration of the `with` block, and then close them.
 
-    If another process holds the lock for longer than `START_LOCK_TIMEOUT_S`, run the block without the lock.
+    If other processes hold a lock for longer than `START_LOCK_TIMEOUT_S`, run the block without that lock.
     """
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + START_LOCK_TIMEOUT_S
-    try:
-        while not try_lock(descriptor) and loop.time() < deadline:
-            await asyncio.sleep(START_LOCK_POLL_S)
+    with ExitStack() as stack:
+        for descriptor in descriptors:
+            stack.callback(unlock_and_close, descriptor)
+            deadline = loop.time() + START_LOCK_TIMEOUT_S
+            with suppress(OSError):  # A network file system cannot lock a directory.
+                while not try_lock(descriptor) and loop.time() < deadline:
+                    await asyncio.sleep(START_LOCK_POLL_S)
         yield
-    finally:
-        os.close(descriptor)
 
 
 async def is_gone(entry: NodeEntry) -> bool:

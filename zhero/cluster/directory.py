@@ -19,7 +19,7 @@ import os
 import re
 import stat
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, field
 from pathlib import Path
 from typing import cast
 
@@ -53,6 +53,8 @@ class NodeEntry:
         key: The public identifier of the secret that the node listens with (see `secrets.py`), or "" without
             encryption.
         door: An additional endpoint on which the node listens for other hosts, or "".
+        secret: The generated secret that the node listens with, or "" if its secret is configured. Processes with
+            different runtime directories have generated different secrets, and must agree on one.
     """
 
     node: NodeId
@@ -64,6 +66,7 @@ class NodeEntry:
     started_at_ms: int
     key: str = ""
     door: str = ""
+    secret: str = field(default="", repr=False)
 
 
 def runtime_dirs(override: str | Path | None = None) -> tuple[Path, ...]:
@@ -96,6 +99,7 @@ def ensure_runtime_dir(path: Path) -> Path:
         RuntimeDirInvalid: The directory cannot be created or written, or is not private.
     """
     try:
+        make_private_directory(path.parent, parents=True)
         _make_private(path)
     except OSError as error:
         raise RuntimeDirInvalid(
@@ -134,7 +138,7 @@ def list_clusters(root: Path) -> list[str]:
         names = sorted(os.listdir(root))
     except OSError:
         return []
-    return [name for name in names if re.fullmatch(CLUSTER_PATTERN, name) and _entry_files(root / name)]
+    return [name for name in names if re.fullmatch(CLUSTER_PATTERN, name) and entry_files(root / name)]
 
 
 class Directory:
@@ -155,8 +159,7 @@ class Directory:
         """
         file = self._file(entry.node)
         try:
-            _make_private(self.path)
-            write_atomically(file, json.dumps({**asdict(entry), "node": entry.node.hex()}))
+            self._write(file, json.dumps({**asdict(entry), "node": entry.node.hex()}))
         except OSError as error:
             raise RuntimeDirInvalid(f"can't write {file}: {error.strerror}; {RUNTIME_DIR_HINT}") from error
 
@@ -169,7 +172,7 @@ class Directory:
         """Return the contents of all registration files, oldest node first. Files of dead nodes are included."""
         # Even an idle node calls this method every few seconds, so only changed files are read again.
         previous, self._cache = self._cache, {}
-        for file in _entry_files(self.path):
+        for file in self._files():
             version = _file_version(file)
             if version is not None:
                 cached = previous.get(file)
@@ -181,7 +184,7 @@ class Directory:
 
     def unreadable(self) -> list[Path]:
         """Return the paths of the nodes' registration files that cannot be read or parsed."""
-        return [file for file in _entry_files(self.path) if _read(file) is None and file.exists()]
+        return [file for file in self._files() if _read(file) is None and file.exists()]
 
     def remove_stale(self, entry: NodeEntry) -> None:
         """Remove the registration file of a stopped node. Keep the file if the node has restarted in the meantime."""
@@ -193,6 +196,18 @@ class Directory:
 
     def _file(self, node: NodeId) -> Path:
         return self.path / f"{node.hex()}{SUFFIX}"
+
+    def _files(self) -> list[Path]:
+        try:
+            # Another user may have created the directory, to offer false endpoints or a secret that they know.
+            refuse_shared(self.path.parent)
+        except (RuntimeDirInvalid, OSError):
+            return []
+        return entry_files(self.path)
+
+    def _write(self, file: Path, text: str) -> None:
+        _make_private(self.path)
+        write_atomically(file, text)
 
 
 def _is_own(folder: str) -> bool:
@@ -218,7 +233,7 @@ def _temp_dirs() -> list[Path]:
 
 def _make_private(path: Path) -> None:
     """Create the directory if needed, and check that it is private to this user."""
-    make_private_directory(path, parents=True)
+    make_private_directory(path)
     refuse_shared(path)
 
 
@@ -247,9 +262,10 @@ def refuse_shared(path: Path) -> None:
         raise RuntimeDirInvalid(f"the runtime directory {path} can't be written; {RUNTIME_DIR_HINT}")
 
 
-def _entry_files(folder: Path) -> list[Path]:
+def entry_files(folder: Path, suffix: str = SUFFIX) -> list[Path]:
+    """Return the registration files in a directory, or nothing if it cannot be read."""
     try:
-        names = sorted(name for name in os.listdir(folder) if name.endswith(SUFFIX))
+        names = sorted(name for name in os.listdir(folder) if name.endswith(suffix))
     except OSError:
         return []
     return [folder / name for name in names[:ENTRIES_MAX_COUNT]]
@@ -272,7 +288,8 @@ def _read(file: Path) -> NodeEntry | None:
         with open(file, "rb") as stream:
             data = stream.read(ENTRY_MAX_BYTES + 1)
         parsed: object = json.loads(data) if len(data) <= ENTRY_MAX_BYTES else None
-        node = NodeId(bytes.fromhex(file.stem))
+        stem = file.name.partition(".")[0]
+        node = NodeId(bytes.fromhex(stem))
     except (OSError, ValueError, RecursionError):
         return None
     match parsed:
@@ -285,10 +302,10 @@ def _read(file: Path) -> NodeEntry | None:
             "version": str(version),
             "started_at_ms": int(started_at_ms),
             "key": str(key),
-        } if text == node.hex() == file.stem and parse_endpoint(endpoint):
-            door = cast("dict[str, object]", parsed).get("door")  # entries of version 0.1.0 lack this key
-            return NodeEntry(
-                *(node, boot, name, endpoint, pid, version, started_at_ms, key), door if isinstance(door, str) else ""
-            )
+        } if text == node.hex() == stem and parse_endpoint(endpoint):
+            # Entries of earlier versions lack these keys.
+            added = [cast("dict[str, object]", parsed).get(added_key) for added_key in ("door", "secret")]
+            door, secret = (value if isinstance(value, str) else "" for value in added)
+            return NodeEntry(node, boot, name, endpoint, pid, version, started_at_ms, key, door, secret)
         case _:
             return None

@@ -2,7 +2,8 @@
 
 A user's processes can have different default directories (see `directory.runtime_dirs`). This module therefore writes
 the registration files and the user's secret key to all of the directories. An unusable directory is skipped as long as
-another directory works.
+another directory works. Processes that have no runtime directory in common meet in their data directory (see
+`shared_directory.py`).
 
 The system can delete a directory at logout or when it cleans up temporary files. Running nodes then recreate the
 directory. They restore the key first, because a process that finds no key would generate a different key.
@@ -12,14 +13,15 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from ..core.schema.ids import NodeId
 from ..errors import RuntimeDirInvalid
 from .directory import Directory, NodeEntry, ensure_runtime_dir, list_clusters, runtime_dirs
 from .files import private_opener
-from .secrets import Secret, keys_of, own_secret, refresh_key_file
+from .secrets import PREFIX, SECRETS_MAX_COUNT, Secret, decode_key, keys_of, own_secret, refresh_key_file
+from .shared_directory import SharedDirectory
 
 LOCK_FILE = ".starting"
 
@@ -28,13 +30,15 @@ class LocalDiscovery:
     """Finds the nodes of one cluster on this host. Each node registers itself in the runtime directories.
 
     Args:
-        runtime_dir: The only directory to use, or None for the user's default directories.
+        runtime_dir: The only runtime directory to use, or None for the user's default directories.
+        data_dir: The directory with the cluster's journals, in which nodes also register if it exists.
     """
 
-    def __init__(self, cluster: str, runtime_dir: Path | None) -> None:
+    def __init__(self, cluster: str, runtime_dir: Path | None, data_dir: Path | None = None) -> None:
         self.cluster = cluster
         self._runtime_dir = runtime_dir
         self._directories: dict[Path, Directory] = {}
+        self._shared = SharedDirectory(data_dir, cluster) if data_dir is not None and os.name == "posix" else None
         self._announced: NodeEntry | None = None
         self._secret: Secret | None = None
 
@@ -44,30 +48,34 @@ class LocalDiscovery:
         return runtime_dirs(self._runtime_dir)
 
     def own_secret(self) -> Secret:
-        """Return the secret that this user's nodes on this host share, and copy it to each runtime directory that lacks
-        one.
+        """Return the secrets of this user's nodes on this host, starting with the one that a node must listen with.
 
-        If the directories contain different secrets, the result includes all of them. A secret that a registered node
-        uses comes first.
+        These are the secrets in the runtime directories, and those of the registered nodes. A secret that a registered
+        node uses comes first. A runtime directory that lacks a secret gets one.
 
         Raises:
             RuntimeDirInvalid: No directory can be used.
         """
-        directories = self._for_each_directory(ensure_runtime_dir)
-        texts = own_secret(*directories).texts
-        if len(texts) > 1:
-            marks_in_use = {entry.key for entry in self.entries()}
-            texts = tuple(sorted(texts, key=lambda text: keys_of(text, self.cluster).mark not in marks_in_use))
-        self._secret = Secret(texts)
-        return self._secret
+        own = own_secret(*self._for_each_directory(ensure_runtime_dir)).texts
+        entries = self.entries()
+        marks_in_use = {entry.key for entry in entries}
+
+        def by_use(texts: Iterable[str]) -> tuple[str, ...]:
+            return tuple(sorted(texts, key=lambda text: keys_of(text, self.cluster).mark not in marks_in_use))
+
+        self._secret = Secret(by_use(own))
+        offered = dict.fromkeys(entry.secret for entry in entries if entry.secret not in own)
+        others = [text for text in offered if decode_key(text, PREFIX) is not None][:SECRETS_MAX_COUNT]
+        return Secret(by_use([*own, *others]))
 
     def announce(self, entry: NodeEntry) -> None:
-        """Register this node by writing its entry file to every runtime directory.
+        """Register this node by writing its entry file to every runtime directory, and to the data directory.
 
         Raises:
             RuntimeDirInvalid: No directory can be used.
         """
         self._announced = entry
+        self._announce_in_data_dir(entry)
         self._for_each_directory(lambda path: self._directory(ensure_runtime_dir(path)).announce(entry))
 
     def restore(self) -> None:
@@ -84,19 +92,32 @@ class LocalDiscovery:
             if self._announced is not None and not self._directory(path).has(self._announced):
                 self._directory(path).announce(self._announced)
 
+        if self._announced is not None and self._shared is not None and not self._shared.has(self._announced):
+            self._announce_in_data_dir(self._announced)
         self._for_each_directory(restore_in)
 
-    def open_lock_file(self) -> int:
-        """Open the file that nodes lock while they start. The caller must close the returned descriptor.
+    def _announce_in_data_dir(self, entry: NodeEntry) -> None:
+        if self._shared is not None:
+            # The directory may be missing or full. The journal reports that, and `restore` tries again.
+            with contextlib.suppress(RuntimeDirInvalid):
+                self._shared.announce(entry)
 
-        Raises:
-            RuntimeDirInvalid: No directory can be used.
-        """
-        directories = self._for_each_directory(ensure_runtime_dir)
-        try:
-            return private_opener(directories[-1] / LOCK_FILE, os.O_RDWR | os.O_CREAT)
-        except OSError as error:
-            raise RuntimeDirInvalid(f"can't write {directories[-1] / LOCK_FILE}: {error.strerror}") from error
+    def open_lock_files(self) -> Iterator[int]:
+        """Open the files that nodes lock while they start. The caller must close the yielded descriptors."""
+        # A file that cannot be opened is skipped, because the node can start without the lock.
+        for path in reversed(self.paths):
+            try:
+                descriptor = private_opener(ensure_runtime_dir(path) / LOCK_FILE, os.O_RDWR | os.O_CREAT)
+            except (RuntimeDirInvalid, OSError):
+                continue
+            yield descriptor
+            break
+        if self._shared is not None:
+            try:
+                descriptor = os.open(self._shared.path, os.O_RDONLY)
+            except OSError:
+                return
+            yield descriptor
 
     def withdraw(self) -> None:
         """Remove this node's registration files from the runtime directories, ignoring any errors."""
@@ -105,12 +126,14 @@ class LocalDiscovery:
             with contextlib.suppress(RuntimeDirInvalid):
                 self.remove_stale(self._announced)
             self._announced = None
+        if self._shared is not None:
+            self._shared.unlock()
 
     def entries(self) -> list[NodeEntry]:
         """Return the latest registration of each node on this host, oldest node first. Dead nodes are included."""
         latest: dict[NodeId, NodeEntry] = {}
-        for path in self.paths:
-            for entry in self._directory(path).entries():
+        for directory in self._all_directories():
+            for entry in directory.entries():
                 if entry.node not in latest or latest[entry.node].boot < entry.boot:
                     latest[entry.node] = entry
         return sorted(latest.values(), key=lambda entry: (entry.started_at_ms, entry.node))
@@ -120,12 +143,15 @@ class LocalDiscovery:
 
     def remove_stale(self, entry: NodeEntry) -> None:
         """Remove the registration files of a stopped node, unless the node has restarted and rewritten them."""
-        for path in self.paths:
-            self._directory(path).remove_stale(entry)
+        for directory in self._all_directories():
+            directory.remove_stale(entry)
 
     def list_clusters(self) -> list[str]:
         """Return the sorted names of all clusters in which this user has registered nodes on this host."""
         return sorted({name for path in self.paths for name in list_clusters(path)})
+
+    def _all_directories(self) -> list[Directory]:
+        return [*map(self._directory, self.paths), *([self._shared] if self._shared else [])]
 
     def _directory(self, path: Path) -> Directory:
         if path not in self._directories:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import errno
 import os
 from pathlib import Path
@@ -110,6 +111,14 @@ def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
             raise
         return False
     return True
+
+
+def unlock_and_close(descriptor: int) -> None:
+    """Close a file and release its lock, even if a forked child process has inherited the descriptor."""
+    if fcntl is not None:
+        with contextlib.suppress(OSError):
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+    os.close(descriptor)
 
 
 def decode_text(data: bytes) -> str:

@@ -96,10 +96,12 @@ class Keyring:
     Attributes:
         is_per_node: True if each node has its own key pair (see `identity.py`), or False if all nodes share a secret.
             With per-node keys, a node's id starts with the mark of its key.
+        generated_secret: The secret that the process listens with if zhero has generated it, and otherwise "".
     """
 
     keys: tuple[Keys, ...]
     is_per_node: bool = False
+    generated_secret: str = ""
 
     @property
     def mark(self) -> str:

@@ -344,10 +344,11 @@ class ClientChannel(Channel):
     def _no_node_message(self) -> str:
         meeting = self.cluster.local_discovery()
         others = meeting.list_clusters()
+        searched = ", ".join(str(path) for path in (*meeting.paths, self.cluster.data_dir) if path)
         found = f"one of your other clusters ({', '.join(others)})" if others else "another cluster"
         return (
             f"no node of cluster {self.cluster.name} is running on this host (searched "
-            f"{', '.join(map(str, meeting.paths))}): start one with `zhero run`, or specify {found} or a node to join"
+            f"{searched}): start one with `zhero run`, or specify {found} or a node to join"
         )
 
     async def _list_candidates(self) -> list[_Candidate]:

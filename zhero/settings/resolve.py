@@ -216,7 +216,8 @@ class Settings:
             name_origin = f"project {self.project.title(self.title)} in {self.project.deployment.path}"
             name_warning = self.project.warning
         security = self.secret, self.insecure, self.identity
-        return Cluster(self.cluster, self.join, self.runtime_dir, *security, former, name_origin, name_warning)
+        naming = former, name_origin, name_warning
+        return Cluster(self.cluster, self.join, self.runtime_dir, *security, *naming, self.possible_data_dir())
 
     def slots(self) -> list[Path]:
         """Return the directories in which nodes of this project may have stored journals.

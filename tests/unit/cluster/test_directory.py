@@ -157,6 +157,7 @@ def test_entry_file_has_expected_name_mode_and_contents(tmp_path: Path) -> None:
         "started_at_ms": 1_800_000_000_005,
         "key": "0011223344556677",
         "door": "",
+        "secret": "",
     }
 
 

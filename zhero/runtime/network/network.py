@@ -140,7 +140,9 @@ class Network:
         self._warn_about_platform()
         async with self._config.cluster.lock_active_name() as self.cluster:
             self._log_cluster_choice()
-            return await self._bind_and_register(stack)
+            await self._bind_and_register(stack)
+        # Register first and search afterwards, so that of two nodes that start together, at least one finds the other.
+        return await self._find_seeds()
 
     def _warn_about_platform(self) -> None:
         platform = isolating_platform(os.environ)
@@ -168,7 +170,7 @@ class Network:
         elif chosen.name_origin:
             self._log.info("· cluster name chosen cluster=%s: %s", chosen.name, chosen.name_origin)
 
-    async def _bind_and_register(self, stack: AsyncExitStack) -> tuple[MemberInfo, list[str]]:
+    async def _bind_and_register(self, stack: AsyncExitStack) -> None:
         config, incarnation = self._config, self._incarnation
         self._directory = self.cluster.local_discovery()
         keyring = self.cluster.keyring(self._directory)
@@ -189,14 +191,16 @@ class Network:
         self.publisher = self.transport.create_publisher(_heartbeat_endpoint(bound, inbox))
         stack.callback(self.publisher.close)
         pid, now_ms = os.getpid(), time.time_ns() // 1_000_000
-        self._entry = entry = NodeEntry(
-            incarnation.node, incarnation.boot, config.name, inbox, pid, config.version, now_ms, keyring.mark
-        )
+        details = config.name, inbox, pid, config.version, now_ms, keyring.mark
+        self._entry = NodeEntry(incarnation.node, incarnation.boot, *details, secret=keyring.generated_secret)
         stack.callback(self.leave)
-        self._announce(entry)
+        self._announce(self._entry)
+
+    async def _find_seeds(self) -> tuple[MemberInfo, list[str]]:
+        config, incarnation = self._config, self._incarnation
+        inbox, pid, mark = self._entry.endpoint, self._entry.pid, self._entry.key
         join = [seed for seed in self.cluster.join if seed != config.advertise]
         self._seeds = Seeds(join, self._directory, incarnation.node, incarnation.boot, self._log, self._rng, inbox)
-        # Register first and search afterwards, so that of two nodes that start together, at least one finds the other.
         seeds = await self._seeds.refresh(())
         address = public_endpoints(inbox, self.publisher.endpoint, config.advertise, seeds)
         host, _ = split_endpoint(inbox)
@@ -205,7 +209,7 @@ class Network:
                 "! no other host can reach this node: no network interface has an address yet. Start the node after "
                 "the network is up, or put this host's address in the `advertise` setting"
             )
-        details = address.endpoint, pid, config.version, address.heartbeat_endpoint, address.advertised, keyring.mark
+        details = address.endpoint, pid, config.version, address.heartbeat_endpoint, address.advertised, mark
         member = MemberInfo(incarnation, config.name, *details)
         return member, self._without_own(seeds)
 
