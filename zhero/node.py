@@ -35,6 +35,7 @@ from .diagnostics.logger import LOG
 from .errors import ConfigError, DataDirInvalid, NotRunning, ParamsInvalid, Snooze, TaskNotFound
 from .history.service import HistoryConfig, HistoryService
 from .hub import Hub
+from .queries.problems import warn_about_data_dir
 from .runtime.adoption import JournalAdopter, can_run_recovery_nodes
 from .runtime.clock import Clock
 from .runtime.driver import Driver
@@ -50,6 +51,7 @@ from .runtime.inbox.reader import InboxReader
 from .runtime.journal.data_dir import DataDir, lock_free_slot
 from .runtime.journal.location import JournalLocation
 from .runtime.lifecycle import Lifecycle
+from .runtime.moves import journal_roots, record_owner, settle_data_dir
 from .runtime.network.network import NetworkConfig
 from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
@@ -411,6 +413,7 @@ class Node(Hub):
         data_directory = self._data_directory = self._open_data_dir()
         if data_directory is not None:
             stack.callback(data_directory.close)
+            await warn_about_data_dir(config, data_directory.folder)
         history = HistoryConfig(config.data_dir, config.history, config.history_bytes)
         setup = DriverSetup(
             network_config=NetworkConfig(
@@ -462,7 +465,8 @@ class Node(Hub):
         running_nodes.append(self)
         if data_directory is not None and recovers_journals:
             directory_id = data_directory.directory_id
-            self._adoption = adoption = JournalAdopter(setup, config.slots, config.durability, driver, directory_id)
+            roots = partial(journal_roots, config)
+            self._adoption = adoption = JournalAdopter(setup, roots, config.durability, driver, directory_id)
             stack.push_async_callback(adoption.close)
             driver.before_leaving = adoption.stop
             driver.lookups.is_recovering = adoption.is_recovering
@@ -515,13 +519,15 @@ class Node(Hub):
         if not config.uses_journal_slot:
             return JournalLocation(DataDir(config.data_dir), None, config.zone or "")
         warnings: list[str] = []
+        settle_data_dir(config)
         try:
-            found = lock_free_slot(config.data_dir, warnings, config.former_slots())
+            found = lock_free_slot(config.data_dir, warnings, journal_roots(config)[1:])
         except DataDirInvalid as error:
             if not config.is_journal_optional:
                 raise
             LOG.warning("! running without a journal node=%s error=%s", config.name, error)
             return None
+        record_owner(config, config.data_dir)
         for text in warnings:
             LOG.warning("! %s", text)
         return JournalLocation(found, config.data_dir, config.zone or "")

@@ -15,6 +15,7 @@ from typing import Literal
 from ..cluster.addresses import is_loopback
 from ..cluster.cluster import SET_CLUSTER_HINT, Cluster
 from ..cluster.directory import NodeEntry, parse_endpoint
+from ..cluster.mounts import LOCAL_DISK_HINT
 from ..settings.resolve import Settings
 from ..views.problems import Problem
 
@@ -86,6 +87,7 @@ class JournalDisk:
 
     path: str
     free_bytes: int
+    network_warning: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +208,8 @@ def evaluate(observations: Observations) -> list[Finding]:
     ]
     if setup.journals is not None:
         findings.append(_check_journal_disk(setup.journals))
+        if setup.journals.network_warning:
+            findings.append(Finding("file system", "warning", setup.journals.network_warning, LOCAL_DISK_HINT))
     findings.append(_check_bind(setup))
     findings += [_check_seed(seed, setup) for seed in setup.seeds]
     findings += _check_nodes(setup, observations.versions["zhero"])

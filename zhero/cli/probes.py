@@ -27,6 +27,7 @@ from ..channel import channel_of
 from ..client import Client
 from ..cluster.addresses import is_loopback, is_refused, resolve
 from ..cluster.directory import ANY_HOST, PORT_MAX, connectable_endpoint, parse_endpoint, refuse_shared
+from ..cluster.mounts import network_warning
 from ..cluster.secrets import permissions_warning
 from ..errors import RuntimeDirInvalid, ZheroError
 from ..queries.problems import find_stranded_jobs
@@ -133,7 +134,11 @@ def inspect_journal_disk(settings: Settings) -> JournalDisk | None:
     """
     folder = settings.data_dir or resolve_settings(cluster=settings.cluster, data_dir=AUTO).data_dir
     try:
-        return None if folder is None else JournalDisk(str(folder), shutil.disk_usage(folder).free)
+        return (
+            None
+            if folder is None
+            else JournalDisk(str(folder), shutil.disk_usage(folder).free, network_warning(folder))
+        )
     except OSError:
         return None
 

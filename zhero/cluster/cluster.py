@@ -22,6 +22,7 @@ from .directory import NodeEntry
 from .discovery import LocalDiscovery
 from .files import try_lock, unlock_and_close
 from .identity import Identity
+from .project import title_of_default_name
 from .secrets import PLAIN, Keyring, Secret, keyring_of
 
 START_LOCK_TIMEOUT_S = 2.0
@@ -43,6 +44,7 @@ class Cluster:
         name_origin: A description of where the default name came from, or "" if the name was set explicitly.
         name_warning: A warning that unrelated programs might get the same default name, or "".
         data_dir: The directory with the cluster's journals, if any. Processes that share it find each other there.
+        owns_data_dir: Whether `data_dir` is in the project, or is named after the cluster.
     """
 
     name: str
@@ -55,6 +57,7 @@ class Cluster:
     name_origin: str = ""
     name_warning: str = ""
     data_dir: Path | None = None
+    owns_data_dir: bool = False
 
     @property
     def shares_user_key(self) -> bool:
@@ -91,11 +94,10 @@ class Cluster:
         # name, the same project with any other hash counts too. Such a name might come from a release directory that
         # has since been deleted.
         title, _, path_hash = self.name.rpartition("-")
-        is_default = (
-            bool(self.name_origin)
-            and re.fullmatch(rf"{re.escape(title)}-[0-9a-f]{{{len(path_hash)}}}", name) is not None
-        )
-        return is_default or name in self.former_names
+        has_title = re.fullmatch(rf"{re.escape(title)}-[0-9a-f]{{{len(path_hash)}}}", name) is not None
+        # A renamed project can have any title, so accept that only in a directory that no other project uses.
+        was_renamed = self.owns_data_dir and title_of_default_name(name) is not None
+        return (bool(self.name_origin) and (has_title or was_renamed)) or name in self.former_names
 
     def with_each_name(self) -> list[Cluster]:
         """Return a list of this object and one renamed copy for each name that the cluster had before."""

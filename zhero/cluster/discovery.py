@@ -66,7 +66,10 @@ class LocalDiscovery:
         self._secret = Secret(by_use(own))
         offered = dict.fromkeys(entry.secret for entry in entries if entry.secret not in own)
         others = [text for text in offered if decode_key(text, PREFIX) is not None][:SECRETS_MAX_COUNT]
-        return Secret(by_use([*own, *others]))
+        texts = by_use([*own, *others])
+        if others:  # A joining node tries each secret, and the other nodes would log the unused ones as wrong.
+            texts = tuple(text for text in texts if keys_of(text, self.cluster).mark in marks_in_use) or own
+        return Secret(texts)
 
     def announce(self, entry: NodeEntry) -> None:
         """Register this node by writing its entry file to every runtime directory, and to the data directory.

@@ -120,6 +120,12 @@ def cluster_name(title: str, path: Path) -> str:
     return f"{re.sub(r'[^A-Za-z0-9]+', '-', title).strip('-')[:TITLE_MAX_LENGTH] or 'project'}-{path_hash}"
 
 
+def title_of_default_name(name: str) -> str | None:
+    """Return the project's title in a cluster name, or None if the name does not have the form of a default name."""
+    match = re.fullmatch(r"([A-Za-z0-9-]+)-[0-9a-f]{8}", name)
+    return match[1] if match else None
+
+
 def _find_project_root(start: Path) -> Path | None:
     """Return the nearest directory at or above `start` that has a project file, or None."""
     return next(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import math
+import os
 import time
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from ..core.schema.ids import JobId
 from ..core.schema.requests import Enqueue, Refusal, Refused
 from ..errors import DataDirInvalid
 from ..runtime.inbox.files import Inbox, InboxEntry
+from ..runtime.moves import settle_data_dir
 from ..settings.resolve import Settings
 
 INBOX_MAX_COUNT = 100_000
@@ -42,6 +44,8 @@ class InboxWriter:
         if self._inbox is None:
             name = "durability" if self._settings.durability == "memory" else "data_dir"
             return f"`{name}` ({origins[name]}) turns the journal off"
+        if not os.path.exists(self._inbox.data_dir):  # The project may have been moved.
+            settle_data_dir(self._settings.with_possible_data_dir())
         return self._inbox.refusal()
 
     def write(self, call: Enqueue, called_at_ns: int) -> InboxEntry | Refused:

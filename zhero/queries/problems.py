@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ..cluster.mounts import LOCAL_DISK_HINT, network_warning
 from ..concurrency.blocking import in_thread
 from ..core.schema.ids import NodeId
+from ..diagnostics.logger import LOG
 from ..errors import ConfigError
-from ..runtime.inbox.files import Inbox
-from ..runtime.journal.data_dir import DATABASE_FILE, WAL_FILE, unlocked_slots
+from ..runtime.inbox.files import COPIED_FOLDER, Inbox
+from ..runtime.journal.data_dir import DATABASE_FILE, LOCATION_FILE, WAL_FILE, is_copy, is_in_use, unlocked_slots
+from ..runtime.moves import foreign_roots, journal_roots
 from ..settings.fields import AUTO
 from ..settings.resolve import Settings, resolve
 from ..views.models import ClusterView
@@ -41,7 +44,69 @@ def find_stranded_jobs(settings: Settings, members: Iterable[str]) -> StrandedJo
     Args:
         members: The ids of the cluster's members. A replica of their jobs is not stranded.
     """
-    return StrandedJobs(_stuck_calls(settings), dict(_unused_journals(settings, members)))
+    alive = {NodeId(bytes.fromhex(member)) for member in members}
+    stranded = StrandedJobs(_stuck_calls(settings))
+    # A configuration file or a directory that cannot be read must not hide the other problems.
+    with contextlib.suppress(ConfigError, OSError):
+        # Other or earlier nodes of the project may have used the default directory, even if this process does not.
+        if not settings.uses_journal_slot:
+            is_named = settings.origins["cluster"] != "default"
+            settings = resolve(cluster=settings.cluster if is_named else None, data_dir=AUTO)
+        for root in journal_roots(settings):
+            for folder, jobs in _unused_journals(root, alive):
+                stranded.journals[folder] = jobs
+                if is_copy(folder):
+                    stranded.remedies[folder] = _copy_remedy(folder)
+        _add_foreign_jobs(settings, stranded)
+    return stranded
+
+
+async def warn_about_data_dir(settings: Settings, folder: Path) -> None:
+    """Log the risks of a starting node's data directory `folder`, and the jobs nearby that the node leaves alone."""
+    if warning := network_warning(folder):
+        LOG.warning("! %s: %s", warning, LOCAL_DISK_HINT)
+    if foreign_roots(settings) or (folder.parent / COPIED_FOLDER).exists():
+        stranded = StrandedJobs()
+        with contextlib.suppress(OSError):
+            await in_thread("zhero-problems", partial(_add_foreign_jobs, settings, stranded))
+        for problem in find_problems(None, stranded):
+            LOG.warning("! %s", problem.text)
+
+
+def _add_foreign_jobs(settings: Settings, stranded: StrandedJobs) -> None:
+    """Add the jobs that no node takes, because they may belong to another cluster."""
+    inboxes = [Inbox(root, COPIED_FOLDER) for root in settings.slots()[:1]]
+    for root, is_own in foreign_roots(settings).items():
+        if is_in_use(root):
+            continue
+        inboxes.append(Inbox(root))
+        for folder, jobs in _unused_journals(root, set()):
+            stranded.journals[folder] = jobs
+            stranded.remedies[folder] = _copy_remedy(folder) if is_own and is_copy(folder) else _export_remedy(root)
+    for inbox in inboxes:
+        if calls := len(inbox.entries()):
+            stranded.inboxes[inbox.folder] = calls
+            stranded.remedies[inbox.folder] = (
+                "it was copied, or belongs to another cluster name. If no other cluster accepts these calls, move the "
+                f"files to {Inbox(settings.slots()[0]).folder}; otherwise delete them"
+            )
+
+
+def _copy_remedy(folder: Path) -> str:
+    return (
+        "it was copied, restored or moved from another file system. If the original is gone for good, remove "
+        f"{folder / LOCATION_FILE} and restart a node; otherwise delete {folder}"
+    )
+
+
+def _export_remedy(root: Path) -> str:
+    import shlex  # Imported late: a node starts faster without it.
+
+    return (
+        f"it belongs to the cluster {root.name}. Start a node of that cluster, or move the jobs to this one with "
+        f"`zhero export jobs.jsonl --data-dir {shlex.quote(str(root))}` and `zhero import jobs.jsonl`, and then "
+        "delete that directory"
+    )
 
 
 def _stuck_calls(settings: Settings) -> dict[Path, int]:
@@ -53,15 +118,10 @@ def _stuck_calls(settings: Settings) -> dict[Path, int]:
     return {inbox.folder: calls} if calls else {}
 
 
-def _unused_journals(settings: Settings, members: Iterable[str]) -> Iterator[tuple[Path, int | None]]:
-    alive = {NodeId(bytes.fromhex(member)) for member in members}
-    # A configuration file or a directory that cannot be read must not hide the other problems.
-    with contextlib.suppress(ConfigError, OSError):
-        # Other or earlier nodes of the project may have used the default directory, even if this process does not.
-        for root in settings.slots() or resolve(cluster=settings.cluster, data_dir=AUTO).slots():
-            for folder in unlocked_slots(root):
-                if (journal := _summarize(folder, _version_of(folder))).is_needed(alive):
-                    yield folder, journal.jobs
+def _unused_journals(root: Path, alive: Collection[NodeId]) -> Iterator[tuple[Path, int | None]]:
+    for folder in unlocked_slots(root):
+        if (journal := _summarize(folder, _version_of(folder))).is_needed(alive):
+            yield folder, journal.jobs
 
 
 def _version_of(folder: Path) -> tuple[tuple[int, int], ...]:

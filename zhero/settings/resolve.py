@@ -29,7 +29,7 @@ from ..cluster.cluster import Cluster
 from ..cluster.directory import parse_endpoint
 from ..cluster.files import decode_text
 from ..cluster.identity import Identity, read_identity
-from ..cluster.project import PROJECT_FILES, TITLE_MAX_LENGTH, Project, find_project
+from ..cluster.project import PROJECT_FILES, ROOT, TITLE_MAX_LENGTH, Project, find_project
 from ..cluster.secrets import Secret, read_secret_file
 from ..core.lazy_dataclass import dataclass
 from ..core.limits import (
@@ -141,7 +141,7 @@ class Settings:
             them only in memory, for their `result_ttl`.
         history_bytes: The size limit of the history file, in bytes.
         runtime_dir: The directory through which nodes on one host discover each other. The default is private to the
-            user.
+            user. Nodes that share a data directory also discover each other there.
         secret: The shared secret that peers and clients must have. If several are given, the node listens with the
             first secret and accepts all of them. The default is a per-user secret that works only on this host.
         secret_file: A file that contains the secrets, one per line.
@@ -217,7 +217,10 @@ class Settings:
             name_warning = self.project.warning
         security = self.secret, self.insecure, self.identity
         naming = former, name_origin, name_warning
-        return Cluster(self.cluster, self.join, self.runtime_dir, *security, *naming, self.possible_data_dir())
+        data_dir, root = self.possible_data_dir(), self.project.deployment.root
+        is_in_project = data_dir is not None and root != ROOT and Path(os.path.realpath(data_dir)).is_relative_to(root)
+        owns_data_dir = self.uses_journal_slot or (is_in_project and not is_test())
+        return Cluster(self.cluster, self.join, self.runtime_dir, *security, *naming, data_dir, owns_data_dir)
 
     def slots(self) -> list[Path]:
         """Return the directories in which nodes of this project may have stored journals.
@@ -235,6 +238,11 @@ class Settings:
         if self.data_dir is None and self.origins["data_dir"] == "default":
             return _journal_root(self.project) / self.cluster
         return self.data_dir
+
+    def with_possible_data_dir(self) -> Settings:
+        """Return these settings with the data directory that the cluster's nodes use, if this process has none."""
+        data_dir = self.possible_data_dir()
+        return replace(self, data_dir=data_dir, uses_journal_slot=True) if data_dir and not self.data_dir else self
 
     def former_slots(self) -> list[Path]:
         """Return the directories that might still contain journals from earlier deployments of the application."""

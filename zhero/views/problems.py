@@ -66,10 +66,12 @@ class StrandedJobs:
     Attributes:
         inboxes: The number of enqueue calls that have waited too long, by inbox directory.
         journals: The number of jobs in each journal that no node uses. It is None or 0 if the number is unknown.
+        remedies: Why no node will take the jobs in one of these directories by itself, and what to do instead.
     """
 
-    inboxes: Mapping[Path, int] = field(default_factory=dict[Path, int])
-    journals: Mapping[Path, int | None] = field(default_factory=dict[Path, int | None])
+    inboxes: dict[Path, int] = field(default_factory=dict[Path, int])
+    journals: dict[Path, int | None] = field(default_factory=dict[Path, int | None])
+    remedies: dict[Path, str] = field(default_factory=dict[Path, str])
 
 
 _Found = Iterator[tuple[str, str, str]]
@@ -79,8 +81,9 @@ _Found = Iterator[tuple[str, str, str]]
 def find_problems(status: ClusterView | None, stranded: StrandedJobs | None = None) -> list[Problem]:
     """Return the problems that the cluster's status and the data directory show, errors first. Either may be None."""
     found = [*(_in_cluster(status) if status else ()), *(_in_data_dir(stranded) if stranded else ())]
+    lasting = set(map(str, stranded.remedies if stranded else ()))  # Waiting does not resolve these.
     return [
-        Problem(kind, severity, subject, text, blocks_restart)
+        Problem(kind, severity, subject, text, blocks_restart and subject not in lasting)
         for kind, (severity, blocks_restart) in KINDS.items()
         for found_kind, subject, text in found
         if found_kind == kind
@@ -173,14 +176,16 @@ def _in_member(member: MemberView) -> _Found:
 
 def _in_data_dir(stranded: StrandedJobs) -> _Found:
     for folder, calls in stranded.inboxes.items():
-        text = (
-            f"no node has accepted {_count(calls, 'enqueue call')} from the inbox {folder}: start a node with this "
-            'data directory, or find the reason in its log, after "jobs stay in the inbox"'
+        remedy = stranded.remedies.get(folder) or (
+            'start a node with this data directory, or find the reason in its log, after "jobs stay in the inbox"'
         )
+        text = f"no node has accepted {_count(calls, 'enqueue call')} from the inbox {folder}: {remedy}"
         yield "stuck_inbox", str(folder), text
     for folder, jobs in stranded.journals.items():
         contents = _count(jobs, "job") if jobs else "jobs"
         text = f"no node uses the journal in {folder}: start one more node to recover {contents} from it"
+        if remedy := stranded.remedies.get(folder, ""):
+            text = f"no node uses the journal in {folder}, which has {contents}: {remedy}"
         yield "unused_journal", str(folder), text
 
 

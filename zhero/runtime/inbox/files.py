@@ -21,9 +21,11 @@ from ...codec.encodings import WireInvalid
 from ...codec.records import packer
 from ...core.schema.ids import JobId, format_job_id
 from ...core.schema.requests import Enqueue
-from ..journal.data_dir import LOCATION_FILE, last_holders, sync_directory
+from ..journal.data_dir import LOCATION_FILE, is_copied_root, last_holders, sync_directory
 
 FOLDER = "inbox"
+COPIED_FOLDER = "inbox-copied"
+"""Where the calls of a copied inbox are kept. No node reads this directory."""
 JOINED_FILE = "joined"
 """A file that exists if the last node that started in the data directory had the `join` setting."""
 SUFFIX = ".job"
@@ -69,9 +71,9 @@ class InboxEntry(NamedTuple):
 class Inbox:
     """The inbox of `data_dir`, which is the directory of a node's journal or the parent of the numbered directories."""
 
-    def __init__(self, data_dir: Path) -> None:
+    def __init__(self, data_dir: Path, name: str = FOLDER) -> None:
         self.data_dir = data_dir
-        self.folder = data_dir / FOLDER
+        self.folder = data_dir / name
 
     # --- writers ------------------------------------------------------------------------------------------------------
 
@@ -79,6 +81,8 @@ class Inbox:
         """Return the reason why no node may find a job that this process writes here, or "" if a node will."""
         if not (os.path.exists(self.data_dir / LOCATION_FILE) or self._has_used_slot()):
             return f"no node has used the data directory {self.data_dir} yet"
+        if is_copied_root(self.data_dir):
+            return f"the data directory {self.data_dir} was copied or restored, and no node has used it since"
         if os.path.exists(self.data_dir / JOINED_FILE):
             return f"the last node that used {self.data_dir} had `join`, so the next node may start on another host"
         if os.name == "posix" and self.data_dir.stat().st_uid not in (os.geteuid(), 0):

@@ -84,17 +84,15 @@ class DataDir:
 
     def _check_location(self) -> None:
         """Raise `DataDirInvalid` if the data directory was copied from another location or restored from a backup."""
-        # The location file records the original host, inode and device. The inode must still match, and so must the
-        # host or the device. Removing the file overrides the check.
-        folder_stat, file = self.folder.stat(), self.folder / LOCATION_FILE
-        host, inode, device = current = [socket.gethostname(), str(folder_stat.st_ino), str(folder_stat.st_dev)]
-        recorded = file.read_text(encoding="utf-8").split() if file.exists() else []
+        file = self.folder / LOCATION_FILE
+        recorded, current = _locations(self.folder)
+        host = current[0]
         if recorded == current:
             return
         if not recorded:  # a power failure can leave a newly created file empty
             write_atomically(file, " ".join(current))
             return
-        if recorded[1:2] != [inode] or (recorded[0] != host and recorded[2:] != [device]):
+        if is_copy(self.folder):
             raise DataDirInvalid(
                 f"{self.folder} was copied or restored. Its original node may still be running, and two nodes must "
                 f"not share an identity. If the original is gone for good, remove {file} and start again"
@@ -118,6 +116,41 @@ class DataDir:
 
     def close(self) -> None:
         os.close(self._lock)
+
+
+def _locations(folder: Path) -> tuple[list[str], list[str]]:
+    """Return the host, inode and device that a data directory has recorded, if any, and those that it has now."""
+    folder_stat, file = folder.stat(), folder / LOCATION_FILE
+    recorded = file.read_text(encoding="utf-8", errors="replace").split() if file.exists() else []
+    return recorded, [socket.gethostname(), str(folder_stat.st_ino), str(folder_stat.st_dev)]
+
+
+def is_copy(folder: Path) -> bool:
+    """Return whether a data directory was copied or restored. Removing its location file overrides the check."""
+    try:
+        recorded, (host, inode, device) = _locations(folder)
+    except OSError:
+        return False
+    # A recreated container has another host name, and device numbers can change at a reboot.
+    return bool(recorded) and (recorded[1:2] != [inode] or (recorded[0] != host and recorded[2:] != [device]))
+
+
+def is_copied_root(root: Path) -> bool:
+    """Return whether `root` is a copy in which no node has started yet."""
+    slots = _slots(root)
+    return bool(slots) and all(map(is_copy, slots))
+
+
+def has_original_slot(root: Path) -> bool:
+    """Return whether a slot under `root` was certainly created on this host and disk, or has had its check removed."""
+    # This is stricter than `is_copy`: a snapshot of a file system keeps the inodes, and a container that mounts the
+    # project under another path is another deployment.
+    for folder in _slots(root):
+        with contextlib.suppress(OSError):  # another user's slot
+            recorded, current = _locations(folder)
+            if recorded == current[: len(recorded)] and (recorded or has_journal(folder)):
+                return True
+    return False
 
 
 def shared_directory_id(root: Path, zone: str) -> int:
@@ -269,6 +302,11 @@ def last_holders(roots: Iterable[Path]) -> dict[Path, int]:
             if has_journal(folder):
                 holders[folder] = int((folder / LOCK_FILE).read_bytes() or 0)
     return holders
+
+
+def is_in_use(root: Path) -> bool:
+    """Return whether a process has locked a journal under `root`."""
+    return not last_holders([root]).keys() <= set(unlocked_slots(root))
 
 
 def unlocked_slots(root: Path) -> Iterator[Path]:

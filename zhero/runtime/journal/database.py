@@ -213,7 +213,8 @@ class JournalDatabase:
         if name != self._cluster.decode() and not self._was_named(name):
             raise DataDirInvalid(
                 f"{self.folder} holds the journal of cluster {name!r}, but this "
-                f"node belongs to {self._cluster.decode()!r}: give this node another data directory"
+                f"node belongs to {self._cluster.decode()!r}: give this node another data directory, or set "
+                f"`cluster` to {name!r} if the project was only renamed"
             )
         if version != VERSION and version not in MIGRATIONS:
             self.damage.append(f"{self._file.name}: unknown format version {version}")

@@ -1,0 +1,225 @@
+"""The data directory of a project: it is private, a moved project keeps its jobs, and a copy leaves them alone."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import zhero
+from tests.support.released import PREVIOUS, released_zhero
+from tests.support.waiting import until
+from zhero.cli.main import main
+from zhero.producer.inbox_writer import InboxWriter
+from zhero.queries.problems import find_stranded_jobs
+from zhero.runtime.journal.data_dir import DataDir
+from zhero.runtime.moves import moved_roots
+from zhero.settings.resolve import resolve
+from zhero.views.problems import Problem, find_problems
+
+pytestmark = pytest.mark.anyio
+
+PROGRAM = """
+import sys, zhero
+
+@zhero.task(name="remind")
+async def remind() -> None: ...
+
+if sys.argv[1] == "node":
+    zhero.Node([remind]).start()
+remind.options(run_in=3600).enqueue_sync()
+"""
+
+
+@zhero.task(name="remind")
+async def remind() -> None: ...
+
+
+@pytest.fixture
+def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The working directory: a project that is named after its directory, and has the default journal."""
+    monkeypatch.delenv("ZHERO_DATA_DIR")
+    folder = tmp_path / "shop"
+    folder.mkdir()
+    (folder / "zhero.toml").touch()
+    (folder / "main.py").write_text(PROGRAM)
+    monkeypatch.chdir(folder)
+    return folder
+
+
+async def leave_job() -> None:
+    async with zhero.Node([remind]):
+        await remind.options(run_in=3600).enqueue()
+
+
+def run_program(mode: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "main.py", mode]
+    return subprocess.run(command, env={**os.environ, **variables}, capture_output=True, text=True, timeout=60)
+
+
+async def jobs_after_start() -> int:
+    async with zhero.Node([remind], solo_after=0) as node:
+        return len(await node.all_jobs("remind"))
+
+
+def problems() -> list[Problem]:
+    return find_problems(None, find_stranded_jobs(resolve(), []))
+
+
+def copy_to(folder: Path) -> None:
+    os.chdir(shutil.copytree(Path.cwd(), folder, symlinks=True))
+
+
+def forget_owner(project: Path) -> None:
+    """Make the data directory look like one of zhero 0.3.0."""
+    next(project.glob(".zhero/*/project")).unlink()
+
+
+@pytest.mark.parametrize("settings", ["", 'data_dir = "data"'])
+async def test_moved_and_renamed_project_keeps_its_jobs(shop: Path, settings: str) -> None:
+    (shop / "zhero.toml").write_text(settings)
+    await leave_job()
+    (shop.parent / "srv").mkdir()
+    shop.rename(shop.parent / "srv" / "store")
+    assert await jobs_after_start() == 1
+
+
+@pytest.mark.release
+async def test_moved_project_of_the_previous_release_keeps_its_journal_and_inbox(shop: Path) -> None:
+    for mode in ("node", "script"):
+        assert run_program(mode, **released_zhero(PREVIOUS)).returncode == 0
+    moved = shop.rename(shop.with_name("store"))
+    assert run_program("script").returncode == 0
+    assert await jobs_after_start() == 3
+    assert [path.parent.name for path in moved.glob(".zhero/*/history.sqlite")] == [resolve().cluster]
+
+
+async def test_project_with_a_linked_data_directory_keeps_its_jobs_from_a_copy(shop: Path, tmp_path: Path) -> None:
+    for name in ("shared", "srv", "staging"):
+        (tmp_path / name).mkdir()
+    (shop / ".zhero").symlink_to(tmp_path / "shared")
+    await leave_job()
+    moved = shop.rename(tmp_path / "srv" / "shop")
+    copy_to(tmp_path / "staging" / "shop")
+    assert await jobs_after_start() == 0
+    os.chdir(moved)
+    assert await jobs_after_start() == 1
+
+
+async def test_moved_deployment_with_releases_keeps_its_jobs(shop: Path) -> None:
+    for release in ("1", "2"):
+        (shop / "releases" / release).mkdir(parents=True)
+        (shop / "releases" / release / "zhero.toml").touch()
+    os.chdir(shop / "releases" / "1")
+    await leave_job()
+    os.chdir(shop.rename(shop.with_name("store")) / "releases" / "2")
+    assert await jobs_after_start() == 1
+
+
+async def test_projects_that_share_a_release_directory_keep_their_own_jobs(shop: Path) -> None:
+    for name in ("api", "blog"):
+        (shop / "releases" / "1" / name).mkdir(parents=True)
+        (shop / "releases" / "1" / name / "zhero.toml").touch()
+    os.chdir(shop / "releases" / "1" / "api")
+    await leave_job()
+    os.chdir("../blog")
+    assert (await jobs_after_start(), problems()) == (0, [])
+
+
+@pytest.mark.slow
+async def test_jobs_of_nodes_that_ran_during_the_move_are_recovered(
+    shop: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    await leave_job()
+    lock = DataDir(next(shop.glob(".zhero/*/0")))
+    shop.rename(shop.with_name("store"))
+    async with zhero.Node([remind]) as node:
+        assert "moved while nodes were running" in caplog.text
+        lock.close()
+        await until(lambda: node.all_jobs("remind"), "the job of the stopped node")
+
+
+@pytest.mark.parametrize("prepare", [lambda project: None, forget_owner], ids=["current", "0.3.0"])
+async def test_copied_project_neither_joins_the_original_nor_takes_its_jobs(
+    shop: Path, caplog: pytest.LogCaptureFixture, prepare: Callable[[Path], None]
+) -> None:
+    await leave_job()
+    async with zhero.Node([remind]) as original:
+        prepare(shop)
+        copy_to(shop.parent / "staging" / "shop")
+        async with zhero.Node([remind]) as copy:
+            assert (len(copy.members()), await copy.all_jobs("remind")) == (1, {})
+        assert len(await original.all_jobs("remind")) == 1
+    [problem] = problems()
+    assert (problem.kind, problem.blocks_restart) == ("unused_journal", False)
+    assert problem.text in caplog.text
+
+
+@pytest.mark.parametrize("name", ["shop", "store"], ids=["restored in place", "moved across file systems"])
+async def test_copy_gets_its_jobs_after_the_listed_remedy(shop: Path, name: str) -> None:
+    await leave_job()
+    backup = shop.rename(shop.with_name("backup"))
+    copy_to(shop.with_name(name))
+    shutil.rmtree(backup)
+    assert await jobs_after_start() == 0
+    [problem] = problems()
+    place = Path(problem.subject, "place")
+    assert f"remove {place} and restart a node" in problem.text
+    place.unlink()
+    async with zhero.Node([remind]) as node:
+        await until(lambda: node.all_jobs("remind"), "the job of the copied journal")
+        await until(lambda: problems() == [], "the problem is gone")
+
+
+@pytest.mark.slow
+async def test_copy_with_a_cluster_name_does_not_accept_the_copied_inbox(shop: Path) -> None:
+    (shop / "zhero.toml").write_text('cluster = "shop"')
+    assert await jobs_after_start() == 0
+    assert run_program("script").returncode == 0
+    copy_to(shop.with_name("staging"))
+    assert "was copied or restored" in InboxWriter(resolve()).refusal()
+    assert await jobs_after_start() == 0
+    [problem] = problems()
+    assert (problem.kind, Path(problem.subject).name) == ("stuck_inbox", "inbox-copied")
+
+
+async def test_journal_of_a_named_cluster_is_left_alone_and_can_be_exported(
+    shop: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setenv("ZHERO_CLUSTER", "shop-20240101")  # This looks like a default name.
+        await leave_job()
+    assert await jobs_after_start() == 0
+    [problem] = problems()
+    assert main(shlex.split(problem.text.split("`")[1])[1:]) == 0
+    assert "remind" in Path("jobs.jsonl").read_text()
+
+
+@pytest.mark.parametrize("contents", [b"", b"[]", b"\xff", b'{"path": 1}'])
+def test_damaged_owner_record_counts_as_missing(shop: Path, contents: bytes) -> None:
+    former = resolve().data_dir
+    assert former is not None
+    DataDir(former / "0").close()
+    (former / "project").write_bytes(contents)
+    shop.rename(shop.with_name("store"))
+    assert [root.name for root in moved_roots(resolve())] == [former.name]
+
+
+@pytest.mark.slow
+async def test_job_that_a_script_enqueues_with_umask_0_runs_and_every_file_is_private(shop: Path) -> None:
+    before = os.umask(0)
+    try:
+        assert await jobs_after_start() == 0
+        assert run_program("script").returncode == 0
+        async with zhero.Node([remind]) as node:
+            await until(lambda: node.all_jobs("remind"), "the job in the inbox")
+            paths = [shop / ".zhero", *(shop / ".zhero").rglob("*")]
+            assert [path for path in paths if path.stat().st_mode & 0o077] == []
+    finally:
+        os.umask(before)

@@ -1,0 +1,170 @@
+"""Find the jobs of a project that was moved, and leave those of a project that was copied.
+
+    .zhero/<cluster>/project      records which project the directory belongs to
+
+The default cluster name contains a hash of the project's path, so that a copy of a project never joins the original. A
+moved project therefore has a new name too, and takes over the directory of its former name. Only a renamed directory
+keeps its inode. After a move across file systems, zhero cannot know that the original is gone, and takes nothing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+from collections.abc import Generator, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from ..cluster.files import make_private_directory, try_lock, unlock_and_close, write_atomically
+from ..cluster.project import cluster_name, title_of_default_name
+from ..diagnostics.logger import LOG
+from ..settings.fields import JOURNAL_ROOT
+from ..settings.process_kind import is_test
+from ..settings.resolve import Settings
+from .inbox.files import COPIED_FOLDER, Inbox
+from .journal.data_dir import has_original_slot, is_copied_root, is_in_use, sync_directory
+
+PROJECT_FILE = "project"
+LOCK_TIMEOUT_S = 2.0
+LOCK_POLL_S = 0.01
+
+
+class _Owner(NamedTuple):
+    """The project that a cluster's directory belongs to.
+
+    Attributes:
+        subpath: The project's path below the directory that holds `.zhero`, which several projects can share.
+        identity: The device and inode of that directory.
+        has_default_name: Whether the cluster name was derived from `path`.
+    """
+
+    path: str
+    subpath: str
+    identity: str
+    has_default_name: bool
+
+
+def journal_roots(settings: Settings) -> list[Path]:
+    """Return the directories whose numbered journals this project's nodes recover."""
+    return [*settings.slots(), *moved_roots(settings)]
+
+
+def moved_roots(settings: Settings) -> list[Path]:
+    """Return the directories that this project used before it was moved or renamed."""
+    return [root for root, is_own in _neighbours(settings) if is_own and has_original_slot(root)]
+
+
+def foreign_roots(settings: Settings) -> dict[Path, bool]:
+    """Return the directories that this project may have used, but whose jobs its nodes leave alone.
+
+    The value is True for a directory that the nodes would use if it were not a copy.
+    """
+    return {root: is_own for root, is_own in _neighbours(settings) if not (is_own and has_original_slot(root))}
+
+
+def settle_data_dir(settings: Settings) -> None:
+    """Bring the project's data directory up to date after a move or a copy. Call this before using the directory."""
+    root = settings.data_dir
+    if root is None or not settings.uses_journal_slot or not (moved_roots(settings) or is_copied_root(root)):
+        return
+    try:
+        with _exclusively(root.parent):
+            if is_copied_root(root):  # The original accepts the calls in the inbox too.
+                _move_calls(Inbox(root), Inbox(root, COPIED_FOLDER))
+            for former in moved_roots(settings):
+                _take_over(former, root)
+    except OSError as error:
+        LOG.warning("! cannot update the data directory of a moved or copied project path=%s error=%s", root, error)
+
+
+def record_owner(settings: Settings, root: Path) -> None:
+    """Record in `root` that it belongs to this project."""
+    with contextlib.suppress(OSError):  # The disk may be full.
+        if (owner := _this_project(settings)) != _read_owner(root):
+            write_atomically(root / PROJECT_FILE, json.dumps(owner._asdict()))
+
+
+def _take_over(former: Path, root: Path) -> None:
+    """Move the contents of `former` to `root`. `lock_free_slot` moves the journals that this function leaves."""
+    if is_in_use(former):
+        LOG.warning(
+            "! the project was moved while nodes were running path=%s: they remain a separate cluster, so schedules "
+            "run twice. Restart them; their jobs are recovered when they stop",
+            former,
+        )
+    elif not os.path.exists(root):
+        former.rename(root)  # This keeps the inbox and the history too.
+        sync_directory(root.parent)
+        LOG.info("· the project was moved, and keeps its jobs from=%s to=%s", former, root)
+    _move_calls(Inbox(former), Inbox(root))
+
+
+def _move_calls(source: Inbox, target: Inbox) -> None:
+    for entry in source.entries():
+        make_private_directory(target.folder, parents=True)
+        (source.folder / entry.name).rename(target.folder / entry.name)
+
+
+@contextlib.contextmanager
+def _exclusively(folder: Path) -> Generator[None]:
+    """Lock a directory, so that workers that start together do not mistake each other for running nodes."""
+    descriptor, deadline = os.open(folder, os.O_RDONLY), time.monotonic() + LOCK_TIMEOUT_S
+    try:
+        with contextlib.suppress(OSError):  # A network file system cannot lock a directory.
+            while not try_lock(descriptor) and time.monotonic() < deadline:
+                time.sleep(LOCK_POLL_S)
+        yield
+    finally:
+        unlock_and_close(descriptor)
+
+
+def _neighbours(settings: Settings) -> Iterator[tuple[Path, bool]]:
+    """Yield the directories of other cluster names that this project may have had, and whether that is certain."""
+    root = settings.data_dir
+    if root is None or not settings.uses_journal_slot or is_test():
+        return
+    try:
+        names, this = sorted(os.listdir(root.parent)), _this_project(settings)
+    except OSError:
+        return
+    deployment, known = settings.project.deployment, settings.slots()
+    # A state directory, a link or a volume can be shared with a copy of the project.
+    is_inside = root.parent == deployment.root / JOURNAL_ROOT
+    is_inside = is_inside and not (os.path.islink(root.parent) or os.path.ismount(root.parent))
+    own_title = title_of_default_name(settings.project.cluster(settings.title))
+    for folder in [root.parent / name for name in names]:
+        if folder in known or not os.path.isdir(folder):
+            continue
+        owner, title = _read_owner(folder), title_of_default_name(folder.name)
+        if owner is None:  # zhero 0.3.0 and earlier recorded no owner.
+            is_related = is_inside and this.subpath == "."
+            was_renamed = title is not None and folder.name == cluster_name(title, deployment.path.parent / title)
+            is_own = is_related and (title == own_title or was_renamed)
+        else:
+            is_related = owner.subpath == this.subpath and (is_inside or owner.identity == this.identity)
+            # A new directory can get the inode of a deleted one, so outside of the project that proves too little.
+            has_moved = is_inside or (title == own_title and not os.path.exists(owner.path))
+            is_own = is_related and has_moved and owner.has_default_name
+        if is_related or title == own_title:
+            yield folder, is_own and this.has_default_name
+
+
+def _this_project(settings: Settings) -> _Owner:
+    deployment = settings.project.deployment
+    root_stat, subpath = deployment.root.stat(), deployment.path.relative_to(deployment.root)
+    has_default_name = settings.origins["cluster"] == "default" and not is_test()
+    return _Owner(str(deployment.path), str(subpath), f"{root_stat.st_dev} {root_stat.st_ino}", has_default_name)
+
+
+def _read_owner(root: Path) -> _Owner | None:
+    try:
+        record: object = json.loads((root / PROJECT_FILE).read_bytes())
+    except (OSError, ValueError, RecursionError):
+        return None
+    match record:
+        case {"path": str(path), "subpath": str(subpath), "identity": str(identity), "has_default_name": bool(flag)}:
+            return _Owner(path, subpath, identity, flag)
+        case _:
+            return None
