@@ -90,6 +90,24 @@ def kill_all(cluster):
     cluster.start(workers=3)
 
 
+@on_host(
+    "delete-data-dir",
+    web(1, workers=3),
+    server="gunicorn-threads",
+    gap_s=60,
+    warnings=(r"^! journal was deleted or replaced", r"^! history is incomplete"),
+)
+def delete_data_dir(cluster):
+    """A clean-up script deletes `.zhero`. The server is then killed, and starts again from the new journals."""
+    data_dir = cluster.platform.current.parent.parent / ".zhero"
+    data_dir.rename(data_dir.with_name("deleted"))
+    shutil.rmtree(data_dir.with_name("deleted"))
+    wait_for(
+        "three new journals", lambda: sum("written again" in event.message for event in cluster.events("log")) == 3
+    )
+    kill_all(cluster)
+
+
 def django_unavailable():
     found = importlib.util.find_spec("django") and any(map(importlib.util.find_spec, ("django.tasks", "django_tasks")))
     return "" if found else "neither Django 6 nor django-tasks is installed"
