@@ -14,7 +14,7 @@ from typing import Any
 from ..limits import NAME_MAX_LENGTH
 from ..replication.roles import Role
 from ..schema.effects import Caller, PeerCaller
-from ..schema.exports import CommitRestore, FindRestore, StageRestore
+from ..schema.exports import BeginExport, CommitRestore, FindRestore, StageRestore
 from ..schema.history import AskHistory
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
@@ -24,8 +24,10 @@ from ..schema.requests import (
     Call,
     CancelJob,
     ChangeSchedule,
+    CountJobs,
     DiscardFailedJob,
     Enqueue,
+    ListJobs,
     PauseJobs,
     PeerRequest,
     PeerResponse,
@@ -56,6 +58,8 @@ from .tasks import TaskTables
 from .transfers import Transfers
 
 _RESTORE_CALLS = (StageRestore, CommitRestore, FindRestore)
+_CALLS_FOR_ALL_JOBS = (PauseJobs, ListJobs, CountJobs, BeginExport)
+"""The calls whose answers would be wrong while a new cluster lacks the jobs of some journals on its host."""
 _STORING_CALLS = (Enqueue, ChangeSchedule)
 _OWNER_CALLS = (*_STORING_CALLS, StopTask, StartTask, PauseJobs, *_RESTORE_CALLS)
 _ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob)
@@ -154,11 +158,12 @@ class Calls:
         if self._admission.is_draining:  # Only an enqueue waits, for the handoff of this node's shard.
             may_accept = majority.has_lease and not self._admission.has_stopped
             return isinstance(call, _STORING_CALLS) and may_accept and self._shards.own.role is not Role.SERVING
+        if self._context.awaited_journals.is_incomplete and isinstance(call, _CALLS_FOR_ALL_JOBS):
+            return True
         will_refuse = not majority.has_lease and isinstance(call, _STORING_CALLS)
         is_not_ready = (
             not self._context.membership.is_member
             or majority.is_awaiting_first_lease
-            or (type(call) is PauseJobs and self._context.awaited_journals.is_incomplete)
             or (self._shards.own.role is not Role.SERVING and not will_refuse and not _is_scheduled_run(call))
         )
         return is_not_ready and not isinstance(call, (*CLUSTER_QUERIES, AskHistory))
@@ -173,8 +178,8 @@ class Calls:
             size += len(call.name) + len(call.request) + len(call.required_task)
         elif isinstance(call, StageRestore):
             size += len(call.part)
-        if len(getattr(call, "task", "")) > NAME_MAX_LENGTH:
-            self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, getattr(call, "task", "")[:NAME_MAX_LENGTH]))
+        if len(task := getattr(call, "task", None) or "") > NAME_MAX_LENGTH:
+            self._replies.send(caller, Refused(Refusal.UNKNOWN_TASK, task[:NAME_MAX_LENGTH]))
         elif count > limits.jobs_max or size > limits.jobs_max_bytes or len(self._deferred) >= limits.waiters_max_count:
             self._replies.send(
                 caller, Refused(Refusal.QUEUE_FULL, "too many calls are waiting for this node to join the cluster")

@@ -1,10 +1,13 @@
 """A new cluster starts no job, and deduplicates none, while other local journals may have newer state."""
 
+import pytest
+
 from tests.support.engine_cluster import Cluster, T
 from zhero.core.failover.awaited_journals import WAIT_MAX_MS
 from zhero.core.limits import Limits
 from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.requests import Leave, LeaveResult
+from zhero.core.schema.exports import BeginExport
+from zhero.core.schema.requests import CountJobs, Leave, LeaveResult, ListJobs, Refused
 from zhero.core.schema.values import TaskSpec
 
 ORDERED = TaskSpec("ordered", limits=(LimitSpec("ordered", running=1, in_order=True),))
@@ -72,3 +75,16 @@ def test_founder_that_stops_leaves_its_ready_jobs_in_its_journal():
     jobs = founder.put(T.name)
     assert founder.ask_and_wait(Leave(60_000)) == LeaveResult(0)
     assert not cluster.runs_of(jobs)
+
+
+@pytest.mark.parametrize("call", [ListJobs(), CountJobs(), BeginExport(1)])
+def test_answer_about_all_jobs_waits_for_the_local_journals(call):
+    cluster = Cluster()
+    founder = start(cluster, "a", awaits_local_journals=True)
+    ref = founder.ask(call)
+    cluster.run(2_000)
+    assert ref not in founder.replies
+
+    founder.do(founder.engine.handle_local_journals_open)
+    cluster.run(500)
+    assert not isinstance(founder.replies[ref], Refused)
