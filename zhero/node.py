@@ -527,10 +527,11 @@ class Node(Hub):
                 raise
             LOG.warning("! running without a journal node=%s error=%s", config.name, error)
             return None
-        record_owner(config, config.data_dir)
+        record = partial(record_owner, config, config.data_dir)
+        record()
         for text in warnings:
             LOG.warning("! %s", text)
-        return JournalLocation(found, config.data_dir, config.zone or "")
+        return JournalLocation(found, config.data_dir, config.zone or "", record)
 
     async def aclose(self, drain_timeout: float | timedelta | None = None) -> int:
         """Shut the node down gracefully: take no new jobs, and let running jobs finish. Safe to call from any loop.

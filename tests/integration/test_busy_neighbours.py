@@ -200,6 +200,7 @@ async def test_job_that_only_a_deleted_journal_had_survives_a_kill(workers, dele
         if await workers.answer(caller, 0.5) is None:  # An answer would mean that the new journal has every job.
             workers.count -= 1
             await until(lambda: "has been written again" in (workers.folder / "log").read_text())
+        assert any(workers.folder.glob(".zhero/*/project"))
     caller.kill()
     backup.send_signal(signal.SIGCONT)
     await until(lambda: workers.runs().keys() >= set(range(1, workers.count + 1)))

@@ -38,6 +38,7 @@ from .wal import system_boot_id
 SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
 WAL_FILE, SHM_FILE = f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm"
+PAYLOADS_DIR = "payloads"
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
 """The temporary name of the database file while `orphans.close_unchanged` closes the database."""
 

@@ -19,10 +19,18 @@ from ...core.schema.ids import NodeId
 from ...core.schema.journal import JournalContents, StoredSegment, consistent_subset
 from ...errors import DataDirInvalid
 from ..payload_registry import PayloadRegistry
-from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, SHM_FILE, WAL_FILE, make_private, sync_directory
+from .data_dir import (
+    DATABASE_FILE,
+    PAYLOADS_DIR,
+    RENAMED_DATABASE_FILE,
+    SHM_FILE,
+    WAL_FILE,
+    make_private,
+    sync_directory,
+)
 from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
 from .orphans import DELETED_DATABASE_FILE, close_unchanged
-from .payload_files import PAYLOADS_DIR, PayloadFiles
+from .payload_files import PayloadFiles
 from .reserve import DiskReserve, ErrorCause
 from .tables import MIGRATIONS, SCHEMA, VERSION, Tables, checksum, is_damage
 from .wal import system_boot_id

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from ...cluster.files import make_private_directory
@@ -18,6 +19,7 @@ from .data_dir import (
     DATABASE_FILE,
     LOCATION_FILE,
     LOCK_FILE,
+    PAYLOADS_DIR,
     SHM_FILE,
     WAL_FILE,
     DataDir,
@@ -25,7 +27,6 @@ from .data_dir import (
     lock_free_slot,
     shared_directory_id,
 )
-from .payload_files import PAYLOADS_DIR
 
 MTIME_RESOLUTION_S = 2.0
 """The coarsest resolution with which a file system records when a directory was changed."""
@@ -74,12 +75,16 @@ class JournalLocation:
 
     Args:
         slots_root: The directory under which the node may use any free slot, or None if it must use this directory.
+        on_renewed: Called in the journal's thread, to restore the other files of a deleted directory.
 
     Attributes:
         is_shared: Whether the node recovers the other journals under `slots_root`.
     """
 
-    def __init__(self, data_dir: DataDir, slots_root: Path | None, zone: str) -> None:
+    def __init__(
+        self, data_dir: DataDir, slots_root: Path | None, zone: str, on_renewed: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_renewed = on_renewed
         self._data_dir = data_dir
         self._slots_root = slots_root
         self._zone = zone
@@ -116,6 +121,7 @@ class JournalLocation:
             for name in (DATABASE_FILE, WAL_FILE, SHM_FILE, PAYLOADS_DIR):
                 with contextlib.suppress(FileNotFoundError):
                     (self.folder / name).rename(kept / name)
+        self._on_renewed()
         return self.folder
 
     def _has_lock(self) -> bool:

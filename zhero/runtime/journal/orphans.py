@@ -14,8 +14,8 @@ from ...core.lazy_dataclass import dataclass
 from ...core.limits import Limits
 from ...core.recovery import rebuild_shard
 from ...core.schema.ids import NodeId
-from .data_dir import DATABASE_FILE, RENAMED_DATABASE_FILE, SHM_FILE, WAL_FILE, sync_directory
-from .payload_files import PAYLOADS_DIR, PayloadFiles, payload_bytes
+from .data_dir import DATABASE_FILE, PAYLOADS_DIR, RENAMED_DATABASE_FILE, SHM_FILE, WAL_FILE, sync_directory
+from .payload_files import PayloadFiles, payload_bytes
 from .tables import VERSION, Tables
 
 INSPECT_MAX_BYTES = 32 * 1024 * 1024

@@ -25,10 +25,9 @@ from ...codec.large_values import has_value_above, reference_hook, with_referenc
 from ...codec.records import pack_row
 from ...core.limits import LARGE_BYTES
 from ..payload_registry import PayloadRegistry
-from .data_dir import sync_directory
+from .data_dir import PAYLOADS_DIR, sync_directory
 from .spool import GARBAGE_MAX_BYTES, Spool
 
-PAYLOADS_DIR = "payloads"
 PRELOADED_S = 120.0
 """How long the file of a preloaded payload is kept if no row refers to it."""
 _CHECKSUM_BYTES = 4

@@ -49,9 +49,9 @@ from ...core.schema.journal import (
 from ...core.schema.members import Incarnation, ShardId
 from ...core.schema.records import Chunk
 from ...core.schema.values import Header
-from .data_dir import DATABASE_FILE, WAL_FILE
+from .data_dir import DATABASE_FILE, PAYLOADS_DIR, WAL_FILE
 from .migrations import LAST_ROW_PER_JOB_VERSION, chunks_from_rows
-from .payload_files import PAYLOADS_DIR, PayloadFiles, PayloadMissing, RowKey
+from .payload_files import PayloadFiles, PayloadMissing, RowKey
 from .spool import is_reference
 from .wal import find_wal_damage, has_rebooted_unsynced
 
