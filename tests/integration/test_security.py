@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import socket
 import struct
@@ -134,7 +135,9 @@ def test_unauthenticated_peer_is_denied_and_receives_no_messages(
                 me = Incarnation(NodeId(os.urandom(16)), 1, 0)
                 job = Enqueue("double", [(JobId(1), codec.encode({"number": 1}, "params"))])
                 for message in (Hello(), ClientRequest(1, job), ClientRequest(2, Leave(0))):
-                    dealer.send(wire.encode(Frame(me, None, [message]), wire.cluster_tag(CLUSTER)))
+                    # After a failed handshake, the socket may have no connection left, and `send` would block.
+                    with contextlib.suppress(zmq.Again):
+                        dealer.send(wire.encode(Frame(me, None, [message]), wire.cluster_tag(CLUSTER)), zmq.NOBLOCK)
                 # The reason depends on which side notices the mismatch first.
                 await wait_for_drops(one, "denied: ", 2)
                 if "secret" in reason:
