@@ -40,6 +40,7 @@ COMPUTED_SETTING_DEFAULTS = {
     "cluster": "[derived from the project](#the-cluster-name)",
     "data_dir": "a [best-effort journal](journal.md#the-default-journal-is-best-effort); `auto` for `zhero run`",
     "durable_disk": "[depends on `join`](journal.md#durable-disks)",
+    "max_bytes": "1 GiB, or [less under a memory limit](large-payloads.md#memory)",
     "runtime_dir": "a private directory",
     "secret": "generated",
 }

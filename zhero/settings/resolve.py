@@ -53,6 +53,7 @@ from ..errors import ConfigError
 from ..views.redaction import redact_keys
 from . import fields
 from .fields import JOURNAL_ROOT, InvalidSetting, Kind
+from .memory_limit import default_max_bytes
 from .process_kind import id_of_test_run, is_gunicorn, is_reloader, is_test
 from .queues import WORKERS_MAX
 
@@ -346,6 +347,8 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
         _isolate_reloader(values, origins)
     if values["join"] and origins["solo_after"] == "default":
         values["solo_after"] = JOIN_TIMEOUT_MS / 1000
+    if origins["max_bytes"] == "default":
+        values["max_bytes"] = default_max_bytes(values["backups"])
     _choose_security(values, origins, sources)
     _require_journal(values, origins)
     wants_journal = origins["durability"] != "default" and values["durability"] != "memory"

@@ -17,6 +17,7 @@ from zhero.cluster.identity import SECRET_PREFIX, make_key_file
 from zhero.cluster.secrets import PREFIX, Secret, generate
 from zhero.core.limits import Limits
 from zhero.errors import ConfigError
+from zhero.settings.memory_limit import default_max_bytes
 from zhero.settings.resolve import SETTINGS, Settings, resolve
 
 
@@ -64,7 +65,7 @@ def test_default_values_apply_without_configuration(project: Path) -> None:
     assert settings.insecure is False
     limits = Limits()
     assert settings.max_jobs == limits.jobs_max
-    assert settings.max_bytes == limits.jobs_max_bytes
+    assert settings.max_bytes == default_max_bytes(limits.backups)
     assert settings.max_payload == limits.payload_max_bytes
     assert settings.id_ttl == 24 * 3600
     assert settings.data_dir == project / ".zhero" / settings.cluster
