@@ -1,23 +1,47 @@
-"""Tests of `max_bytes` on a real node: an evicted result is reported, and a restart does not bring it back."""
+"""Tests of `max_bytes` on a real node: memory stays near the limit, and an evicted result is reported as such."""
 
 from __future__ import annotations
 
+import os
+import tracemalloc
 from pathlib import Path
 
 import pytest
 
 import zhero
 from zhero.core.journal import writer
+from zhero.history.buffer import NOTABLE_LOWEST_BYTES
 
 pytestmark = pytest.mark.anyio
 
 TIMEOUT_S = 30.0
 RESULT_BYTES = 500_000
+MAX_BYTES = 5_000_000
 
 
 @zhero.task(result_ttl=3600)
 async def render() -> bytes:
     return bytes(RESULT_BYTES)
+
+
+@zhero.task
+async def parse(file: bytes) -> None:
+    raise ValueError("no such format")
+
+
+async def test_memory_stays_near_max_bytes_with_large_failed_jobs() -> None:
+    async with zhero.Node([parse], max_bytes=MAX_BYTES) as node:
+        await node.history()  # This loads the history's code, whose memory must not count.
+        tracemalloc.start()
+        try:
+            for _ in range(100):
+                with pytest.raises(zhero.JobFailed):
+                    await (await parse.enqueue(os.urandom(500_000))).result(TIMEOUT_S)
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert MAX_BYTES * 0.9 < peak_bytes < MAX_BYTES + NOTABLE_LOWEST_BYTES + 4_000_000  # for the job in progress
+        assert len((await node.history(limit=100)).jobs) > 50  # The buffer holds only nine of them.
 
 
 async def test_evicted_result_stays_evicted_after_a_restart(

@@ -57,9 +57,15 @@ class Archive:
     """
 
     def __init__(
-        self, node: str, file: Path | None, retention_s: float, max_bytes: int, now_s: Callable[[], float]
+        self,
+        node: str,
+        buffer: Buffer,
+        file: Path | None,
+        retention_s: float,
+        max_bytes: int,
+        now_s: Callable[[], float],
     ) -> None:
-        self.buffer = Buffer()
+        self.buffer = buffer
         self.file = file
         self.id = ""
         self._node = node

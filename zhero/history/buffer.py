@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from ..core.limits import MIB
@@ -19,6 +19,10 @@ NOTABLE_MAX_COUNT = 20_000
 """The number of other entries that can wait. Successes may fill only half of this space."""
 NOTABLE_MAX_BYTES = 64 * MIB
 """The size of those entries at which further ones are dropped. Successes are dropped at half of this size."""
+NOTABLE_LOWEST_BYTES = 8 * MIB
+"""The lowest value of that limit, which otherwise does not exceed the node's `max_bytes`."""
+LARGE_ENTRY_BYTES = 64 * 1024
+"""The size from which a few entries can fill the buffer before the next periodic write."""
 
 Attempt = tuple[Run, RunReport, tuple[str, ...], float, float, Sequence[str], Sequence[JobId]]
 """A finished run and its report, the names of its sensitive parameters, its end time and duration in seconds, its log
@@ -40,6 +44,10 @@ class Ending(NamedTuple):
 class Buffer:
     """Two bounded queues, so that a flood of successes cannot displace a failure.
 
+    Args:
+        jobs_max_bytes: The node's `max_bytes`. A waiting entry keeps the whole arguments of its job in memory.
+        on_large_entry: Called after a large entry has been added.
+
     Attributes:
         routine: Small successful attempts.
         routine_allowance: How many more of them may be added. In a long flood, this spares most jobs the cost of an
@@ -47,7 +55,9 @@ class Buffer:
         dropped_count: How many entries have been dropped so far.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, jobs_max_bytes: int, on_large_entry: Callable[[], None]) -> None:
+        self._max_bytes = min(NOTABLE_MAX_BYTES, max(jobs_max_bytes, NOTABLE_LOWEST_BYTES))
+        self._on_large_entry = on_large_entry
         self.routine: deque[Attempt] = deque(maxlen=ROUTINE_MAX_COUNT)
         self.routine_allowance = ROUTINE_MAX_COUNT
         self.dropped_count = 0
@@ -61,7 +71,7 @@ class Buffer:
     @property
     def notable_share(self) -> float:
         """How much of the space for notable entries is in use, from 0 to 1."""
-        return max(len(self._notable) / NOTABLE_MAX_COUNT, (self._added_bytes - self._taken_bytes) / NOTABLE_MAX_BYTES)
+        return max(len(self._notable) / NOTABLE_MAX_COUNT, (self._added_bytes - self._taken_bytes) / self._max_bytes)
 
     def allow_routine(self, count: int) -> None:
         """Allow `count` more routine entries, up to one full buffer."""
@@ -74,6 +84,8 @@ class Buffer:
             return
         self._added_bytes += size_bytes
         self._notable.append((entry, size_bytes))
+        if size_bytes >= LARGE_ENTRY_BYTES:
+            self._on_large_entry()
 
     def take(self, count: int, *, with_routine: bool = True) -> list[Attempt | Ending]:
         """Remove and return up to `count` entries: the notable ones first, and then the newest routine ones."""

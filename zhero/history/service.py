@@ -29,6 +29,7 @@ from ..runtime.network.heartbeat_times import seconds_until_read
 from ..runtime.preloader import Feed
 from . import counts
 from .archive import Archive, ArchiveUnavailable, MinuteCells
+from .buffer import Buffer
 from .handover import Handover
 from .recorder import Recorder
 from .records import Reply, Request, Selection, pack_reply, unpack_request
@@ -45,6 +46,8 @@ MEMORY_MAX_BYTES = 32 * MIB
 """The size limit of a node's store in memory."""
 _MEMORY_WRITE_SHARE = 0.05
 """How much of the space for notable entries, or of 20,000 counts, is used before they go to the store in memory."""
+_EARLY_WRITE_SHARE = 0.1
+"""How much of the space for notable entries is used before a large entry starts a write."""
 
 
 class HistoryConfig(NamedTuple):
@@ -73,10 +76,12 @@ class HistoryService:
         self._feed = feed
         self._loop = asyncio.get_running_loop()
         name, now_s = engine.me.name, clock.time_of_day_s
-        self._memory = self._main = Archive(name, None, config.retention_s, MEMORY_MAX_BYTES, now_s)
+        new_buffer = partial(Buffer, engine.limits.jobs_max_bytes, self._write_early)
+        self._memory = self._main = Archive(name, new_buffer(), None, config.retention_s, MEMORY_MAX_BYTES, now_s)
         self._archives = [self._memory]
         if config.folder is not None and has_journal:
-            self._main = Archive(name, config.folder / HISTORY_FILE, config.retention_s, config.max_bytes, now_s)
+            file = config.folder / HISTORY_FILE
+            self._main = Archive(name, new_buffer(), file, config.retention_s, config.max_bytes, now_s)
             self._archives.insert(0, self._main)
         self.recorder = Recorder(engine.history, clock, self._main.buffer, self._memory.buffer)
         self._handover = Handover(engine, ask, self._archives, self._run, self._flush)
@@ -147,7 +152,14 @@ class HistoryService:
         self.sample()
         for archive in self._archives:
             archive.buffer.allow_routine(WRITE_MAX_COUNT)
-        due = [archive for archive in self._archives if self._is_write_due(archive)]
+        self._start_writing([archive for archive in self._archives if self._is_write_due(archive)])
+
+    def _write_early(self) -> None:
+        """Write the buffers that large entries are filling, so that they neither hold memory nor drop entries."""
+        if not self._is_closed:
+            self._start_writing([item for item in self._archives if item.buffer.notable_share >= _EARLY_WRITE_SHARE])
+
+    def _start_writing(self, due: list[Archive]) -> None:
         if due and not self._is_writing:  # While the disk is slow, the buffers fill up and drop entries.
             self._is_writing = True
             self._tasks.start(self._write(due))
