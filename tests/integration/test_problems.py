@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -169,10 +170,17 @@ async def test_full_disk_fails_the_readiness_of_only_its_node(capsys: Capture, m
             super().__init__(file, *args, **kwargs)
             self.is_limited = str(file).endswith("small-disk/journal.sqlite")
 
-        def execute(self, *args: Any) -> sqlite3.Cursor:
+        def apply_limit(self) -> None:
             if self.is_limited:
                 super().execute(f"PRAGMA max_page_count = {1 if is_full.is_set() else 1_000_000}")
+
+        def execute(self, *args: Any) -> sqlite3.Cursor:
+            self.apply_limit()
             return super().execute(*args)
+
+        def executescript(self, script: str) -> sqlite3.Cursor:
+            self.apply_limit()
+            return super().executescript(script)
 
     async def is_ready() -> bool:
         return (await get(full, "/ready")).status == 200
@@ -190,6 +198,20 @@ async def test_full_disk_fails_the_readiness_of_only_its_node(capsys: Capture, m
             is_full.clear()
         await asyncio.gather(call, return_exceptions=True)  # The call may have timed out meanwhile.
         await until(is_ready)
+
+
+async def test_full_disk_of_a_best_effort_journal_is_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def has_no_problem() -> bool:
+        return not await node.problems()
+
+    usage = shutil.disk_usage(".")
+    monkeypatch.delenv("ZHERO_DATA_DIR")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=0))
+    async with zhero.Node([mail], name="full") as node:
+        await check_reports(node, capsys, "full_disk", "the journal disk of full is full", ready=200)
+        await (await mail.enqueue()).result()
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+        await until(has_no_problem)
 
 
 async def test_node_without_a_majority_is_reported_and_not_ready(capsys: Capture) -> None:

@@ -55,7 +55,7 @@ from .schema.definitions import parse_definition
 from .schema.effects import Effect
 from .schema.history import HistoryHooks
 from .schema.ids import JobId
-from .schema.journal import DiskFault, JournalContents
+from .schema.journal import DiskFault, DiskUsage, JournalContents
 from .schema.members import Incarnation, MemberInfo, ProbeResult, ShardId, ShardName
 from .schema.messages import Frame
 from .schema.queues import ANY_QUEUE
@@ -381,6 +381,10 @@ class Engine:
     def handle_disk_space(self, now_ms: int) -> list[Effect]:
         """Record that the journal can write again after its disk was full."""
         return self._cluster_input(now_ms, self._context.journal.handle_disk_space)
+
+    def handle_disk_usage(self, usage: DiskUsage, now_ms: int) -> list[Effect]:
+        """Record a measurement of the journal's disk, and remove outdated data from the journal if there is much."""
+        return self._cluster_input(now_ms, self._context.journal.handle_disk_usage, usage)
 
     def rewrite_journal(self, now_ms: int) -> list[Effect]:
         """Write the node's whole state again, because its journal was deleted or replaced."""

@@ -138,6 +138,11 @@ PROFILES: dict[str, Profile] = {
     ),
 }
 
+DISK_USE_FACTOR = 3
+"""The disk space that a journal needs, as a multiple of its contents.
+
+A compaction, a handoff or a takeover writes the jobs again before it deletes them, and first to the write-ahead log.
+"""
 FULL_PERCENT = 95
 """The usage of a node's job storage, in percent, above which the node counts as full.
 

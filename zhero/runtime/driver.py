@@ -196,6 +196,7 @@ class Driver:
             lambda ticket: call_on_loop(self.loop, self._stepper.on_written, ticket),
             lambda fault, reason: call_on_loop(self.loop, lambda: feed(engine.handle_persist_failed, fault, reason)),
             lambda: call_on_loop(self.loop, lambda: feed(engine.handle_disk_space)),
+            lambda usage: call_on_loop(self.loop, lambda: feed(engine.handle_disk_usage, usage)),
             is_optional=self._setup.is_journal_optional,
             location=self._setup.journal_location,
             on_rewritten=lambda: call_on_loop(self.loop, watch.on_rewritten),

@@ -267,8 +267,13 @@ class Admission:
             return Refused(Refusal.DISK_FULL, f"the journal disk of node {self._name} is full, or its quota is used up")
         if _exceeds(self._shards.jobs_count, count, limits.jobs_max):
             return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max} jobs (max_jobs)")
-        if _exceeds(self._shards.jobs_bytes, size, limits.jobs_max_bytes):
+        used_bytes = self._shards.jobs_bytes
+        if _exceeds(used_bytes, size, limits.jobs_max_bytes):
             return Refused(Refusal.QUEUE_FULL, f"the limit is {limits.jobs_max_bytes} bytes of arguments (max_bytes)")
+        # A large call or a burst could fill the disk before the journal has measured it again.
+        if used_bytes + size > (disk_bytes := self._context.journal.jobs_max_bytes):
+            text = f"the journal disk of node {self._name} has room for only {disk_bytes} bytes of arguments"
+            return Refused(Refusal.DISK_FULL, text)
         # A backup never refuses replicated jobs. If a backup is nearly full and cannot be replaced, the primary must
         # refuse new jobs instead.
         backup = "" if is_steady or log is None else self._context.replication.full_backup_name(log)

@@ -230,7 +230,7 @@ class Inspection:
             losses=self._member_list.losses.current(self._member_list.pauses.wall_clock_ms(now_ms)),
             unreachable_nodes=self._context.membership.reachability.unreachable_nodes(now_ms),
             held=sum(log.shard.jobs.count(JobState.DOUBTFUL) for log in self._shards),
-            full_disks=[self._member_list.local.info.name] if context.replicas.disk_is_full else [],
+            full_disks=[self._member_list.local.info.name] if context.journal.is_disk_full else [],
             limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
             named_queues=self._queues.statuses(now_ms),
         )

@@ -62,13 +62,16 @@ REWRITE_FACTOR = 2
 During a rewrite, each compaction also copies unchanged jobs. It copies about this many bytes of unchanged jobs for each
 byte of recent changes.
 """
+REWRITE_STEP_BYTES = 8 * 1024 * 1024
+"""How much a rewrite copies in a compaction that is only meant to free space."""
 BATCH_COUNT = 100
 """The number of queued jobs that a journal compaction processes in one batch. A batch is never split across chunks."""
 QUEUED_BYTES = PREFIX_BYTES + 20
 """The approximate size of a queued job without its arguments."""
 RECORD_BYTES = 500
 """The approximate size of a job record or a failed job without its arguments and traceback."""
-
+RESULT_BYTES = 80
+"""The approximate size of a job's outcome without the returned value."""
 
 _MULTI_JOB_ENTRIES = (Assigned, Due, Unassigned, DoubtCleared, Orphaned, Adopted, Moved, TransferStarted)
 
@@ -95,6 +98,7 @@ class Compaction:
         self._to_rewrite: list[JobId] = []  # The jobs left to rewrite; taken from the end.
         self._rewrite_from = 0  # The first chunk of the current rewrite; 0 if there is none.
         self._size_before = 0  # The size of the chunks from before the rewrite.
+        self._results: list[tuple[int, int]] = []  # When the results of each compaction expire, and their size.
 
     @property
     def count(self) -> int:
@@ -167,7 +171,7 @@ class Compaction:
             self.bytes += 200 + record.size
         for result in chunk.results:
             self._changed[result.job] = None
-            self.bytes += 80 + len(result.outcome.result)
+            self.bytes += RESULT_BYTES + len(result.outcome.result)
         self._changed.update(dict.fromkeys([job for job, _ in (*chunk.keyed_ids, *chunk.tombstones)]))
         self.bytes += sum([25 + len(packed) for _, packed in (*chunk.ready, *chunk.delayed)])
 
@@ -187,8 +191,28 @@ class Compaction:
 
     # --- compacting ---------------------------------------------------------------------------------------------------
 
-    def compact(self, shard: Shard) -> tuple[list[JournalChunk], Chunk]:
+    def track_results(self, results: Chunk, now_ms: int) -> int:
+        """Record that the journal stores `results` and deletes expired ones. Return when the last of them expires."""
+        self._results = [item for item in self._results if item[0] > now_ms]
+        expiry_times = [item.at_ms + item.ttl_ms for item in results.results]
+        expiry_times += [at_ms for _, at_ms in (*results.keyed_ids, *results.tombstones)]
+        if not expiry_times:
+            return 0
+        size = RESULT_BYTES * len(expiry_times) + sum([len(item.outcome.result) for item in results.results])
+        self._results.append((forget_at_ms := max(expiry_times), size))
+        return forget_at_ms
+
+    def is_mostly_outdated(self, shard: Shard, slack_bytes: int, now_ms: int) -> bool:
+        """Return whether compacting would free much space, although few jobs may have changed."""
+        expired_bytes = sum([size for forget_at_ms, size in self._results if forget_at_ms <= now_ms])
+        return expired_bytes > slack_bytes or self._size + self.bytes > 2 * current_bytes(shard) + slack_bytes
+
+    def compact(self, shard: Shard, slack_bytes: int | None = None) -> tuple[list[JournalChunk], Chunk]:
         """Build the chunks for all tracked changes, and reset the tracking.
+
+        Args:
+            slack_bytes: If given, the compaction is meant to free space. This value then replaces `SLACK_BYTES`, and a
+                rewrite advances even if no job has changed.
 
         Returns:
             The new chunks, and the results of the jobs that finished since the last compaction.
@@ -211,7 +235,7 @@ class Compaction:
             shard.results.export_all(changed, results)
         for job in shard.broadcasts:
             builder.add_broadcast(job)
-        self._continue_rewrite(shard, builder)
+        self._continue_rewrite(shard, builder, slack_bytes)
         for stored in builder.chunks:
             contents = stored.contents
             contents.origins = shard.lineage.export([*contents.jobs, *[record.job for record in contents.dead]])
@@ -226,27 +250,33 @@ class Compaction:
             self._size -= self._size_before
         return builder.chunks, results
 
-    def _continue_rewrite(self, shard: Shard, builder: _JournalChunkBuilder) -> None:
+    def _continue_rewrite(self, shard: Shard, builder: _JournalChunkBuilder, slack_bytes: int | None) -> None:
         """Copy some more unfinished jobs to `builder`, as one step of rewriting the journal.
 
         A rewrite gradually copies all jobs, so that old chunks with outdated data can be deleted. If no rewrite is in
         progress, a new rewrite starts only if the journal has too much outdated data.
         """
-        queued = len(shard.jobs.ready) + len(shard.jobs.delayed)
-        live = shard.jobs.bytes + QUEUED_BYTES * queued + RECORD_BYTES * (len(shard) - queued + len(shard.dead))
-        if not self._rewrite_from and self._size > 2 * live + SLACK_BYTES:
+        slack_bytes, step_bytes = (SLACK_BYTES, 0) if slack_bytes is None else (slack_bytes, REWRITE_STEP_BYTES)
+        if not self._rewrite_from and self._size > 2 * current_bytes(shard) + slack_bytes:
             self._to_rewrite = [*shard.dead, *shard.jobs.live()]
             self._rewrite_from, self._size_before = self.next_chunk, self._size
         if self._to_rewrite:
             builder.start_chunk()  # A separate chunk, because the rewrite may repeat jobs of this compaction.
             # The size of the recent changes is that of their chunks or of their log entries, whichever is larger.
-            max_size = builder.size + REWRITE_FACTOR * max(builder.size, self.bytes)
+            max_size = builder.size + max(step_bytes, REWRITE_FACTOR * max(builder.size, self.bytes))
             while self._to_rewrite and builder.size <= max_size:
                 # Take the newest jobs first: most of the older ones finish before the rewrite reaches them.
                 batch = self._to_rewrite[-BATCH_COUNT:]
                 del self._to_rewrite[-BATCH_COUNT:]
                 for job in builder.add_queued(shard.jobs.delayed, builder.add_queued(shard.jobs.ready, batch)):
                     builder.add(job)
+
+
+def current_bytes(shard: Shard) -> int:
+    """Return the approximate size of the chunks that a complete rewrite of `shard` would produce."""
+    queued = len(shard.jobs.ready) + len(shard.jobs.delayed)
+    records = len(shard) - queued + len(shard.dead)
+    return shard.jobs.bytes + shard.endings.dead_bytes + QUEUED_BYTES * queued + RECORD_BYTES * records
 
 
 class _JournalChunkBuilder:
@@ -300,7 +330,7 @@ class _JournalChunkBuilder:
             # The record of a job in an in-flight batch is already a new object.
             self._chunk.records.append(record if job in shard.jobs.in_flight_batches else _copy_for_storage(record))
         elif (dead := shard.dead.get(job)) is not None:
-            self._grow(RECORD_BYTES + dead.size)
+            self._grow(RECORD_BYTES + dead.failed_job_size)
             self._chunk.dead.append(replace(dead))
             return
         else:

@@ -5,7 +5,8 @@ writer asks the runtime to write all new log entries. Each write has a sequence 
 runtime confirms a ticket, the entries of that write can be committed or acknowledged.
 
 To keep a segment small, the writer periodically replaces its entries with the current state of the changed jobs (see
-`compaction.py`).
+`compaction.py`). After each measurement of the disk, it also compacts the segments that are mostly outdated, so that an
+idle node gives space back.
 
 If the disk is full or slow, the journal can fall behind. The node then stops waiting for the journal, and only tracks
 which jobs change. When the disk recovers, the writer stores the state of these jobs. This applies only to the default
@@ -22,7 +23,7 @@ from ...errors import Bug
 from ..jobs.shard import Shard
 from ..jobs.snapshot import export_all, export_schedules
 from ..lazy_dataclass import dataclass
-from ..limits import LARGE_BYTES
+from ..limits import DISK_USE_FACTOR, LARGE_BYTES, MIB
 from ..membership.member_list import MemberList
 from ..replication.backup import Replica, Replicas
 from ..replication.log import LocalShards, ShardLog
@@ -38,13 +39,14 @@ from ..schema.journal import (
     CreateSegment,
     DeleteSegment,
     DiskFault,
+    DiskUsage,
     JournalOp,
     RenameSegment,
     StoredSegment,
 )
 from ..schema.members import ShardId
 from ..schema.values import FinalReport
-from .compaction import Compaction
+from .compaction import SLACK_BYTES, Compaction, current_bytes
 
 # A compaction of this size takes about 20 ms. Most of the changed jobs have finished before it starts.
 COMPACT_AFTER_COUNT = 20_000
@@ -87,6 +89,9 @@ class JournalWriter:
             shard.
         wait_ms: How long the node waits for a journal write before it continues anyway. 0 means no time limit.
         is_enabled: Whether the node has a journal.
+
+    Attributes:
+        jobs_max_bytes: The total size of the local shards' jobs for which the disk of a required journal has room.
     """
 
     def __init__(
@@ -119,6 +124,8 @@ class JournalWriter:
         self._wait_ms = wait_ms
         self._check_at_ms: int | None = None  # When to check for an overdue write.
         self._is_late = self._is_disk_full = self._is_finishing = self._is_rewrite_due = False
+        self._free_bytes = self.jobs_max_bytes = DiskUsage().free_bytes
+        self._slack_bytes: int | None = None  # If set, the next flush compacts the segments with more outdated data.
         self._deferred_ops: list[JournalOp] = []  # Segment operations deferred while the journal is late.
         self._catch_up_ticket: int | None = None  # The ticket of the write that brings a late journal up to date.
         self._written_metadata: tuple[object, ...] | None = None
@@ -137,6 +144,12 @@ class JournalWriter:
         return self.is_enabled and not self.has_failed and (self._is_finishing or not self._is_late)
 
     @property
+    def is_disk_full(self) -> bool:
+        """Whether the journal, required or not, stores no new jobs for lack of space."""
+        cannot_catch_up = self._is_late and (self._is_disk_full or not self._has_room_for(self._segments.values()))
+        return cannot_catch_up or self._replicas.disk_is_full
+
+    @property
     def can_keep_ready_jobs(self) -> bool:
         """Whether this node can leave its ready jobs in the journal at shutdown, instead of running them first.
 
@@ -151,6 +164,7 @@ class JournalWriter:
         """
         imported = dict.fromkeys(stored.imported)
         compaction = Compaction(stored.next_chunk, stored.chunks_bytes)
+        compaction.track_results(stored.contents, 0)
         segment = _Segment(stored.segment, log, stored.shard_id, compaction, len(stored.contents.headers), imported)
         self._segments[id(log)] = segment
         self._next_segment = max(self._next_segment, stored.segment + 1)
@@ -185,12 +199,13 @@ class JournalWriter:
             last_index: int | None = None
             if self._is_late and self._catch_up_ticket is None:
                 self._track_only(segment, log)
-            elif self._catch_up_ticket == NEXT_TICKET:
+            elif self._catch_up_ticket == NEXT_TICKET or (self._slack_bytes and self._can_free_space(segment, now_ms)):
                 last_index = self._write_state(segment, log, ops, now_ms)
             elif log.unjournaled_entries or type(log) is Replica:
                 last_index = self._write_entries(segment, log, ops, now_ms)
             if last_index is not None:
                 written.append((log, last_index))
+        self._slack_bytes = None
         if shards_may_differ:
             if len(logs) < len(self._segments):
                 self._delete_segments(ops)
@@ -317,22 +332,32 @@ class JournalWriter:
             compaction.count >= FEW_JOBS_COUNT or compaction.bytes > compaction.count * LARGE_BYTES
         )
         is_over_threshold = is_large or compaction.count >= COMPACT_AFTER_COUNT
-        return is_over_threshold and not shard.open_batch
+        # A write that does not fit would block the later writes, which finish the jobs and so free the space.
+        return is_over_threshold and not shard.open_batch and (not self.is_disk_full or self._has_room_for([segment]))
+
+    def _can_free_space(self, segment: _Segment, now_ms: int) -> bool:
+        is_outdated = segment.compaction.is_mostly_outdated(segment.log.shard, self._slack_bytes or 0, now_ms)
+        return is_outdated and self._has_room_for([segment])
+
+    def _has_room_for(self, segments: Iterable[_Segment]) -> bool:
+        """Return whether the segments can be written again, to the write-ahead log and then to the database."""
+        size_bytes = sum(
+            current_bytes(item.log.shard) + min(item.log.shard.results.bytes, item.compaction.bytes)
+            for item in segments
+        )
+        # A small write is tried in any case, because nothing else can free the space of the journal.
+        return 2 * size_bytes <= max(self._free_bytes, MIB)
 
     def _compact(self, segment: _Segment, log: ShardLog | Replica, now_ms: int) -> CompactSegment:
         shard = log.shard
         first_chunk = segment.compaction.next_chunk
-        chunks, results = segment.compaction.compact(shard)
+        chunks, results = segment.compaction.compact(shard, self._slack_bytes)
         first, headers = segment.header_count, shard.jobs.headers.from_number(segment.header_count)
         segment.header_count += len(headers)
         # A snapshot does not list the shards that were merged into it.
         segment.imported.update(dict.fromkeys(self._sources_of(segment.name)))
         is_in_sync = not isinstance(log, Replica) or log.is_in_sync
-        forget_at_ms = max(
-            [item.at_ms + item.ttl_ms for item in results.results]
-            + [at_ms for _, at_ms in (*results.keyed_ids, *results.tombstones)],
-            default=0,
-        )
+        forget_at_ms = segment.compaction.track_results(results, now_ms)
         return CompactSegment(
             segment.number,
             shard.primary,
@@ -366,8 +391,8 @@ class JournalWriter:
             log.journaled_id = self._new_ids.pop(log)[1]
         if self._catch_up_ticket is not None and ticket >= self._catch_up_ticket > NEXT_TICKET:
             self._catch_up_ticket = None
-            self._set_late(is_late=False)
-        if self._is_late:
+            self._set_late(is_late=self._is_disk_full)
+        if self._is_late and not self._is_disk_full:
             self._catch_up()
 
     def handle_fault(self, fault: DiskFault, reason: str) -> None:
@@ -392,6 +417,15 @@ class JournalWriter:
         if self._replicas.disk_is_full:
             self._replicas.disk_is_full = False
             self._outbox.emit(DiskFull(is_over=True))
+
+    def handle_disk_usage(self, usage: DiskUsage) -> None:
+        """Record a measurement of the disk, and make the next flush free the space of outdated data."""
+        self._free_bytes = usage.free_bytes
+        # On a small disk, the usual amount of outdated data would keep the disk full.
+        self._slack_bytes = min(SLACK_BYTES, max(usage.free_bytes // 32, MIB // 16))
+        if not self._wait_ms:
+            self.jobs_max_bytes = (usage.free_bytes + usage.used_bytes) // DISK_USE_FACTOR
+        self._catch_up()  # Even on a full disk, because this write also deletes the jobs that have finished.
 
     # --- late journal -------------------------------------------------------------------------------------------------
 
@@ -422,9 +456,10 @@ class JournalWriter:
     def _catch_up(self) -> None:
         """Schedule one write that brings the journal up to date after it has fallen behind.
 
-        Nothing is scheduled while earlier writes are still in progress, or while the disk is full.
+        Nothing is scheduled while earlier writes are still in progress, or if the write would not fit on the disk.
         """
-        if self._is_late and self._catch_up_ticket is None and not (self._in_flight or self._is_disk_full):
+        is_due = self._is_late and self._catch_up_ticket is None and not self._in_flight
+        if is_due and self._has_room_for(self._segments.values()):
             self._catch_up_ticket = NEXT_TICKET
             self._outbox.pending_work.journal = True
 

@@ -32,6 +32,14 @@ class DiskFault(Enum):
     FAILED = "failed"
 
 
+@dataclass(frozen=True, slots=True)
+class DiskUsage:
+    """The space on the journal's disk that the journal can still use, and the size of its contents."""
+
+    free_bytes: int = 2**63
+    used_bytes: int = 0
+
+
 @dataclass(slots=True)
 class JournalChunk:
     """One piece of a shard's snapshot in the journal. The piece stores the state of some of the shard's jobs.

@@ -32,7 +32,7 @@ from .migrations import LAST_ROW_PER_JOB_VERSION, split_into_chunks
 from .orphans import DELETED_DATABASE_FILE, close_unchanged
 from .payload_files import PayloadFiles
 from .reserve import DiskReserve, ErrorCause
-from .tables import MIGRATIONS, SCHEMA, VERSION, Tables, checksum, is_damage
+from .tables import MIGRATIONS, SCHEMA, VERSION, Op, Tables, checksum, is_damage
 from .wal import system_boot_id
 
 # Rows are grouped because each SQLite call must reacquire the GIL, which is slow while the event loop is busy.
@@ -86,6 +86,7 @@ class JournalDatabase:
         self._prefix = prefix
         self.payloads = PayloadRegistry()
         self.contents = JournalContents()
+        self._first_write: list[Op] = []  # what a full disk has kept the constructor from writing
         self._use_folder(folder)
         self._open(now_ms)
 
@@ -169,18 +170,49 @@ class JournalDatabase:
         identity, spool = self._identity(), self._tables.files.spool
         spool.is_enabled = bool(identity["unsynced"])
         spool.sync()
-        # Use one transaction, so that a crash or a full disk leaves either a complete journal or none.
-        self._db.executescript(f"BEGIN; {SCHEMA} PRAGMA user_version = {VERSION};" if is_new else "BEGIN;")
-        self._write_meta(identity)
-        self._execute("DELETE FROM log WHERE shelf = ? AND id >= ?", [*self._tables.torn_logs.items()])
-        self._db.execute("COMMIT")
-        self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")  # syncs the identity at every durability level
+        ops = [meta_op(identity), ("DELETE FROM log WHERE shelf = ? AND id >= ?", [*self._tables.torn_logs.items()])]
+
+        def write() -> None:
+            # Use one transaction, so that a crash or a full disk leaves either a complete journal or none.
+            self._db.executescript(f"BEGIN; {SCHEMA} PRAGMA user_version = {VERSION};" if is_new else "BEGIN;")
+            for op in ops:
+                self._execute(*op)
+            self._db.execute("COMMIT")
+
+        if is_new:
+            write()
+        elif not self._try_write(write):  # The node must start, because only it can free the journal's space.
+            self._first_write = ops
+        self._try_checkpoint()  # syncs the identity at every durability level
         sync_directory(self.folder)  # not every SQLite build does this, and a power failure could lose the new files
         self._tables.files.remove_unreferenced()
 
-    def _write_meta(self, values: dict[str, bytes]) -> None:
-        rows = [(key, body, checksum(0, key.encode(), body)) for key, body in values.items()]
-        self._execute("INSERT OR REPLACE INTO meta VALUES (*)", rows)
+    def _try_write(self, write: Callable[[], object]) -> bool:
+        """Perform a write. Return False if the disk is full, and raise any other error.
+
+        A quota can be freed between the error and its diagnosis, so a write that failed for an unknown reason is
+        repeated once.
+        """
+        may_retry = True
+        while True:
+            try:
+                write()
+            except (sqlite3.Error, OSError) as error:
+                with contextlib.suppress(sqlite3.Error):
+                    self._db.execute("ROLLBACK")
+                cause = self._reserve.diagnose(error)
+                if cause is ErrorCause.NO_SPACE:
+                    return False
+                if cause is ErrorCause.OTHER or not may_retry:
+                    raise
+                may_retry = False
+            else:
+                return True
+
+    def _try_checkpoint(self, *, truncates: bool = False) -> bool:
+        """Sync the write-ahead log, and copy it into the database. Return False if the copy finds no space."""
+        mode = "TRUNCATE" if truncates else "PASSIVE"
+        return self._try_write(lambda: self._db.execute(f"PRAGMA wal_checkpoint({mode})"))
 
     def _close_unchanged(self) -> None:
         """Close the database, if it is open, without modifying its files."""
@@ -202,6 +234,9 @@ class JournalDatabase:
         self._db.execute(f"PRAGMA synchronous = {self._sync}")
         self._db.execute(f"PRAGMA fullfsync = {self._sync == 'FULL'}")  # otherwise macOS syncs only to the disk's cache
         self._db.execute("PRAGMA checkpoint_fullfsync = ON")  # or a power failure on macOS could corrupt the database
+        # Some builds overwrite every deleted page, through the WAL. A deletion could then fill the disk.
+        self._db.execute("PRAGMA secure_delete = FAST")
+        self._db.execute("PRAGMA temp_store = MEMORY")  # VACUUM must not copy the jobs to another disk
         self._values_max = self._db.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
 
     def _read(self) -> tuple[bytes, int]:
@@ -311,3 +346,9 @@ class JournalDatabase:
     def _rows_max(self, rows: list[tuple[Any, ...]]) -> int:
         """Return how many of these rows fit into one statement. SQLite before 3.32 allows only 999 values."""
         return min(ROWS_MAX_COUNT, self._values_max // len(rows[0])) if rows else ROWS_MAX_COUNT
+
+
+def meta_op(values: dict[str, bytes]) -> Op:
+    """Return the SQL statement that writes rows of the table `meta`."""
+    rows = [(key, body, checksum(0, key.encode(), body)) for key, body in values.items()]
+    return "INSERT OR REPLACE INTO meta VALUES (*)", rows

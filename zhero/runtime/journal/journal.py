@@ -8,7 +8,8 @@ complete. `tables.py` describes the format. There are two durability levels:
   power failure can lose it.
 - "power": a write is complete once it is synced to disk.
 
-If the disk is full, the journal frees reserved space (see `reserve.py`) and retries the write. A write that may
+The thread measures the disk now and then, and reports it as full while there is still room (see `space.py`). If a write
+finds no space all the same, the journal frees reserved space (see `reserve.py`) and retries the write. A write that may
 have hit a quota that has since been freed is retried once. After any other write error, the journal stops writing.
 """
 
@@ -24,18 +25,20 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from ...core.schema.effects import Persist
-from ...core.schema.journal import AppendToSegment, DiskFault
-from .database import JournalDatabase
+from ...core.schema.journal import AppendToSegment, DiskFault, DiskUsage
+from .database import JournalDatabase, meta_op
 from .location import JournalFiles, JournalLocation
 from .orphans import remove_journal
-from .reserve import ErrorCause
 from .scripts import as_script
+from .space import DiskSpace
 from .tables import Op, merge_ops
 
 FULL_DISK_RETRY_S = 0.25
 """Time between attempts to write to a full disk."""
 FREE_SPACE_CHECK_S = 1.0
-"""Time between checks for free space on a full disk while there is nothing to write."""
+"""Time between measurements of a full disk."""
+MEASURE_INTERVAL_S = 5.0
+"""Time between measurements of a disk that has room, unless the journal writes much."""
 GROUP_COMMIT_MAX_COUNT = 1_000
 """Maximum number of the engine's write requests (`Persist` effects) that are committed in one transaction."""
 WAL_CHECKPOINT_PAGES = 1_000
@@ -88,16 +91,22 @@ class Journal(JournalDatabase):
         self.speed = WriteSpeed()
         self._thread: threading.Thread | None = None
         self._is_disk_full = False
+        self._space = DiskSpace(folder)
+        self._measure_at_s = 0.0
+        self._idle_lock = threading.Lock()  # for using the database while no write is queued
         self._wal_pages = 0  # estimated
         self._closing = threading.Event()
         self._is_optional = False
         self.files = JournalFiles(folder)
+        if self._first_write:
+            self.append(_Statements(0, self._first_write))
 
     def start(
         self,
         on_written: Callable[[int], None],
         on_fault: Callable[[DiskFault, str], None],
         on_space_available: Callable[[], None],
+        on_measured: Callable[[DiskUsage], None] = lambda usage: None,
         *,
         is_optional: bool = False,
         location: JournalLocation | None = None,
@@ -109,11 +118,13 @@ class Journal(JournalDatabase):
             on_written: Called after each commit with the sequence number (ticket) of the last write that was committed.
             on_fault: Called when the disk becomes full or a write fails permanently.
             on_space_available: Called when a full disk has free space again.
+            on_measured: Called after each measurement of the disk.
             is_optional: Whether the node keeps running without a journal after a write has failed permanently.
             location: Provides the directory for a write that replaces the journal (see `location.py`).
             on_rewritten: Called after the commit of such a write.
         """
         self._is_optional, self._location, self._on_rewritten = is_optional, location, on_rewritten
+        self._on_measured = on_measured
         self._on_written, self._on_fault, self._on_space_available = on_written, on_fault, on_space_available
         self._thread = threading.Thread(target=self._run, name="zhero-journal", daemon=True)
         self._thread.start()
@@ -131,7 +142,8 @@ class Journal(JournalDatabase):
         Returns:
             True if the write is complete. `on_written` is then not called for it.
         """
-        if not (self._is_write_quick() and all(type(step) is AppendToSegment for step in persist.ops)):
+        is_quick = self._is_write_quick() and all(type(step) is AppendToSegment for step in persist.ops)
+        if not (is_quick and self._idle_lock.acquire(blocking=False)):
             self.append(persist)
             return False
         ops: list[Op] = []
@@ -142,11 +154,14 @@ class Journal(JournalDatabase):
                 self.append(_Statements(persist.ticket, ops))
                 return False
             started_at_s = self.speed.now_s()
+            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.spool.unwritten_bytes
             self._tables.files.spool.write_pending()
             self._commit(ops)
         except Exception as error:
             self.append(_Statements(persist.ticket, ops, error))
             return False
+        finally:
+            self._idle_lock.release()
         self.speed.record(started_at_s)
         self._wal_pages += pages
         return True
@@ -166,6 +181,7 @@ class Journal(JournalDatabase):
             and self._sync == "NORMAL"
             and 0 < self._wal_pages < WAL_CHECKPOINT_PAGES  # SQLite also syncs the first commit after a checkpoint
             and not self._is_disk_full
+            and self._space.write_budget_bytes > 0
             and self.speed.is_fast
         )
 
@@ -183,17 +199,19 @@ class Journal(JournalDatabase):
             with contextlib.suppress(sqlite3.Error, OSError):  # From now on, a missing spool file is damage.
                 self._tables.files.spool.sync()
                 self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
-                self._write_meta({"unsynced": b""})
+                self._execute(*meta_op({"unsynced": b""}))
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
 
     def _run(self) -> None:
         while True:
             try:
-                first = self._queue.get(timeout=FREE_SPACE_CHECK_S if self._is_disk_full else None)
-            except Empty:  # nothing to write, but a full disk may have free space again
-                if not self._maintain():
-                    return
+                first = self._queue.get(timeout=max(0.0, self._measure_at_s - time.monotonic()))
+            except Empty:
+                with self._idle_lock:
+                    if self.is_idle and not self._maintain():
+                        self._queued_count += 1  # The journal has failed, so the loop must not write either.
+                        return
                 continue
             batch = [] if first is None else [first]
             is_last = first is None
@@ -225,6 +243,7 @@ class Journal(JournalDatabase):
                 self._replace_database()
             ops = self._statements(batch)
             pages = estimate_pages(ops)
+            self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.unwritten_bytes
             loop_errors = [batch[0].error] if isinstance(batch[0], _Statements) and batch[0].error else []
 
             def commit() -> None:
@@ -245,7 +264,7 @@ class Journal(JournalDatabase):
         if rewrites:
             self._on_rewritten()
         self._on_written(batch[-1].ticket)
-        self._wal_pages += pages
+        self._wal_pages += pages if batch[0].ticket else WAL_CHECKPOINT_PAGES  # Ticket 0 has the node's identity.
         return self._maintain()
 
     def _replace_database(self) -> None:
@@ -255,29 +274,7 @@ class Journal(JournalDatabase):
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
         self._create_again(self._location.renew())
-        self.files, self._wal_pages = JournalFiles(self.folder), 0
-
-    def _try_write(self, write: Callable[[], object]) -> bool:
-        """Perform a write. Return False if the disk is full, and raise any other error.
-
-        A quota can be freed between the error and its diagnosis, so a write that failed for an unknown reason is
-        repeated once.
-        """
-        may_retry = True
-        while True:
-            try:
-                write()
-            except (sqlite3.Error, OSError) as error:
-                with contextlib.suppress(sqlite3.Error):
-                    self._db.execute("ROLLBACK")
-                cause = self._reserve.diagnose(error)
-                if cause is ErrorCause.NO_SPACE:
-                    return False
-                if cause is ErrorCause.OTHER or not may_retry:
-                    raise
-                may_retry = False
-            else:
-                return True
+        self.files, self._space, self._wal_pages = JournalFiles(self.folder), DiskSpace(self.folder), 0
 
     def _fail(self, error: Exception) -> bool:
         name = getattr(error, "sqlite_errorname", type(error).__name__)
@@ -290,32 +287,51 @@ class Journal(JournalDatabase):
         return False
 
     def _maintain(self) -> bool:
-        """Checkpoint the write-ahead log if it has grown large, and report when a full disk has free space again.
+        """Checkpoint the write-ahead log and measure the disk, if that is due.
 
-        Return False if the checkpoint failed permanently. The journal must then stop writing.
+        Return False after a permanent failure. The journal must then stop writing.
         """
+        files, has_written_much = self._tables.files, self._space.write_budget_bytes <= 0
+        must_measure = has_written_much or time.monotonic() >= self._measure_at_s
         try:
             # Only a checkpoint makes sure that the rows which referred to an unused payload file stay deleted.
-            files = self._tables.files
-            needs_space = self._is_disk_full and files.spool.garbage_bytes > 0
-            is_due = self._wal_pages >= WAL_CHECKPOINT_PAGES or files.has_garbage() or needs_space
-            is_wal_short = not is_due or self._checkpoint()
+            has_garbage = files.has_garbage() or (must_measure and files.spool.garbage_bytes > 0)
+            if self._wal_pages >= WAL_CHECKPOINT_PAGES or has_garbage or has_written_much:
+                self._checkpoint()
+            if must_measure:
+                self._check_space()
         except sqlite3.Error as error:
             return self._fail(error)
-        # The disk counts as having space only once the reserve file has been recreated.
-        if self._is_disk_full and is_wal_short and self._reserve.allocate():
-            self._is_disk_full = False
-            self._on_space_available()
         return True
 
-    def _checkpoint(self) -> bool:
-        """Copy the write-ahead log into the database. Return False if the disk is full; the next commit tries again."""
-        while not self._try_write(lambda: self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")):
-            if not self._release_reserve():
-                return False
-        self._wal_pages = 0
-        self._tables.files.remove_garbage()
-        return True
+    def _check_space(self) -> None:
+        """Give unused space back, measure the disk, and report whether it is full."""
+        space = self._space
+        space.measure(self._db)
+        should_vacuum = space.should_vacuum(is_full=not space.has_room(is_full=self._is_disk_full))
+        if should_vacuum:
+            with contextlib.suppress(MemoryError):
+                self._try_write(lambda: self._db.execute("VACUUM"))
+        if should_vacuum or space.has_large_wal:
+            self._checkpoint(truncates=True)
+            space.measure(self._db)
+        if not space.has_room(is_full=self._is_disk_full):
+            self._report_full()
+        # A measurement does not show a quota, so a full disk must also take the checkpoint and the reserve file.
+        elif self._is_disk_full and self._wal_pages < WAL_CHECKPOINT_PAGES and self._reserve.allocate():
+            self._is_disk_full = False
+            self._on_space_available()
+        self._measure_at_s = time.monotonic() + (FREE_SPACE_CHECK_S if self._is_disk_full else MEASURE_INTERVAL_S)
+        self._on_measured(space.usage)
+
+    def _checkpoint(self, *, truncates: bool = False) -> None:
+        """Copy the write-ahead log into the database. If the disk is too full for that, the next commit tries again."""
+        is_copied = self._try_checkpoint(truncates=truncates)
+        self._tables.files.remove_garbage()  # The log has been synced in any case.
+        if not is_copied:
+            self._release_reserve()
+            is_copied = self._try_checkpoint(truncates=truncates)
+        self._wal_pages = 0 if is_copied else WAL_CHECKPOINT_PAGES
 
     def _commit(self, ops: list[Op]) -> None:
         # A script would first commit an open transaction, which exists only if a rollback has failed.
@@ -330,12 +346,16 @@ class Journal(JournalDatabase):
             self._execute(sql, rows)
         self._db.execute("COMMIT")
 
-    def _release_reserve(self) -> bool:
-        """Delete the reserve file, and report the full disk once. Return whether the file existed."""
-        had_reserve = self._reserve.release()
+    def _report_full(self) -> None:
         if not self._is_disk_full:
             self._is_disk_full = True
+            self._measure_at_s = min(self._measure_at_s, time.monotonic() + FREE_SPACE_CHECK_S)
             self._on_fault(DiskFault.FULL, str(self._file))
+
+    def _release_reserve(self) -> bool:
+        """Delete the reserve file, and report the full disk. Return whether the file existed."""
+        had_reserve = self._reserve.release()
+        self._report_full()
         return had_reserve
 
     def _wait_for_space(self) -> bool:
@@ -343,6 +363,9 @@ class Journal(JournalDatabase):
         if not self._release_reserve():
             if self._closing.is_set():
                 return False
+            # After a checkpoint, the write can reuse the space of the log. No garbage may be removed here, because the
+            # write that makes it garbage is not committed.
+            self._try_checkpoint(truncates=self._tables.files.unwritten_bytes > 0)
             time.sleep(FULL_DISK_RETRY_S)
         return True
 

@@ -148,6 +148,11 @@ class PayloadFiles:
         """Whether there may be files to sync or to remove."""
         return bool(self._unwritten or self._preloaded or self._released) or self.spool.needs_sync
 
+    @property
+    def unwritten_bytes(self) -> int:
+        """The size of the files that the packed rows add."""
+        return self.spool.unwritten_bytes + sum(map(len, self._unwritten.values()))
+
     def write_pending(self) -> None:
         """Write the files that the packed rows need. After an `OSError`, the call can be repeated."""
         self.spool.write_pending()
@@ -205,7 +210,12 @@ class PayloadFiles:
 
 def payload_bytes(folder: Path) -> int:
     """Return the total size of the payload files of the journal in `folder`."""
-    return sum(file.stat().st_size for file in (folder / PAYLOADS_DIR).glob("*"))
+    size_bytes = 0
+    with contextlib.suppress(OSError), os.scandir(folder / PAYLOADS_DIR) as files:
+        for file in files:
+            with contextlib.suppress(FileNotFoundError):  # `preload` has just renamed it
+                size_bytes += file.stat().st_size
+    return size_bytes
 
 
 def _remove(files: Iterable[Path]) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from ...cluster.files import private_opener
 
+RESERVE_FILE = "reserve"
 RESERVE_BYTES = 4 * 1024 * 1024
 # The test write must need more space than the journal write that failed. File systems allocate space in whole blocks,
 # so the size is generous.
@@ -36,7 +37,7 @@ class DiskReserve:
     """A placeholder file that is deleted to free space when the disk is full."""
 
     def __init__(self, folder: Path) -> None:
-        self._file = folder / "reserve"
+        self._file = folder / RESERVE_FILE
         self._probe = folder / "probe"
 
     def allocate(self) -> bool:

@@ -734,8 +734,11 @@ def test_disk_error_on_opening_leaves_journal_intact(
     node = write_sample_journal(tmp_path, 10)
     with monkeypatch.context() as patch:
         patch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=failing_at(query, name)))
-        with pytest.raises(DataDirInvalid, match=rf"{name}.*is unchanged: {advice}.* then start again"):
-            Journal(tmp_path, "shop", "process", NOW_MS + 10)
+        if (query, name) == ("INSERT", "SQLITE_FULL"):  # A journal that can be read opens on a full disk.
+            Journal(tmp_path, "shop", "process", NOW_MS + 10).close()
+        else:
+            with pytest.raises(DataDirInvalid, match=rf"{name}.*is unchanged: {advice}.* then start again"):
+                Journal(tmp_path, "shop", "process", NOW_MS + 10)
     with opened(tmp_path) as recorder:
         assert (recorder.journal.damage, recorder.journal.node) == ([], node)
         assert len(rebuilt(recorder.journal)) == 110
@@ -795,6 +798,30 @@ def test_journal_uses_its_reserved_space_to_open_on_a_full_disk(
         assert bool(recorder.journal.damage) is is_damaged
         assert len(set(recorder.journal.damage)) == len(recorder.journal.damage)
         assert recorder.journal.contents.segments
+
+
+def test_journal_that_opened_on_a_full_disk_stores_its_start_time_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, is_full = write_sample_journal(tmp_path, 10), threading.Event()
+    is_full.set()
+    commit = Journal._commit
+
+    def commit_unless_full(journal: Journal, ops: list[Any]) -> None:
+        if is_full.is_set():
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        commit(journal, ops)
+
+    full = failing_at("INSERT", "SQLITE_FULL", is_full.is_set)
+    monkeypatch.setattr(sqlite3, "connect", partial(sqlite3.connect, factory=full))
+    monkeypatch.setattr(Journal, "_commit", commit_unless_full)
+    with opened(tmp_path, now_ms=NOW_MS + 500) as recorder:
+        assert (recorder.journal.node, len(rebuilt(recorder.journal))) == (node, 110)
+        assert recorder.is_faulty.wait(TIMEOUT_S)
+        is_full.clear()
+        assert recorder.has_space.wait(TIMEOUT_S)
+    with opened(tmp_path, now_ms=NOW_MS) as recorder:
+        assert recorder.journal.boot == NOW_MS + 501
 
 
 def test_file_that_reserves_disk_space_is_reused_after_a_restart(tmp_path: Path) -> None:
