@@ -41,6 +41,7 @@ COMPUTED_SETTING_DEFAULTS = {
     "data_dir": "a [best-effort journal](journal.md#the-default-journal-is-best-effort); `auto` for `zhero run`",
     "durable_disk": "[depends on `join`](journal.md#durable-disks)",
     "max_bytes": "1 GiB, or [less under a memory limit](large-payloads.md#memory)",
+    "history_bytes": "256 MiB, or a quarter of a smaller volume",
     "runtime_dir": "a private directory",
     "secret": "generated",
 }

@@ -41,7 +41,7 @@ async def test_memory_stays_near_max_bytes_with_large_failed_jobs() -> None:
         finally:
             tracemalloc.stop()
         assert MAX_BYTES * 0.9 < peak_bytes < MAX_BYTES + NOTABLE_LOWEST_BYTES + 4_000_000  # for the job in progress
-        assert len((await node.history(limit=100)).jobs) > 50  # The buffer holds only nine of them.
+        assert len(await node.history(limit=100)) > 50  # The buffer holds only nine of them.
 
 
 async def test_evicted_result_stays_evicted_after_a_restart(

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -103,10 +104,12 @@ class Deployment(ExitStack):
 
     Args:
         source: The application. It gets the program's name as its argument, and assigns a node or a client to `hub`.
+        launcher: The command that runs each program.
     """
 
-    def __init__(self, folder: Path, source: str) -> None:
+    def __init__(self, folder: Path, source: str, launcher: Sequence[str] = ()) -> None:
         super().__init__()
+        self._launcher = launcher
         self.folder = folder
         self.log = folder / "log"
         self._source = source + _EVALUATE_INPUT
@@ -117,7 +120,8 @@ class Deployment(ExitStack):
 
     def start(self, version: str, name: str) -> Program:
         """Start a program, and wait until its `hub` is open."""
-        command, env, pipe = [sys.executable, "-c", self._source, name], self._environment(version), subprocess.PIPE
+        command = [*self._launcher, sys.executable, "-c", self._source, name]
+        env, pipe = self._environment(version), subprocess.PIPE
         with self.log.open("a") as log:
             process = subprocess.Popen(
                 command, stdin=pipe, stdout=pipe, stderr=log, text=True, env=env, cwd=self.folder

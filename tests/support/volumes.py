@@ -5,26 +5,38 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
 
-@contextmanager
-def small_volume(mount_point: Path, size_mib: int) -> Iterator[Path]:
-    """Yield the path of an empty file system. Skip the test if this user cannot create one.
+class Volumes(NamedTuple):
+    """Volumes that exist only in a mount namespace, so they disappear even if the test is killed.
 
-    The file system is mounted in the namespace of a helper process, so it disappears even if the test is killed.
+    Attributes:
+        launcher: The start of a command that runs a program in the namespace.
+        folder: The path through which the test sees the folder with the volumes.
     """
-    if shutil.which("unshare") is None:
+
+    launcher: list[str]
+    folder: Path
+
+
+@contextmanager
+def small_volumes(folder: Path, names: Iterable[str], size_mib: int) -> Generator[Volumes]:
+    """Mount an empty volume at each of the `names` in `folder`. Skip the test if this user cannot do that."""
+    if not (shutil.which("unshare") and shutil.which("nsenter")):
         pytest.skip("no mount namespaces here")
-    mount_point.mkdir()
-    script = f'mount -t tmpfs -o size={size_mib}m,mode=700 none "$0" && echo mounted && read _'
-    command = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else []), "sh", "-c", script, mount_point]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as helper:
-        assert helper.stdout is not None
-        if not helper.stdout.readline():
+    mounts = [f"mkdir {name} && mount -t tmpfs -o size={size_mib}m,mode=700 none {name}" for name in names]
+    script = " && ".join([*mounts, "echo mounted", "read _"])
+    command = ["unshare", "--mount", *(["--map-root-user"] if os.geteuid() else []), "sh", "-c", script]
+    with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout is not None
+        if not holder.stdout.readline():
             pytest.skip("no mount namespaces here")
-        yield Path(f"/proc/{helper.pid}/root{mount_point}")
+        as_user = ["--user", "--preserve-credentials"] if os.geteuid() else []
+        launcher = ["nsenter", f"--target={holder.pid}", "--mount", *as_user, "--wd"]
+        yield Volumes(launcher, Path(f"/proc/{holder.pid}/cwd"))

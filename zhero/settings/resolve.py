@@ -53,9 +53,9 @@ from ..errors import ConfigError
 from ..views.redaction import redact_keys
 from . import fields
 from .fields import JOURNAL_ROOT, InvalidSetting, Kind
-from .memory_limit import default_max_bytes
 from .process_kind import id_of_test_run, is_gunicorn, is_reloader, is_test
 from .queues import WORKERS_MAX
+from .size_defaults import HISTORY_BYTES, default_history_bytes, default_max_bytes
 
 PREFIX = "ZHERO_"
 SECURITY_SETTINGS = ("secret", "secret_file", "insecure", "key_file")
@@ -196,7 +196,7 @@ class Settings:
     durability: str = _setting(fields.choice("memory", "process", "power"), "process")
     durable_disk: bool = _setting(fields.FLAG, False)
     history: float = _setting(fields.flag_or(fields.duration(0, 3650 * _DAY_S), _HISTORY_S), _HISTORY_S)
-    history_bytes: int = _setting(fields.size(MIB, _TIB), 256 * MIB)
+    history_bytes: int = _setting(fields.size(MIB, _TIB), HISTORY_BYTES)
     runtime_dir: Path | None = _setting(fields.PATH)
     secret: Secret | None = _setting(fields.SECRET)
     secret_file: Path | None = _setting(fields.PATH)
@@ -366,6 +366,8 @@ def _resolve(arguments: Mapping[str, object]) -> Settings:
             f"durability = {values['durability']!r} ({origins['durability']}): this value requires a journal, but "
             f"data_dir ({origins['data_dir']}) disables the journal: remove `data_dir`, or set it to a folder"
         )
+    if origins["history_bytes"] == "default" and values["data_dir"] is not None:
+        values["history_bytes"] = default_history_bytes(values["data_dir"])
     if origins["durable_disk"] == "default":
         # A node with `join` may run in a container, whose disk vanishes with it.
         values["durable_disk"] = (

@@ -17,8 +17,8 @@ from zhero.cluster.identity import SECRET_PREFIX, make_key_file
 from zhero.cluster.secrets import PREFIX, Secret, generate
 from zhero.core.limits import Limits
 from zhero.errors import ConfigError
-from zhero.settings.memory_limit import default_max_bytes
 from zhero.settings.resolve import SETTINGS, Settings, resolve
+from zhero.settings.size_defaults import default_max_bytes
 
 
 @pytest.fixture(autouse=True)

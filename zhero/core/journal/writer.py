@@ -46,7 +46,7 @@ from ..schema.journal import (
 )
 from ..schema.members import ShardId
 from ..schema.values import FinalReport
-from .compaction import SLACK_BYTES, Compaction, current_bytes
+from .compaction import SLACK_BYTES, Compaction
 
 # A compaction of this size takes about 20 ms. Most of the changed jobs have finished before it starts.
 COMPACT_AFTER_COUNT = 20_000
@@ -341,10 +341,7 @@ class JournalWriter:
 
     def _has_room_for(self, segments: Iterable[_Segment]) -> bool:
         """Return whether the segments can be written again, to the write-ahead log and then to the database."""
-        size_bytes = sum(
-            current_bytes(item.log.shard) + min(item.log.shard.results.bytes, item.compaction.bytes)
-            for item in segments
-        )
+        size_bytes = sum(segment.compaction.max_write_bytes(segment.log.shard) for segment in segments)
         # A small write is tried in any case, because nothing else can free the space of the journal.
         return 2 * size_bytes <= max(self._free_bytes, MIB)
 

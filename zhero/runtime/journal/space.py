@@ -55,7 +55,8 @@ class DiskSpace:
                 # The journal can write to the space of these two files, so creating them must not fill the disk.
                 free_bytes = disk.free + self._wal_bytes + _size(self._folder / RESERVE_FILE)
         self.usage = DiskUsage(free_bytes, self._rows_bytes + payload_bytes(self._folder))
-        self.write_budget_bytes = max(self._spare_bytes // (2 * DISK_USE_FACTOR), _BUDGET_MIN_BYTES)
+        # On either side of the threshold, measure often enough to notice when the disk crosses it.
+        self.write_budget_bytes = max(abs(self._spare_bytes) // (2 * DISK_USE_FACTOR), _BUDGET_MIN_BYTES)
 
     @property
     def _spare_bytes(self) -> int:

@@ -377,6 +377,9 @@ class Tables:
             dead=step.dead,
         )
         ops = [("DELETE FROM log WHERE shelf = ?", [(segment,)]), self.segment_op(segment)]
+        # Delete first, so that the new rows reuse the pages and the file need not grow.
+        ops.append(("DELETE FROM portions WHERE shelf = ? AND number < ?", [(segment, step.first_needed_chunk)]))
+        ops.append(("DELETE FROM ended WHERE shelf = ? AND forget_at_ms <= ?", [(segment, step.now_ms)]))
         self.files.release(segment, "log")
         if step.headers:
             packed = [(number, _pack_header(header)) for number, header in enumerate(step.headers, step.first_header)]
@@ -384,8 +387,6 @@ class Tables:
             ops.append(("INSERT OR REPLACE INTO headers VALUES (*)", rows))
         if step.chunks:
             ops.append(self.chunks_op(segment, step.first_chunk, step.chunks))
-        ops.append(("DELETE FROM portions WHERE shelf = ? AND number < ?", [(segment, step.first_needed_chunk)]))
-        ops.append(("DELETE FROM ended WHERE shelf = ? AND forget_at_ms <= ?", [(segment, step.now_ms)]))
         self.files.release(segment, "portions", below=step.first_needed_chunk)
         self.files.release(segment, "ended", below=step.now_ms + 1)
         if step.results is not None:

@@ -1,8 +1,9 @@
-"""The memory limit of a container or a systemd service, and the default of `max_bytes` that follows from it."""
+"""The defaults that depend on the memory limit of a container or a service, and on the size of the volume."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
@@ -12,6 +13,17 @@ OWN_CGROUPS = Path("/proc/self/cgroup")
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 LOWEST_DEFAULT_BYTES = 32 * MIB
 """The lowest default of `max_bytes`. It leaves room for a job of the default `max_payload`."""
+HISTORY_BYTES = 256 * MIB
+"""The default of `history_bytes` on a volume of 1 GiB or more."""
+
+
+def default_history_bytes(data_dir: Path) -> int:
+    """Return the default of `history_bytes`, which leaves three quarters of a small volume to the journal."""
+    for folder in (data_dir, *data_dir.parents):
+        with contextlib.suppress(OSError):  # The directory may not exist yet.
+            volume = os.statvfs(folder)
+            return max(MIB, min(HISTORY_BYTES, volume.f_blocks * volume.f_frsize // 4 or HISTORY_BYTES))
+    return HISTORY_BYTES
 
 
 def default_max_bytes(backups: int) -> int:

@@ -1,13 +1,15 @@
-"""The default of `max_bytes` follows the memory limit of the process's control group."""
+"""The defaults of `max_bytes` and `history_bytes` follow the memory limit and the size of the volume."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from zhero.core.limits import MIB
-from zhero.settings import memory_limit
+from zhero.settings import size_defaults
 from zhero.settings.resolve import resolve
 
 V1, V2 = "5:cpu,cpuacct:/other\n4:memory:/pods/web\n0::/\n", "0::/pods/web\n"
@@ -16,8 +18,8 @@ UNLIMITED_V1 = 9223372036854771712
 
 @pytest.fixture(autouse=True)
 def cgroups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory_limit, "OWN_CGROUPS", tmp_path / "own")
-    monkeypatch.setattr(memory_limit, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(size_defaults, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(size_defaults, "CGROUP_ROOT", tmp_path)
 
 
 def write(folder: Path, files: dict[str, object]) -> None:
@@ -50,3 +52,12 @@ def test_more_backups_lower_the_default_but_not_a_configured_value(tmp_path: Pat
     write(tmp_path, {"own": V2, "memory.max": 1200 * MIB})
     assert resolve(backups=2).max_bytes == 100 * MIB
     assert resolve(max_bytes="2GiB").max_bytes == 2048 * MIB
+
+
+@pytest.mark.parametrize(("volume_mib", "expected_mib"), [(120, 30), (2048, 256), (2, 1), (0, 256)])
+def test_history_gets_a_quarter_of_a_small_volume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, volume_mib: int, expected_mib: int
+) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_blocks=volume_mib, f_frsize=MIB))
+    assert resolve(data_dir=tmp_path).history_bytes == expected_mib * MIB
+    assert resolve(data_dir=tmp_path, history_bytes="100MiB").history_bytes == 100 * MIB

@@ -1,0 +1,183 @@
+"""Nodes on real, small volumes: they refuse jobs in time, start on a full disk, and give space back."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support.released import CURRENT, PREVIOUS, Deployment, Program
+from tests.support.volumes import small_volumes
+from tests.support.waiting import until_sync
+from zhero.core.limits import MIB
+
+APPLICATION = """
+import asyncio, os, sys, zhero
+
+@zhero.task
+async def mail(number: int, body: bytes) -> None:
+    with open("runs", "a") as runs:
+        print(number, file=runs)
+
+async def enqueue(first, count, size_bytes):
+    try:
+        jobs = [{"number": first + index, "body": os.urandom(size_bytes)} for index in range(count)]
+        await hub.enqueue_many(mail, jobs)
+    except (zhero.QueueFull, zhero.NotAccepted) as error:
+        return f"{type(error).__name__}: {error}"
+
+async def fill(first, count, size_bytes):
+    while not (refusal := await enqueue(first, count, size_bytes)):
+        first += count
+    return first, refusal
+
+async def backlog():
+    return sum((await hub.status()).queues.values())
+
+async def has_peer():
+    status = await hub.status()
+    return sum(member.standing == "alive" for member in status.members) == 2 and not status.degraded
+
+async def full_disks():
+    return [problem.subject for problem in await hub.problems() if problem.kind == "full_disk"]
+
+name = sys.argv[1]
+if name == "optional":
+    del os.environ["ZHERO_DATA_DIR"]
+data_dir = None if name == "optional" else f"{name}/data"
+hub = zhero.Node([mail], name=name, cluster="disks", data_dir=data_dir, profile="fast", drain_timeout=10)
+"""
+
+
+class Site:
+    """Nodes that each have a volume with their name."""
+
+    def __init__(self, deployment: Deployment, volumes: Path) -> None:
+        self.start = deployment.start
+        self.volumes = volumes
+        self._runs = deployment.folder / "runs"
+
+    def runs(self) -> list[int]:
+        return sorted(map(int, self._runs.read_text().split()))
+
+    def journal_bytes(self, volume: str) -> int:
+        size_bytes = 0
+        for pattern in ("journal.sqlite*", "payloads/*"):
+            for file in (self.volumes / volume).rglob(pattern):
+                with suppress(FileNotFoundError):
+                    size_bytes += file.stat().st_size
+        return size_bytes
+
+
+@contextmanager
+def site_with(folder: Path, names: list[str], size_mib: int) -> Generator[Site]:
+    with (
+        small_volumes(folder, names, size_mib) as volumes,
+        Deployment(folder, APPLICATION, volumes.launcher) as deployment,
+    ):
+        yield Site(deployment, volumes.folder)
+
+
+def fill(node: Program, first: int, count: int, size_bytes: int) -> int:
+    """Enqueue paused jobs until the node refuses them, and return the next job number."""
+    node("await hub.pause('mail')")
+    end, refusal = node(f"await fill({first}, {count}, {size_bytes})")
+    assert refusal.startswith("QueueFull"), refusal
+    assert "journal disk" in refusal
+    return end
+
+
+def drain(node: Program) -> None:
+    node("await hub.resume('mail')")
+    node.wait_until("not await backlog() and not await full_disks()")
+
+
+@pytest.mark.slow
+def test_node_fills_its_disk_restarts_and_recovers(tmp_path: Path) -> None:
+    with site_with(tmp_path, ["a"], 24) as site:
+        node = site.start(CURRENT, "a")
+        node("await hub.pause('mail')")
+        assert "has room for only" in node("await enqueue(0, 300, 100_000)")
+        end = fill(node, 0, 20, 8_000)
+        assert end * 8_000 > 4 * MIB
+        assert node("await full_disks()") == ["a"]
+        node.kill()
+        with suppress(OSError), (site.volumes / "a" / "other").open("wb") as other:
+            other.write(bytes(24 * MIB))
+        node = site.start(CURRENT, "a")
+        assert node("await backlog()") == end
+        node("await hub.resume('mail')")
+        node.wait_until("not await backlog()")
+        until_sync(lambda: site.journal_bytes("a") < MIB)
+        (site.volumes / "a" / "other").unlink()
+        drain(node)
+        assert node(f"await enqueue({end}, 1, 8_000)") is None
+        until_sync(lambda: site.runs() == [*range(end + 1)])
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("stop", [Program.stop, Program.kill])
+def test_two_nodes_fill_and_drain_their_volumes_three_times(tmp_path: Path, stop) -> None:
+    with site_with(tmp_path, ["a", "b"], 120) as site:
+        nodes, end = {name: site.start(CURRENT, name) for name in "ab"}, 0
+        for restarted, count, size_bytes in (("a", 10, 8_000), ("ab", 100, 2_000), ("b", 1, 300_000)):
+            nodes["a"].wait_until("await has_peer()")
+            first, end = end, fill(nodes["a"], end, count, size_bytes)
+            assert (end - first) * size_bytes > 20 * MIB
+            nodes["a"].wait_until("await full_disks()")
+            for name in restarted:
+                stop(nodes[name])
+            nodes |= {name: site.start(CURRENT, name) for name in restarted}
+            nodes["a"].wait_until(f"await has_peer() and await backlog() == {end - first}")
+            drain(nodes["a"])
+            assert site.runs() == [*range(end)]
+            until_sync(lambda: max(map(site.journal_bytes, "ab")) < 30 * MIB)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("size_bytes", [8_000, 100_000])
+def test_disk_that_the_previous_release_has_filled_recovers(tmp_path: Path, size_bytes: int) -> None:
+    with site_with(tmp_path, ["a"], 40) as site:
+        old = site.start(PREVIOUS, "a")
+        old("await hub.pause('mail')")
+        end, _ = old(f"await fill(0, 1, {size_bytes})")
+        old.kill()
+        assert shutil.disk_usage(site.volumes / "a").free < 8 * MIB
+        node = site.start(CURRENT, "a")
+        drain(node)
+        assert set(site.runs()) >= set(range(end))
+        assert node(f"await enqueue({end}, 1, 8_000)") is None
+
+
+@pytest.mark.release
+def test_journal_of_the_previous_release_gives_its_space_back(tmp_path: Path) -> None:
+    with site_with(tmp_path, ["a"], 400) as site:
+        old = site.start(PREVIOUS, "a")
+        old("await hub.pause('mail')")
+        old("[await enqueue(first, 100, 8_000) for first in range(0, 8_000, 100)]")
+        old("await hub.resume('mail')")
+        old.wait_until("not await backlog()")
+        old.kill()
+        assert site.journal_bytes("a") > 60 * MIB
+        site.start(CURRENT, "a")
+        until_sync(lambda: site.journal_bytes("a") < 5 * MIB)
+
+
+@pytest.mark.release
+def test_best_effort_journal_recovers_from_a_backlog_larger_than_its_disk(tmp_path: Path) -> None:
+    (tmp_path / "zhero.toml").touch()
+    with site_with(tmp_path, [".zhero"], 40) as site:
+        node = site.start(CURRENT, "optional")
+        node("await hub.pause('mail')")
+        assert not any(node("[await enqueue(first, 100, 8_000) for first in range(0, 8_000, 100)]"))
+        node.wait_until("await full_disks()")
+        drain(node)
+        node("await hub.pause('mail')")
+        assert node("await enqueue(8_000, 10, 8_000)") is None
+        node.stop()
+        drain(site.start(CURRENT, "optional"))
+        until_sync(lambda: site.runs() == [*range(8_010)])
