@@ -63,6 +63,13 @@ class Site:
     def runs(self) -> list[int]:
         return sorted(map(int, self._runs.read_text().split()))
 
+    def fill_with_other_file(self, volume: str) -> Path:
+        file = self.volumes / volume / "other"
+        with suppress(OSError):
+            file.write_bytes(bytes(shutil.disk_usage(file.parent).total))
+        assert not shutil.disk_usage(file.parent).free
+        return file
+
     def journal_bytes(self, volume: str) -> int:
         size_bytes = 0
         for pattern in ("journal.sqlite*", "payloads/*"):
@@ -84,7 +91,8 @@ def site_with(folder: Path, names: list[str], size_mib: int) -> Generator[Site]:
 def fill(node: Program, first: int, count: int, size_bytes: int) -> int:
     """Enqueue paused jobs until the node refuses them, and return the next job number."""
     node("await hub.pause('mail')")
-    end, refusal = node(f"await fill({first}, {count}, {size_bytes})")
+    node.wait_until(f"not await enqueue({first}, 1, 0)")  # The next heartbeat reports that the backup has room again.
+    end, refusal = node(f"await fill({first + 1}, {count}, {size_bytes})")
     assert refusal.startswith("QueueFull"), refusal
     assert "journal disk" in refusal
     return end
@@ -105,17 +113,30 @@ def test_node_fills_its_disk_restarts_and_recovers(tmp_path: Path) -> None:
         assert end * 8_000 > 4 * MIB
         assert node("await full_disks()") == ["a"]
         node.kill()
-        with suppress(OSError), (site.volumes / "a" / "other").open("wb") as other:
-            other.write(bytes(24 * MIB))
+        other = site.fill_with_other_file("a")
         node = site.start(CURRENT, "a")
         assert node("await backlog()") == end
         node("await hub.resume('mail')")
         node.wait_until("not await backlog()")
-        until_sync(lambda: site.journal_bytes("a") < MIB)
-        (site.volumes / "a" / "other").unlink()
+        other.unlink()
         drain(node)
         assert node(f"await enqueue({end}, 1, 8_000)") is None
         until_sync(lambda: site.runs() == [*range(end + 1)])
+
+
+@pytest.mark.release
+def test_node_starts_on_a_disk_without_a_free_byte(tmp_path: Path) -> None:
+    with site_with(tmp_path, ["a"], 24) as site:
+        node = site.start(CURRENT, "a")
+        end = fill(node, 0, 20, 8_000)
+        node.stop()
+        (site.volumes / "a" / "data" / "reserve").unlink()
+        other = site.fill_with_other_file("a")
+        node = site.start(CURRENT, "a")
+        node.wait_until(f"await full_disks() and await backlog() == {end}")
+        other.unlink()
+        drain(node)
+        assert site.runs() == [*range(end)]
 
 
 @pytest.mark.release

@@ -300,7 +300,7 @@ def _check_journal_disk(journals: JournalDisk) -> Finding:
     found = f"{journals.free_bytes // 1024**2:,} MiB are free at {journals.path}"
     if journals.free_bytes >= FREE_WARNING_BYTES:
         return Finding("journals", "ok", found)
-    # When the disk is full, a node frees a few MiB so that it can still record the jobs that are running.
+    # A node refuses jobs before the disk is completely full, so that it can still record the jobs that are running.
     level: Level = "problem" if journals.free_bytes < FREE_PROBLEM_BYTES else "warning"
     return Finding("journals", level, found, "free some space: a node with a full disk refuses new jobs")
 

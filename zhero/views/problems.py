@@ -109,7 +109,11 @@ def _in_cluster(status: ClusterView) -> _Found:
         )
         yield "under_replicated", "", text
     for name in status.full_disks:
-        yield "full_disk", name, f"the journal disk of {name} is full, so it stores no new jobs: free some space"
+        text = (
+            f"the journal disk of {name} is full, so it stores no new jobs: free some space, or let the waiting jobs "
+            "finish and discard failed ones"
+        )
+        yield "full_disk", name, text
     for name in status.silent:
         yield "silent_node", name, f"no reply from {name}: its jobs are not counted; check its process and its log"
     for name, endpoint in status.unreachable_nodes.items():

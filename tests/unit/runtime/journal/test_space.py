@@ -1,0 +1,49 @@
+"""The journal's files shrink after their contents are gone, although nothing else is written."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from tests.support.journal_files import HEADER, NOW_MS, JournaledPrimary, opened, put, rebuilt
+from tests.support.waiting import until_sync
+from zhero.core.journal import writer
+from zhero.core.schema.entries import Done, Put
+from zhero.core.schema.ids import JobId
+from zhero.core.schema.journal import DiskUsage
+from zhero.core.schema.values import SUCCEEDED
+from zhero.runtime.journal import journal
+
+JOBS = [JobId(number) for number in range(100, 130)]
+VALUE_BYTES = 800_000
+TTL_MS = 600_000
+
+
+@pytest.mark.parametrize("kind", ["arguments", "results"])
+def test_idle_journal_gives_space_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    def size_bytes() -> int:
+        return sum(file.stat().st_size for file in tmp_path.glob("journal.sqlite*"))
+
+    def value_if(wanted: str) -> bytes:
+        return os.urandom(VALUE_BYTES if kind == wanted else 1)
+
+    monkeypatch.setattr(journal, "MEASURE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(writer, "FEW_JOBS_COUNT", 1)
+    primary, header = JournaledPrimary(), replace(HEADER, result_ttl_ms=TTL_MS)
+    with opened(tmp_path) as recorder:
+        recorder.append(primary.apply(put(1, 10), Put(header, [(job, value_if("arguments")) for job in JOBS], NOW_MS)))
+        outcomes = [replace(SUCCEEDED, result=value_if("results")) for _ in JOBS]
+        recorder.append(primary.apply(Done(JOBS, outcomes, NOW_MS)))
+        recorder.wait(2)
+        until_sync(lambda: size_bytes() > len(JOBS) * VALUE_BYTES)
+        primary.journal.handle_disk_usage(DiskUsage())
+        primary.outbox.pending_work.cluster = True
+        primary.journal.flush(None, NOW_MS + TTL_MS)
+        (compaction,) = primary.outbox.drain()
+        recorder.append(compaction)
+        until_sync(lambda: size_bytes() < VALUE_BYTES)
+    with opened(tmp_path) as recorder:
+        assert (len(rebuilt(recorder.journal)), recorder.journal.damage) == (10, [])
