@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
 from os import PathLike
@@ -29,6 +29,7 @@ from .core.schema.requests import (
     StartTask,
     Stats,
     StopTask,
+    WakeJob,
 )
 from .core.schema.search import Stage
 from .core.schema.values import Queue
@@ -37,9 +38,8 @@ from .history import queries as history_queries
 from .history.arguments import parse_search, parse_series, parse_text
 from .history.rows import SCHEDULE_PREFIX
 from .history.views import HistoryPage, LastRuns, Timeline
-from .queries import filters, jobs
+from .queries import filters, jobs, waiting
 from .queries.failures import FailureGroups, group_attempts, group_failures
-from .queries.jobs import parse_stage
 from .queries.problems import collect_problems
 from .queries.search import search_jobs
 from .queries.workflows import WorkflowView, load_workflow
@@ -189,12 +189,7 @@ class Hub(HubBase):
             ParamsInvalid: `stage`, `text`, `limit` or `after` is invalid.
             ValueError: `queue` is not the name of a queue.
         """
-        call = ListJobs(_name_of(name), text=text, stage=parse_stage(stage))
-        if queue in [*Queue, *[built_in.value for built_in in Queue]]:
-            call.queue = Queue(queue).value
-        elif queue is not None:
-            await self.queue_length(queue)  # This raises if the name seems to be a mistake.
-            call.queue_name = str(queue)
+        call = await filters.listing_call(self._channel, _name_of(name), queue, stage, text)
         return await self._checked(name, await jobs.list_jobs(self._channel, call, limit, after))
 
     async def failed_jobs(
@@ -421,6 +416,54 @@ class Hub(HubBase):
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
         return await jobs.change_job(self._channel, job_id, CancelJob)
+
+    async def cancel_waiting(
+        self,
+        name: str | Task | None = None,
+        *,
+        queue: Queue | str | None = None,
+        stage: Stage | None = None,
+        text: str | None = None,
+        until: datetime | timedelta | None = None,
+        max_count: int | None = None,
+        progress: Callable[[int, int], object] | None = None,
+    ) -> int:
+        """Cancel the waiting jobs that `all_jobs` lists for these filters, and return how many were cancelled.
+
+        The jobs are selected once, at the start. Jobs that a worker has received by their turn are not touched. Nor are
+        held jobs, schedules, the runs of periodic tasks, and workflows as a whole.
+
+        Args:
+            name: Cancel only jobs of this task.
+            queue: Cancel only jobs in this queue.
+            stage: Cancel only jobs that are "waiting" to start, "scheduled" for later or "retrying".
+            text: Cancel only jobs that contain this text in an argument or in their last error.
+            until: Spare the jobs that were enqueued later than an aware `datetime`, or than a `timedelta` ago.
+            max_count: Cancel nothing if more jobs match.
+            progress: A function that is called after each part, with the numbers of handled and of selected jobs.
+
+        Raises:
+            ParamsInvalid: A filter is invalid or empty, more than `max_count` jobs match, or a node runs zhero 0.3.0.
+            ValueError: `queue` is not the name of a queue.
+            NotReached: A member did not reply. The error names it, and says how many jobs were cancelled.
+        """
+        selection = await waiting.select(self._channel, _name_of(name), queue, stage, text, until, max_count)
+        return await waiting.cancel(self._channel, selection, progress)
+
+    async def wake(self, job_id: str) -> bool:
+        """Run a job now that is delayed or waits for a retry. Pauses, limits and strict ordering still apply.
+
+        Returns:
+            True if the job is now due. False if it was not waiting for a time: it is already due, is running, is held,
+            waits for other workflow steps, or has finished.
+
+        Raises:
+            ParamsInvalid: The job is a schedule or its next run, or is suspected of killing its workers, or a node runs
+                zhero 0.3.0. The message says what to do instead.
+            JobNotFound: The job is unknown.
+            NotReached: A member that may have the job did not reply, or a failover is in progress.
+        """
+        return await jobs.change_job(self._channel, job_id, WakeJob)
 
     async def retry(self, job_id: str) -> bool:
         """Run a permanently failed job again, with its full number of retries.
@@ -869,6 +912,8 @@ class Hub(HubBase):
     stack_sync = blocking(stack, needs_loop=False)
     queue_length_sync = blocking(queue_length, needs_loop=False)
     cancel_sync = blocking(cancel, needs_loop=False)
+    cancel_waiting_sync = blocking(cancel_waiting)
+    wake_sync = blocking(wake)
     retry_sync = blocking(retry)
     discard_sync = blocking(discard)
     stop_task_sync = blocking(stop_task, needs_loop=False)

@@ -89,6 +89,12 @@ async def plan_missing_task():
     except zhero.TaskNotFound:
         return "refused"
 
+async def refusal(action):
+    try:
+        return await action
+    except zhero.ParamsInvalid as error:
+        return str(error)
+
 async def plans():
     return {it.name: [it.paused, it.times, str(it.next_at), str(it.until)] for it in await hub.plans()}
 
@@ -209,6 +215,17 @@ def test_paused_jobs_are_listed_and_later_in_the_history(cluster: Cluster) -> No
     for caller in cluster.callers:
         caller.wait_until(f"{{job.id for job in await hub.history('note', text='listed')}} == set({jobs})")
         assert sorted(caller("[job.id for job in await hub.history(params={'text': 'listed'})]")) == sorted(jobs)
+
+
+def test_wake_and_cancel_by_filter_name_the_node_to_upgrade(cluster: Cluster) -> None:
+    *nodes, _, new_client = cluster.callers
+    is_first_new = nodes[0]("hasattr(hub, 'wake')")
+    job = new_client("(await hub.enqueue('note', {'text': 'night'}, run_in=3600)).id")
+    for caller in (nodes[not is_first_new], new_client):
+        for action in (f"hub.wake({job!r})", "hub.cancel_waiting('note', text='night')"):
+            assert caller(f"refusal({action})").endswith(f"0.3.0: upgrade or stop {NODES[is_first_new]}")
+    assert new_client(f"(await hub.job({job!r})).state") == "delayed"
+    assert new_client(f"hub.cancel({job!r})") is True
 
 
 def test_each_release_imports_the_export_of_the_other(cluster: Cluster, tmp_path: Path) -> None:

@@ -385,18 +385,17 @@ def restart_after_losing_a_write(
     return script, job
 
 
-@pytest.mark.parametrize("task", [QUICK, ONCE], ids=["quick", "once"])
 @pytest.mark.parametrize("stops_backup", [False, True])
 @pytest.mark.parametrize("starts", ["ab", "ba"])
-def test_hold_ends_for_a_job_that_its_killed_primary_had_not_journaled(starts, stops_backup, task) -> None:
-    script, job = restart_after_losing_a_write(task, starts, delay_ms=30_000, stops_backup=stops_backup)
+def test_hold_ends_for_a_job_that_its_killed_primary_had_not_journaled(starts, stops_backup) -> None:
+    script, job = restart_after_losing_a_write(QUICK, starts, delay_ms=30_000, stops_backup=stops_backup)
     script.expect(len(script.runs_of(job)) == 1, "P6: a job is held, although all journals have returned", job)
 
 
 @pytest.mark.parametrize("stops_backup", [False, True])
-@pytest.mark.parametrize("delay_ms", [0, 1_000])
+@pytest.mark.parametrize("delay_ms", [0, 1_000, 30_000])
 @pytest.mark.parametrize("starts", ["ab", "ba"])
-def test_due_at_most_once_job_that_its_killed_primary_lacks_is_lost(starts, delay_ms, stops_backup) -> None:
+def test_at_most_once_job_that_its_killed_primary_lacks_is_lost(starts, delay_ms, stops_backup) -> None:
     script, job = restart_after_losing_a_write(ONCE, starts, delay_ms=delay_ms, stops_backup=stops_backup)
     failed = [log.shard.dead[job] for name in "ab" for log in script.node(name).engine.shards if job in log.shard.dead]
     assert [record.outcome.status for record in failed] == [Status.LOST]

@@ -17,7 +17,7 @@ from typing import cast
 from ..client import Client
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import JobNotFound, NotReached
-from ..queries.failures import CONCURRENT_COUNT, count_successes
+from ..queries.bulk import CONCURRENT_COUNT, count_successes
 from ..queries.problems import collect_problems
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.template import JobTemplate
@@ -42,6 +42,7 @@ from .queues import QUEUE_COLUMNS, format_pause, limits, pause, queue_rows, queu
 from .schedules import plan, schedules, show_periodic_tasks
 from .top import top
 from .ui import ui
+from .waiting_jobs import cancel, wake
 from .workflows import workflow
 
 Command = Callable[[Client, argparse.Namespace], Awaitable[bool]]
@@ -212,12 +213,6 @@ async def stats(client: Client, args: argparse.Namespace) -> bool:
     return True
 
 
-async def cancel(client: Client, args: argparse.Namespace) -> bool:
-    return report_if_failed(
-        await client.cancel(args.id), f"job {args.id} was not cancelled: it has finished, or cannot be stopped"
-    )
-
-
 async def retry(client: Client, args: argparse.Namespace) -> bool:
     if args.held:
         print(f"{pluralize(await _for_each_held_job(client, client.retry), 'held job')} will run")
@@ -302,6 +297,7 @@ COMMANDS: dict[str, Command] = {
     "top": top,
     "ui": ui,
     "cancel": cancel,
+    "wake": wake,
     "retry": retry,
     "discard": discard,
     "stop-task": stop_task,

@@ -49,6 +49,8 @@ class Parser(argparse.ArgumentParser):
             command.error(_with_suggestion(f"unrecognized arguments: {' '.join(unknown)}", option, options_of(command)))
         if args.command in ("retry", "discard") and (problem := _target_problem(args)):
             command.error(problem)
+        if args.command == "cancel" and (problem := _cancel_problem(args)):
+            command.error(problem)
         if args.command in ("pause", "resume") and args.queue is not None and args.params:
             command.error("-p selects jobs of a task, and cannot be used with --queue")
         if args.command == "status" and args.wait is not None and not args.check:
@@ -77,6 +79,13 @@ def _target_problem(args: argparse.Namespace) -> str | None:
     if args.id is not None or args.held:
         return "--text and --error select failed jobs, and cannot be used with an ID or --held" if has_filter else None
     return None if has_filter or args.all is not None else "one of ID, --all, --text, --error and --held is required"
+
+
+def _cancel_problem(args: argparse.Namespace) -> str | None:
+    has_filter = any((args.all, args.queue, args.stage, args.text))
+    if args.id is None:
+        return None if has_filter else "one of ID, --all, --queue, --stage and --text is required"
+    return "an ID cannot be used with a filter or --until" if has_filter or args.until is not None else None
 
 
 def connection_settings(args: argparse.Namespace) -> dict[str, Any]:
@@ -211,9 +220,11 @@ def _add_history_queries(add: _AddCommand) -> None:
 
 def _add_job_actions(add: _AddCommand) -> None:
     example_id = "0123456789abcdef0123456789abcdef"
-    cancel = add("cancel", "cancel a waiting or running job", f"zhero cancel {example_id}")
-    cancel.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
-    _add_connection_options(cancel)
+    help_text = "cancel a waiting or running job, or all waiting jobs that match a filter"
+    _add_cancel(add("cancel", help_text, "zhero cancel --all send_email --text customer=7"))
+    wake = add("wake", "run a delayed or retrying job now", f"zhero wake {example_id}")
+    wake.add_argument("id", metavar="ID", help=_JOB_ID_HELP)
+    _add_connection_options(wake)
     for name, help_text in (("retry", "run a failed job again"), ("discard", "delete a failed job")):
         command = add(name, help_text, f"zhero {name} {example_id}")
         target = command.add_mutually_exclusive_group()
@@ -227,6 +238,21 @@ def _add_job_actions(add: _AddCommand) -> None:
     run_again = add("run-again", "enqueue a new job with the arguments of a finished job", "zhero run-again order-17")
     run_again.add_argument("id", metavar="ID", help="id of the job, as `zhero history` lists it")
     _add_connection_options(run_again)
+
+
+def _add_cancel(cancel: argparse.ArgumentParser) -> None:
+    cancel.add_argument("id", nargs="?", metavar="ID", help=_JOB_ID_HELP)
+    cancel.add_argument("--all", type=_parse_text, metavar="TASK", help="cancel the waiting jobs of this task")
+    cancel.add_argument("--queue", type=_parse_text, metavar="NAME", help="cancel the waiting jobs in this queue")
+    stages = [stage for stage in STATES_BY_STAGE if stage != "running"]
+    cancel.add_argument("--stage", choices=stages, help="cancel the jobs in this stage")
+    cancel.add_argument(
+        "--text", type=_parse_text, help="cancel the waiting jobs whose arguments or error contain this"
+    )
+    help_text = "spare the jobs that were enqueued later: how long ago, such as 10m, or a time; default: now"
+    cancel.add_argument("--until", type=partial(_parse_duration_or_time, side="past"), metavar="WHEN", help=help_text)
+    cancel.add_argument("--yes", action="store_true", help="do not ask before cancelling the jobs that match")
+    _add_connection_options(cancel)
 
 
 def _add_task_actions(add: _AddCommand) -> None:

@@ -77,6 +77,7 @@ TYPE_IDS: dict[type, int] = {
     requests.PauseJobs: 45,
     requests.SaveCheckpoint: 46,
     requests.ChangeSchedule: 47,
+    requests.WakeJob: 48,
     exports.BeginExport: 50,
     exports.CheckExport: 51,
     exports.ReadExport: 52,

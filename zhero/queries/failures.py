@@ -1,34 +1,29 @@
-"""Groups of failed jobs that have the same task and a similar error, and actions on many failed jobs."""
+"""Groups of failed jobs that have the same task and a similar error."""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.ids import JobId
 from ..core.schema.values import JobInfo, Status
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
-from ..errors import JobNotFound
 from ..history import queries as history_queries
 from ..history.arguments import parse_search
 from ..history.transport import Ask
 from ..views.models import JobView, to_job_view, to_json_value
-
-T = TypeVar("T")
+from .bulk import CONCURRENT_COUNT
 
 PATTERN_LENGTH = 200
 """The number of characters at the start of an error that determine its group."""
 JOBS_PER_ITERATION = 500
 """The number of failed jobs that are grouped before other coroutines run."""
-CONCURRENT_COUNT = 100
-"""The number of failed jobs that are retried or discarded concurrently."""
 ATTEMPTS_MAX_COUNT = 10_000
 """The number of attempts from the history that are grouped. The newest ones are read first."""
 LOST = Status.LOST.value
@@ -150,24 +145,3 @@ async def with_error(jobs: Sequence[JobInfo], error: str, *, warns: bool = True)
     if warns and jobs and not selected:
         _warn_about_error(jobs, error)
     return selected
-
-
-async def apply_to_all(jobs: Sequence[JobInfo], action: Callable[[JobId], Awaitable[bool]]) -> int:
-    """Apply an action to failed jobs, and return the number of times that it succeeded."""
-    count = 0
-    for begin in range(0, len(jobs), CONCURRENT_COUNT):
-        count += await count_successes(action, [info.job for info in jobs[begin : begin + CONCURRENT_COUNT]])
-        await asyncio.sleep(0)
-    return count
-
-
-async def count_successes(action: Callable[[T], Awaitable[bool]], jobs: Iterable[T]) -> int:
-    """Apply an action to the jobs concurrently, and return the number of times that it succeeded."""
-
-    async def apply(job: T) -> bool:
-        try:
-            return await action(job)
-        except JobNotFound:  # The job has finished, or another caller acted first.
-            return False
-
-    return sum(await asyncio.gather(*map(apply, jobs)))

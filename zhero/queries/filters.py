@@ -14,6 +14,7 @@ from ..core.schema.requests import (
     CountJobs,
     GetStatus,
     JobCounts,
+    ListJobs,
     PauseJobs,
     Refusal,
     Refused,
@@ -25,6 +26,7 @@ from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
 from ..errors import ZheroError
 from ..views.models import QueueLength
+from .jobs import check_text, parse_stage
 
 
 async def warn_if_unknown(channel: Channel, task: str) -> None:
@@ -52,6 +54,20 @@ async def queue_length(channel: Channel, queue: Queue | str) -> QueueLength:
         hint = did_you_mean(str(name), counts)
         raise ValueError(f"there is no queue {name!r}; expected one of {', '.join(sorted(counts))}{hint}")
     return QueueLength(counts[name], counted.unreachable)
+
+
+async def listing_call(
+    channel: Channel, task: str | None, queue: Queue | str | None, stage: object, text: str
+) -> ListJobs:
+    """Return the call that lists the unfinished jobs with these filters, as `Hub.all_jobs` describes them."""
+    check_text(text)
+    call = ListJobs(task, text=text, stage=parse_stage(stage))
+    if queue in [*Queue, *[built_in.value for built_in in Queue]]:
+        call.queue = Queue(queue).value
+    elif queue is not None:
+        await queue_length(channel, queue)  # This raises if the name seems to be a mistake.
+        call.queue_name = str(queue)
+    return call
 
 
 async def change_task(channel: Channel, call: PauseJobs | StartTask | StopTask) -> ActionResult:

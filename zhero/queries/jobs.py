@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -35,10 +34,10 @@ from ..core.schema.values import JobInfo, JobState, SortKey, Status
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotReached, ParamsInvalid
 from ..history import queries as history_queries
-from ..history.arguments import parse_time_s
 from ..runtime.execution.failures import escape_surrogates
 from ..views.models import JobView, JobViews, as_finished, to_job_view
-from .failures import LOST, apply_to_all, with_error
+from .bulk import apply_to_all, cut_off_ms, refuse_empty_filters, refuse_more_jobs, require_all_members
+from .failures import LOST, with_error
 
 R = TypeVar("R")
 
@@ -169,7 +168,7 @@ async def with_job_id(
 
 
 async def change_job(channel: Channel, job_id: str, change: Callable[[JobId], Call]) -> bool:
-    """Cancel, retry or discard the job with a generated or custom id, and return whether the call had an effect."""
+    """Send a call, such as a cancellation, for a generated or custom id, and return whether it had an effect."""
 
     async def apply(job: JobId) -> bool:
         result = await channel.request(change(job), ActionResult)
@@ -284,28 +283,19 @@ async def change_failed(
     max_count: int | None = None,
 ) -> int:
     """Retry or discard the failed jobs that match. If there are more than `max_count`, change none and raise."""
-    for argument, value in {"name": name, "text": text, "error": error}.items():
-        # An unset variable must not select every failed job, and every error contains a space.
-        if isinstance(value, str) and not value.strip():
-            raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all failed jobs")
+    refuse_empty_filters("failed", name=name, text=text, error=error)
     call = ListJobs(name, dead=True, text="" if text is None else text, is_brief=True)
     check_text(call.text)
     _check_error(error)
-    until_ms = (
-        math.inf if until is None else round(1000 * parse_time_s("until", until, channel.time_of_day_ms() / 1000))
-    )
+    until_ms = cut_off_ms(channel, until)
     listed = await channel.request(call, JobList)
     selected = listed.jobs if error is None else await with_error(listed.jobs, error)
     selected = [info for info in selected if info.ended_at_ms <= until_ms]
-    # A member that did not reply before, or whose clock is behind, adds jobs from before the cut-off time.
-    if max_count is not None and len(selected) > max_count:
-        raise ParamsInvalid(f"nothing was changed: {len(selected)} failed jobs match now, not {max_count}")
+    refuse_more_jobs("failed", len(selected), max_count)
     if change is RetryFailedJob and (error or "").rstrip() != LOST:
         selected = _without_lost(selected)
-    count = await apply_to_all(selected, lambda job: request_action(channel, change(job)))
-    if listed.unreachable:
-        silent = ", ".join(listed.unreachable)
-        raise NotReached(f"done for {count} failed jobs, but {silent} did not reply and may have more: try again")
+    count = await apply_to_all(selected, lambda info: request_action(channel, change(info.job)))
+    require_all_members("failed", count, listed.unreachable)
     return count
 
 

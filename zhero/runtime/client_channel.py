@@ -38,7 +38,7 @@ from ..concurrency.blocking import result_of, running_loop
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.members import Incarnation
 from ..core.schema.messages import Frame, Message, Rejected
-from ..core.schema.releases import UNSUPPORTED_RELEASE, call_for, is_supported, task_probe
+from ..core.schema.releases import UNSUPPORTED_RELEASE, call_for, is_supported, refusal_by_release, task_probe
 from ..core.schema.requests import (
     NOTIFICATION_REF,
     AbandonRequest,
@@ -63,6 +63,7 @@ from ..core.schema.requests import (
     RetryFailedJob,
     StartTask,
     StopTask,
+    WakeJob,
     Welcome,
 )
 from ..core.schema.values import JobInfo
@@ -75,7 +76,7 @@ from .execution.main_module import refuse_while_imported
 from .mailbox import Mailbox, ThreadCall
 from .network.connection import HELLO, ClientConnection
 
-NEVER_RESENT_CALLS = (RetryFailedJob, DiscardFailedJob, StopTask, StartTask)
+NEVER_RESENT_CALLS = (RetryFailedJob, DiscardFailedJob, WakeJob, StopTask, StartTask)
 """The types of calls that the client never resends, because they are not idempotent.
 
 For example, a second request to discard a failed job would fail, although the first request succeeded.
@@ -579,7 +580,7 @@ class ClientChannel(Channel):
                 if self._loop.time() >= self._reconnect_until_s(call, failed_at_s):
                     raise (NotReached if may_have_run else NotSent)(str(error)) from None
                 if may_have_run and type(call) is CancelJob:
-                    call = CancelJob(call.job, is_resent=True)
+                    call = replace(call, is_resent=True)
                 if type(call) is Enqueue and not (isinstance(error, NotSent) or connection.has_exited):
                     call = replace(call, is_in_doubt=True)
                 continue
@@ -603,6 +604,8 @@ class ClientChannel(Channel):
     async def _ask_in_its_form(self, connection: ClientConnection, call: Call) -> Answer:
         """Send a call in the form that the release of the connected node understands."""
         node = self.welcome.member
+        if (refused := refusal_by_release([node], call)) is not None:
+            return refused
         if (probe := task_probe(node, call)) is not None:
             answer = await self._ask(connection, probe)
             if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK:
@@ -628,9 +631,10 @@ class ClientChannel(Channel):
                 return in_flight.future.result()
             in_flight.is_sent = True
             in_flight.timer = self._schedule_resend(ref, call, self._loop.time() + timeout_s)
-            # Small enqueues share a frame. Queries do not, because a node replies to one frame with one frame, and
-            # their replies might not fit.
-            if self._enqueues_in_flight > 1 and type(call) is Enqueue and _is_small(call):
+            # Small enqueues share a frame, and with it a journal write. So do the cancellations by filter. Queries do
+            # not, because a node replies to one frame with one frame, and their replies might not fit.
+            is_bulk = type(call) is CancelJob and call.if_waiting
+            if is_bulk or (self._enqueues_in_flight > 1 and type(call) is Enqueue and _is_small(call)):
                 connection.send_soon(ClientRequest(ref, call))
             else:
                 self._send(connection, [ClientRequest(ref, call)])
@@ -705,3 +709,6 @@ class ClientChannel(Channel):
             answer = replace(answer, jobs=in_flight.listed_jobs)
         if not response.more and not in_flight.future.done():
             in_flight.future.set_result(answer)
+        elif in_flight.timer is not None:  # The timeout applies to each page, because a listing can take much longer.
+            in_flight.timer.cancel()
+            in_flight.timer = self._schedule_resend(response.ref, in_flight.call, self._loop.time() + self._timeout_s)

@@ -31,9 +31,10 @@ from ..core.schema.requests import (
     Refusal,
     Refused,
     RetryFailedJob,
+    WakeJob,
 )
 
-LOOKUPS = (AwaitResult, FindJob, CancelJob, RetryFailedJob, DiscardFailedJob)
+LOOKUPS = (AwaitResult, FindJob, CancelJob, RetryFailedJob, DiscardFailedJob, WakeJob)
 RECOVERY_WAIT_S = 15.0
 """Maximum time for which a lookup is repeated. After that, the caller gets `NotReached`."""
 REPEAT_S = 0.2

@@ -14,7 +14,7 @@ from ..channel import Channel, blocking, error_for, require_no_event_loop
 from ..codec.values import decode
 from ..core.schema.ids import JobId, display_id
 from ..core.schema.members import Incarnation
-from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refused
+from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, JobResult, Refused, WakeJob
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotAccepted, NotReached, TaskInvalid
@@ -145,6 +145,11 @@ class Job(Generic[R_co]):
         await self._wait_submitted()
         return await request_action(self._channel, CancelJob(self._id))
 
+    async def wake(self) -> bool:
+        """Run the job now if it is delayed or waits for a retry, and return whether it was. See `Hub.wake`."""
+        await self._wait_submitted()
+        return await request_action(self._channel, WakeJob(self._id))
+
     async def view(self) -> JobView:
         """Return a snapshot of the job's current state, with its attempts. A finished job comes from the history.
 
@@ -259,6 +264,7 @@ class Job(Generic[R_co]):
         return self._unpack_result(answer)
 
     cancel_sync = blocking(cancel)
+    wake_sync = blocking(wake)
     view_sync = blocking(view)
 
     async def _wait_finished(self, timeout: float | None) -> JobResult:

@@ -10,12 +10,13 @@ from difflib import get_close_matches
 from typing import Any, cast
 
 from ..channel import channel_of
-from ..core.schema.ids import JobId
+from ..core.schema.ids import JobId, parse_job_id
 from ..core.schema.requests import Call, DiscardFailedJob, RetryFailedJob
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..hub import Hub
-from ..queries.failures import count_successes
+from ..queries import waiting
+from ..queries.bulk import count_successes
 from ..queries.jobs import change_failed
 from ..tasks.enqueue import prepare_texts, submit
 from ..tasks.run_again import run_again
@@ -97,14 +98,25 @@ async def _cancel(hub: Hub, payload: Payload) -> int:
     return await _apply_to_ids(payload, cancel)
 
 
+async def _cancel_waiting(hub: Hub, payload: Payload) -> int:
+    """Cancel one part of the jobs that the screen `waiting-ids` has selected."""
+    jobs = [parse_job_id(job_id) for job_id in _ids_field(payload)]
+    if None in jobs:
+        raise ParamsInvalid("`ids` must be generated job ids, as `waiting-ids` lists them")
+    return await waiting.cancel(channel_of(hub), waiting.Selection(cast("list[JobId]", jobs)))
+
+
 async def _apply_to_ids(payload: Payload, operation: Callable[[str], Awaitable[bool]]) -> int:
+    return await count_successes(operation, _ids_field(payload))
+
+
+def _ids_field(payload: Payload) -> list[str]:
     ids = payload.get("ids")
     if not isinstance(ids, list) or not all(isinstance(item, str) for item in cast("list[object]", ids)):
         raise ParamsInvalid("`ids` must be a list of job ids")
     if len(cast("list[object]", ids)) > IDS_MAX_COUNT:
         raise ParamsInvalid(f"`ids` is too long: at most {IDS_MAX_COUNT} job ids are allowed in one request")
-
-    return await count_successes(operation, cast("list[str]", ids))
+    return cast("list[str]", ids)
 
 
 async def _enqueue(hub: Hub, payload: Payload) -> str:
@@ -162,6 +174,8 @@ ACTIONS: dict[str, Action] = {
     "discard": lambda hub, payload: _apply_to_failed(hub, payload, hub.discard, DiscardFailedJob),
     "run-again": _run_again,
     "cancel": _cancel,
+    "cancel-waiting": _cancel_waiting,
+    "wake": lambda hub, payload: hub.wake(_string_field(payload, "id")),
     "enqueue": _enqueue,
     "pause": _pause,
     "resume": _resume,

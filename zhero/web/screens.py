@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, cast
 
+from ..channel import channel_of
+from ..core.schema.ids import format_job_id
 from ..core.schema.search import Stage
 from ..errors import JobFailed, NotReached, ParamsInvalid
 from ..hub import Hub
+from ..queries import waiting
 from ..views.models import JobView, JobViews, to_json_value
 from . import cluster_screens, task_screens
 from .messages import Query, parse_timestamp
@@ -42,6 +46,20 @@ async def jobs(hub: Hub, query: Query) -> dict[str, Any]:
     except ValueError as error:  # an invalid queue name
         raise ParamsInvalid(str(error)) from None
     return _job_list(page)
+
+
+async def waiting_ids(hub: Hub, query: Query) -> dict[str, Any]:
+    """Return the jobs that "Cancel all" would cancel. The page sends their ids back in parts."""
+    task, queue, stage, text = (query.get(name) or None for name in ("task", "queue", "stage", "text"))
+    try:
+        selection = await waiting.select(channel_of(hub), task, queue, stage, text)
+    except ValueError as error:  # an invalid queue name
+        raise ParamsInvalid(str(error)) from None
+    ids: list[str] = []
+    for begin in range(0, len(selection.jobs), waiting.JOBS_PER_ITERATION):
+        ids += map(format_job_id, selection.jobs[begin : begin + waiting.JOBS_PER_ITERATION])
+        await asyncio.sleep(0)
+    return {"ids": ids, "last_at": to_json_value(selection.last_at), "silent": selection.silent}
 
 
 async def failed(hub: Hub, query: Query) -> dict[str, Any]:
@@ -160,6 +178,7 @@ def _step(fields: dict[str, Any]) -> dict[str, Any]:
 
 SCREENS: dict[str, Screen] = {
     "jobs": jobs,
+    "waiting-ids": waiting_ids,
     "failed": failed,
     "failure-groups": failure_groups,
     "history": history,

@@ -174,6 +174,7 @@ from zhero.core.schema.requests import (
     StartTask,
     Stats,
     StopTask,
+    WakeJob,
     Welcome,
 )
 from zhero.core.schema.values import (
@@ -311,6 +312,7 @@ CALLS: list[Call] = [
         result_step=1,
     ),
     CancelJob(JOB),
+    WakeJob(JOB),
     RetryFailedJob(JOB),
     DiscardFailedJob(JOB),
     AwaitResult(JOB),

@@ -20,6 +20,7 @@ from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.releases import received_call
 from ..schema.requests import (
+    ActionResult,
     AwaitResult,
     Call,
     CancelJob,
@@ -37,6 +38,7 @@ from ..schema.requests import (
     SaveCheckpoint,
     StartTask,
     StopTask,
+    WakeJob,
 )
 from ..schema.scheduled_runs import scheduled_run_of
 from ..schema.timestamps import earliest
@@ -62,7 +64,7 @@ _CALLS_FOR_ALL_JOBS = (PauseJobs, ListJobs, CountJobs, BeginExport)
 """The calls whose answers would be wrong while a new cluster lacks the jobs of some journals on its host."""
 _STORING_CALLS = (Enqueue, ChangeSchedule)
 _OWNER_CALLS = (*_STORING_CALLS, StopTask, StartTask, PauseJobs, *_RESTORE_CALLS)
-_ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob)
+_ALIAS_CALLS = (AwaitResult, CancelJob, RetryFailedJob, DiscardFailedJob, WakeJob)
 """The calls that accept the id of a duplicate in place of the id of the unique job."""
 _FAST_PATH_CALLS = (*_STORING_CALLS, AwaitResult, SaveCheckpoint)
 """The most frequent types of calls. For speed, the engine handles them without doing its cluster maintenance."""
@@ -106,6 +108,7 @@ class Calls:
             Enqueue: enqueues.enqueue,
             ChangeSchedule: dynamic_schedules.route,
             CancelJob: jobs.route,
+            WakeJob: jobs.route,
             RetryFailedJob: jobs.route,
             DiscardFailedJob: jobs.route,
             AwaitResult: jobs.route,
@@ -122,6 +125,7 @@ class Calls:
             Enqueue: enqueues.enqueue_at_owner,
             ChangeSchedule: dynamic_schedules.handle_at_owner,
             CancelJob: jobs.cancel,
+            WakeJob: jobs.wake,
             RetryFailedJob: jobs.retry,
             DiscardFailedJob: jobs.discard,
             AwaitResult: jobs.await_result,
@@ -231,11 +235,14 @@ class Calls:
             job = JobId(getattr(call, "job", 0))
             delayed = self._shards.delayed
             if delayed is not None and (target := delayed.shard.resolve(job)) != job and isinstance(call, _ALIAS_CALLS):
+                if isinstance(call, CancelJob) and call.if_waiting:  # The caller has not selected the newer job.
+                    self._replies.send(caller, ActionResult(False))
+                    return True
                 job, call = target, replace(call, job=target)
             log = self._shards.find_job(job)
             is_known = log is not None or any(item.shard.results.outcome(job) is not None for item in self._shards)
-            # The owner may already have started a job that is being transferred, so only the owner can cancel it.
-            if isinstance(call, CancelJob) and log is not None and log.shard.jobs.is_transferring(job):
+            # The owner may already have started a job that is being transferred, so only the owner can change it.
+            if isinstance(call, CancelJob | WakeJob) and log is not None and log.shard.jobs.is_transferring(job):
                 return False
             # A reply would confirm a change to a job that may have finished or been reassigned elsewhere.
             if log is not None and not isinstance(call, AwaitResult) and self._context.may_be_outdated:

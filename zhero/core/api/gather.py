@@ -58,6 +58,8 @@ HISTORY_QUERIES_MAX_COUNT = 1_000
 
 Beyond it, the members are reported as silent.
 """
+PROGRESS_MS = 250
+"""How often a client gets an empty page while its listing is being collected, so that it does not time out."""
 
 
 @dataclass(slots=True)
@@ -72,6 +74,7 @@ class _Query:
     total: int = 0
     lookup: Lookup = field(default_factory=Lookup)  # Used only for `FindJob`, like `retry_at_ms`.
     retry_at_ms: int | None = None
+    progress_at_ms: int = 0
 
     def add(self, answer: Answer, more: bool) -> None:
         """Add one member's answer to this query's results. `more` is true if the answer has further pages."""
@@ -125,7 +128,7 @@ class Gather:
         timeout_ms = self._context.profile.answer_ms
         if isinstance(call, AskHistory) and call.member is not None:
             timeout_ms *= 2  # A request to one member is a search, which can take longer than a reply from memory.
-        query = _Query(caller, call, now_ms + timeout_ms, {}, [], [*missing])
+        query = _Query(caller, call, now_ms + timeout_ms, {}, [], [*missing], progress_at_ms=now_ms + PROGRESS_MS)
         query.add(own, more)
         if more:
             local = self._member_list.local
@@ -191,6 +194,9 @@ class Gather:
         if message.more:
             # The member is making progress.
             query.until_ms = max(query.until_ms, now_ms + self._context.profile.answer_ms)
+            if not isinstance(query.caller, int) and now_ms >= query.progress_at_ms:
+                query.progress_at_ms = now_ms + PROGRESS_MS
+                self._context.outbox.reply(query.caller, JobList([], 0), more=True)
         else:
             del query.awaiting[sender]
 

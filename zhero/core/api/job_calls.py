@@ -1,4 +1,4 @@
-"""The handlers of calls about a single job: cancel, wait for the result, save a checkpoint, retry and discard."""
+"""The handlers of calls about a single job: cancel, wake, wait for the result, save a checkpoint, retry, discard."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ from functools import partial
 from ..dispatch.failure_handlers import append_final
 from ..dispatch.flows import has_nothing_to_retry, remove_failed_job, revive_flow
 from ..failover.hold import is_decided_elsewhere
+from ..jobs.crashes import is_suspect
 from ..limits import CHECKPOINT_MAX_BYTES
 from ..replication.log import ShardLog
 from ..schema.effects import Caller
-from ..schema.entries import CancelRequested, CheckpointSaved, Done, DoubtCleared, FailedJobRemoved, Revived
+from ..schema.entries import CancelRequested, CheckpointSaved, Done, DoubtCleared, Due, FailedJobRemoved, Revived
 from ..schema.ids import JobId
 from ..schema.members import Incarnation
 from ..schema.messages import RecallJobs
@@ -25,7 +26,10 @@ from ..schema.requests import (
     Refused,
     RetryFailedJob,
     SaveCheckpoint,
+    WakeJob,
 )
+from ..schema.schedules import SCHEDULE_TASK
+from ..schema.search import is_waiting_job
 from ..schema.values import JobState, Outcome, Status
 from .context import Context
 from .replies import Replies
@@ -33,6 +37,10 @@ from .routing import Routing
 from .unique import is_duplicate_retry
 
 _CANCELLED = Outcome(Status.CANCELLED)
+
+
+def _is_waiting(log: ShardLog, job: JobId) -> bool:
+    return log.shard.jobs.is_live(job) and is_waiting_job(log.shard.jobs.header_of(job).task, log.shard.jobs.state(job))
 
 
 class JobCalls:
@@ -57,7 +65,7 @@ class JobCalls:
         job = call.job
         log = self._shards.find_job(job)
         if log is None:
-            skipped = self._context.scheduler.skip(job, now_ms)
+            skipped = not call.if_waiting and self._context.scheduler.skip(job, now_ms)
             delayed = self._shards.delayed
             if skipped and delayed is not None:
                 self._replies.send_when_replicated(delayed, caller, ActionResult(True))
@@ -65,6 +73,8 @@ class JobCalls:
                 self._replies.send_when_replicated(holder, caller, ActionResult(True))
             else:
                 self._replies.send(caller, ActionResult(False))
+        elif call.if_waiting and not _is_waiting(log, job):
+            self._replies.send(caller, ActionResult(False))
         elif is_decided_elsewhere(log.shard, job):
             self._replies.send(caller, ActionResult(False, is_held=True))
         else:
@@ -110,6 +120,28 @@ class JobCalls:
         elif worker is not None:
             self._context.outbox.send_reliable(worker, RecallJobs(log.id, [job]))
         return False
+
+    def wake(self, caller: Caller, call: WakeJob, now_ms: int) -> None:
+        """Make a delayed job due. Like any due job, it still waits for its limits, for pauses and for a worker."""
+        log = self._shards.find_job(call.job)
+        record = None if log is None else log.shard.jobs.find_record(call.job)
+        if (upcoming := self._context.scheduler.next_occurrence(call.job)) is not None:
+            problem = (
+                f"the job is the next run of the periodic task {upcoming.task}, and keeps its time: for a run now, "
+                "enqueue the task with `options(extra=True)` or `zhero enqueue --extra`"
+            )
+        elif record is not None and record.header.task == SCHEDULE_TASK:
+            problem = "the job is a dynamic schedule: for a run now, use `run_plan` or `zhero plan NAME --run-now`"
+        elif log is None or record is None or record.state is not JobState.DELAYED or not _is_waiting(log, call.job):
+            self._replies.send(caller, ActionResult(False))
+            return
+        elif is_suspect(record):  # Its due time also keeps it away from the last copy of a shard (see `reruns.py`).
+            problem = "several workers have died while running the job, so it keeps its delay: wait, or cancel it"
+        else:
+            log.append(Due([call.job], is_woken=True))
+            self._replies.send_when_replicated(log, caller, ActionResult(True))
+            return
+        self._replies.send(caller, Refused(Refusal.PARAMS_INVALID, problem))
 
     def await_result(self, caller: Caller, call: AwaitResult, now_ms: int) -> None:
         """Send the job's result to the caller, either now or as soon as the job finishes."""

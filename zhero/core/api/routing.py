@@ -22,7 +22,7 @@ from ..schema.ids import JobId, parse_job_id
 from ..schema.members import Incarnation, MemberState
 from ..schema.merged_enqueues import not_accepted, results_fit, shorten_delay
 from ..schema.payloads import carried_size, params_bytes
-from ..schema.releases import call_for
+from ..schema.releases import call_for, refusal_by_release
 from ..schema.requests import (
     IN_DOUBT,
     AbandonRequest,
@@ -168,6 +168,10 @@ class Routing:
             self._requests[self._ref], request.awaiting, self.has_queued_calls = request, [], True
             return
         call = request.call
+        # Check before each round, because a member may have joined since the previous one.
+        if not request.to_owner and (refused := refusal_by_release((item.info for item in self._member_list), call)):
+            self._reply(request.caller, refused)
+            return
         # A repeated enqueue keeps its original due time.
         if isinstance(call, Enqueue) and call.delay_ms and now_ms > request.since_ms:
             call = shorten_delay(call, now_ms - request.since_ms)

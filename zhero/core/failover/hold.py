@@ -191,17 +191,16 @@ def release_unjournaled(log: ShardLog, now_ms: int) -> None:
     """End the holds that the awaited primary has not decided, because it lacks the job. No newer state can arrive."""
     records = [record for record in held_records(log.shard) if _is_answered(record, log.shard.lineage.known)]
     # The primary cannot tell a kill from a power cut, after which a job may have started without a trace.
-    lost = {record.job: LOST for record in records if record.header.once and _may_have_been_due(record, now_ms)}
+    lost = {record.job: LOST for record in records if record.header.once and _may_have_been_due(record)}
     _release(log, [record for record in records if record.job not in lost])
     if lost:
         append_final(log, Done([*lost], [*lost.values()], now_ms))
 
 
-def _may_have_been_due(record: JobRecord, now_ms: int) -> bool:
-    if record.is_transferring:
-        return False  # Only the owner can have started the job, and it will recognize the transfer.
-    # Only a replacement or a workflow can start a job before the time that this copy shows.
-    return record.due_at_ms <= now_ms or record.header.unique is not None or record.header.step is not None
+def _may_have_been_due(record: JobRecord) -> bool:
+    # The due time in this copy proves nothing, because a wake or a replacement may have cleared it since.
+    # Only the owner can have started a job that is being transferred, and it will recognize the transfer.
+    return not record.is_transferring
 
 
 def _combined(local: JobRecord, incoming: JobRecord, node: NodeId, *, is_newer: bool, is_older: bool) -> JobRecord:

@@ -301,6 +301,13 @@ class Shard:
 
     def _apply_due(self, entry: Due) -> None:
         delayed, ready = self.jobs.delayed, self.jobs.ready
+        for job in entry.jobs if entry.is_woken else ():
+            self.jobs.require_transition(job, entry)
+            record = self.jobs.ensure_record(job)
+            if self.jobs.is_retrying(job):  # In a record of zhero 0.3.0, only the due time may show that.
+                record.has_turn = True
+            # The version makes a merge prefer this copy to one that is still delayed.
+            record.due_at_ms, record.progress_version = 0, Version(self.epoch, self.last_index)
         # A packed job begins with the number of its header. A job that has a record is not in `delayed`.
         for header_number, group in groupby(entry.jobs, lambda job: delayed.get(job, b"")[:4]):
             jobs = list(group)

@@ -46,9 +46,14 @@ class Put:
 
 @dataclass(slots=True)
 class Due:
-    """A log entry: these delayed jobs have reached their due time and are now ready to run."""
+    """A log entry: these delayed jobs have reached their due time and are now ready to run.
+
+    Attributes:
+        is_woken: Whether a `WakeJob` call has made the jobs ready before their due time, which is then cleared.
+    """
 
     jobs: list[JobId]
+    is_woken: bool = False
 
 
 @dataclass(slots=True)

@@ -48,7 +48,7 @@ class JobRecord:
         ended_at_ms: For a failed job, when its last run finished.
         checkpoint: The state that a run has saved for the next run.
         params_version: The log position at which the job's arguments were last replaced.
-        progress_version: The log position of the job's latest checkpoint or retry with the current arguments.
+        progress_version: The log position of the job's latest checkpoint, retry or wake with the current arguments.
         is_transferring: Whether the job is being moved to the delayed shard, which may already have it.
         superseded_by: The newer unique job that has taken this job's place. This job never starts again.
         aliases: The ids that also refer to this job (see `jobs/aliases.py`).

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from ..limits import PRIORITY_MAX
 from .members import MemberInfo
 from .payloads import NO_PARAMS
-from .requests import Call, ChangeSchedule, Enqueue
+from .requests import Call, CancelJob, ChangeSchedule, Enqueue, Refusal, Refused, WakeJob
 from .schedules import SCHEDULE_TASK
 
 # With its subject, the text must fit into the 200 characters that zhero 0.2.0 shows of a rejection.
@@ -25,6 +27,19 @@ def is_supported(member: MemberInfo) -> bool:
 def is_previous_release(member: MemberInfo) -> bool:
     """Return whether a node runs zhero 0.3.0, which drops every frame that has a newer type of message."""
     return member.version.startswith("0.3.")
+
+
+def refusal_by_release(nodes: Iterable[MemberInfo], call: Call) -> Refused | None:
+    """Return the refusal of a call that one of the nodes would drop or misread, or None."""
+    if type(call) is WakeJob:  # As a backup, such a node would also keep the due time of the job.
+        action = "run a delayed job now"
+    elif type(call) is CancelJob and call.if_waiting:  # Such a node would stop a job that has just started.
+        action = "cancel jobs by filter"
+    else:
+        return None
+    names = ", ".join(sorted(node.name for node in nodes if is_previous_release(node)))
+    problem = f"cannot {action} while a node runs zhero 0.3.0: upgrade or stop {names}"
+    return Refused(Refusal.PARAMS_INVALID, problem) if names else None
 
 
 # zhero 0.3.0 has no `ChangeSchedule`, and uses a marked `Enqueue` in its place. The functions below translate at the

@@ -168,10 +168,19 @@ class CancelJob:
 
     Attributes:
         is_resent: Whether a primary may have cancelled the job for this call, and died before it answered.
+        if_waiting: Whether to leave the job alone if a worker has it, or may have it because the job is held.
     """
 
     job: JobId
     is_resent: bool = False
+    if_waiting: bool = False
+
+
+@dataclass(slots=True)
+class WakeJob:
+    """Make a delayed job due now. The answer is `ActionResult(False)` if the job is in any other state."""
+
+    job: JobId
 
 
 @dataclass(slots=True)
@@ -319,6 +328,7 @@ class Leave:
 Call = (
     Enqueue
     | CancelJob
+    | WakeJob
     | RetryFailedJob
     | DiscardFailedJob
     | AwaitResult

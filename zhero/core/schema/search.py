@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import Literal, Protocol
 
 from .constraints import TAKE_TASK_PREFIX
+from .exports import RESTORE_TASK
 from .ids import JobId, format_job_id
 from .requests import ListJobs
 from .schedules import SCHEDULE_TASK
@@ -36,6 +37,13 @@ def stage_of(state: JobState, attempt: int) -> str | None:
 def is_bookkeeping(task: str) -> bool:
     """Return whether the jobs of `task` run no code of the application: workflows, schedules and permit requests."""
     return task in (WORKFLOW_TASK, SCHEDULE_TASK) or task.startswith(TAKE_TASK_PREFIX)
+
+
+def is_waiting_job(task: str, state: JobState) -> bool:
+    """Return whether a job runs code of the application, and is certain to be with no worker."""
+    # An assigned or held job may have started, although its primary has no report of that.
+    is_unassigned = state in (JobState.READY, JobState.DELAYED, JobState.WAITING)
+    return is_unassigned and not is_bookkeeping(task) and task != RESTORE_TASK
 
 
 def is_selected(call: ListJobs, task: str, queue_name: str, state: JobState, attempt: int) -> bool:

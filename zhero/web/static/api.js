@@ -2,8 +2,8 @@
 
 const TIMEOUT_MS = 15_000;
 
-async function fetchJson(path, options) {
-  const response = await fetch(path, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) });
+async function fetchJson(path, options, timeoutMs = TIMEOUT_MS) {
+  const response = await fetch(path, { ...options, signal: AbortSignal.timeout(timeoutMs) });
   const text = await response.text();
   const isJson = response.headers.get("content-type") === "application/json";
   const body = isJson ? JSON.parse(text) : { error: text };
@@ -11,7 +11,7 @@ async function fetchJson(path, options) {
   return body;
 }
 
-export const get = (name, query) => fetchJson(`api/${name}?${new URLSearchParams(query ?? {})}`);
+export const get = (name, query, timeoutMs) => fetchJson(`api/${name}?${new URLSearchParams(query ?? {})}`, {}, timeoutMs);
 
 const recent = new Map(); // The last response of each endpoint, as {search, atMs, body}.
 

@@ -9,7 +9,7 @@ function openModal(dialog) {
 }
 
 // Show a form. `onSubmit` receives the form and may be async. If it throws, the dialog shows the error and stays open.
-export function formDialog(heading, content, submitLabel, submitClass, onSubmit) {
+export function formDialog(heading, content, submitLabel, submitClass, onSubmit, closeLabel = "Cancel") {
   const errorNote = h("p", { class: "note bad", role: "alert", hidden: true });
   const submit = h("button", { class: submitClass ?? "main" }, submitLabel);
   const dialog = h("dialog", { "aria-label": heading }, h("form", {
@@ -26,7 +26,7 @@ export function formDialog(heading, content, submitLabel, submitClass, onSubmit)
       submit.disabled = false;
     },
   }, h("h2", {}, heading), content, errorNote, h("div", { class: "buttons" },
-    h("button", { type: "button", onclick: () => dialog.close() }, "Cancel"), submit)));
+    h("button", { type: "button", onclick: () => dialog.close() }, closeLabel), submit)));
   openModal(dialog);
 }
 

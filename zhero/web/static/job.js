@@ -8,7 +8,7 @@ import { h } from "./dom.js";
 import { confirmDiscardJob } from "./failed.js";
 import { elapsedMs, formatDuration, formatValue, pluralize } from "./format.js";
 import { isWorkflow, jobName, reasonText, stateBadge } from "./job-list.js";
-import { cancelHandler } from "./jobs.js";
+import { cancelHandler, wakeButton } from "./jobs.js";
 
 const NO_STACK = "No response. A job that blocks the event loop keeps its node from responding. The node's log names that job.";
 const NO_LONGER_FAILED = "The job is no longer in the list of failed jobs.";
@@ -41,6 +41,7 @@ function confirmRunAgain(job) {
 function* actionButtons(job) {
   const ids = [job.id];
   if (job.state === "running") yield button("Stack trace", () => showStack(job).catch((error) => notify(error.message, "bad")));
+  yield wakeButton(job, "main");
   if (job.state === "dead") {
     yield button("Retry", actionHandler("retry", { ids }, (count) => (count ? "The job will run again." : NOT_RETRIED)), "main");
     yield button("Discard", () => confirmDiscardJob(job, (count) => (count ? "The job was discarded." : NO_LONGER_FAILED)), "danger");

@@ -2,11 +2,13 @@
 
 import { actionHandler } from "./actions.js";
 import { get } from "./api.js";
+import { confirmCancelAll } from "./cancel-all.js";
 import { argumentsCell, button, emptyState, progressBar, table, tabs, timeAgo, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
 import { elapsedMs, formatDuration, pluralize } from "./format.js";
 import { errorText, filterChip, filterForm, pagination, reasonText, stateBadge, taskCell } from "./job-list.js";
 
+const SCHEDULE_TASK = "runPlan";
 const STAGES = {
   waiting: { label: "Due", heading: "No waiting jobs", hint: "Jobs that are due but have not started appear here." },
   scheduled: { label: "Scheduled", heading: "No scheduled jobs", hint: "Jobs with a start time in the future appear here." },
@@ -17,6 +19,11 @@ const STAGE_BY_BUILTIN_QUEUE = new Map([["global", "waiting"], ["local", "waitin
 
 export const cancelHandler = (ids) => actionHandler("cancel", { ids }, (cancelled) =>
   (cancelled ? "Cancellation requested." : "The job has finished, or cannot be stopped."));
+
+// The next run of a periodic task, which has a number but no attempt, and a dynamic schedule keep their times.
+export const wakeButton = (job, className) => (job.state === "delayed" && job.name !== SCHEDULE_TASK && (job.attempt || !job.number)
+  ? button("Run now", actionHandler("wake", { id: job.id }, (woken) => (woken ? "The job is due now." : "The job is no longer delayed.")), className)
+  : null);
 
 export const running = {
   load: (route) => get("jobs", { ...route.query, stage: "running" }),
@@ -51,7 +58,9 @@ export const jobs = {
     const { stage, task, text, queue } = route.query;
     const retryColumns = [["Attempts", (job) => job.attempt, "number"], ["Last error", (job) => errorText(job.error ?? job.status), "wide"]];
     return [
-      title("Waiting", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChip(route, "queue"), filterForm(route)),
+      title("Waiting", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChip(route, "queue"), filterForm(route),
+        data.visitor.may_act && data.total ? h("span", { class: "buttons" },
+          button(task || text || queue ? "Cancel all matching" : "Cancel all", () => confirmCancelAll(route.query, STAGES[stage].label), "danger")) : null),
       tabs("Kind of waiting jobs", route, "stage", stage, Object.entries(STAGES).map(([name, { label }]) => [name, label])),
       unreachableNote(data),
       data.jobs.length ? table([
@@ -60,7 +69,7 @@ export const jobs = {
         ["Reason", (job) => (job.reason ? reasonText(job.reason, data.now) : "–"), "wide"],
         ...(stage === "retrying" ? retryColumns : [["Enqueued", (job) => (job.enqueued_at ? timeAgo(job.enqueued_at, data.now) : "–"), "number"]]),
         ["Arguments", argumentsCell, "wide"],
-        ["", (job) => (data.visitor.may_act && !job.number ? button("Cancel", cancelHandler([job.id])) : null), "actions"],
+        ["", (job) => (data.visitor.may_act ? [wakeButton(job), job.number ? null : button("Cancel", cancelHandler([job.id]))] : null), "actions"],
       ], data.jobs, (job) => job.id) : emptyState(STAGES[stage].heading, task || text || queue ? "No job matches this filter." : STAGES[stage].hint),
       pagination(data, route),
     ];

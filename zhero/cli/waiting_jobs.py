@@ -1,0 +1,69 @@
+"""The commands that change waiting jobs: `zhero cancel` and `zhero wake`."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import time
+
+from ..channel import channel_of
+from ..client import Client
+from ..errors import ConfigError
+from ..queries import waiting
+from .output import format_time, pluralize, print_notice, report_if_failed, warn_unresponsive
+
+PROGRESS_INTERVAL_S = 1.0
+
+
+async def wake(client: Client, args: argparse.Namespace) -> bool:
+    if await client.wake(args.id):
+        return True
+    view = await client.job(args.id)
+    hint = "; `zhero retry` runs it" if view.state in ("dead", "doubtful") else ""
+    reason = "" if view.reason is None else f" ({view.reason})"
+    return report_if_failed(False, f"job {args.id} is not delayed: its state is {view.state}{reason}{hint}")
+
+
+async def cancel(client: Client, args: argparse.Namespace) -> bool:
+    if args.id is not None:
+        problem = f"job {args.id} was not cancelled: it has finished, or cannot be stopped"
+        return report_if_failed(await client.cancel(args.id), problem)
+    notice = asyncio.get_running_loop().call_later(PROGRESS_INTERVAL_S, print_notice, "counting the jobs")
+    try:
+        selection = await waiting.select(channel_of(client), args.all, args.queue, args.stage, args.text, args.until)
+    except ValueError as error:  # an invalid queue name
+        raise ConfigError(str(error)) from None
+    finally:
+        notice.cancel()
+    if selection.last_at is not None and not args.yes:
+        warn_unresponsive(selection.silent)
+        jobs = f"{pluralize(len(selection.jobs), 'waiting job')}, enqueued until {format_time(selection.last_at)}"
+        if not sys.stdin.isatty():
+            raise ConfigError(f"nothing was cancelled: add --yes to cancel {jobs}")
+        if (await _ask(f"Cancel {jobs}? [y/N] ")).strip().lower() not in ("y", "yes"):
+            return report_if_failed(False, "nothing was cancelled")
+    shown_at_s = float("-inf")
+
+    def show_progress(done: int, total: int) -> None:
+        nonlocal shown_at_s
+        if done < total and time.monotonic() - shown_at_s >= PROGRESS_INTERVAL_S:
+            shown_at_s = time.monotonic()
+            print_notice(f"cancelling: {done} of {total}")
+
+    count = await waiting.cancel(channel_of(client), selection, show_progress)
+    spared = len(selection.jobs) - count
+    print(f"{pluralize(count, 'job')} cancelled" + (f"; {spared} no longer waited" if spared else ""))
+    return True
+
+
+async def _ask(question: str) -> str:
+    """Read a line from the terminal while the client stays connected and Ctrl-C still works."""
+    print(question, end="", file=sys.stderr, flush=True)
+    loop, has_line = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sys.stdin, has_line.set)
+    try:
+        await has_line.wait()
+    finally:
+        loop.remove_reader(sys.stdin)
+    return sys.stdin.readline()

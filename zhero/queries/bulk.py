@@ -1,0 +1,72 @@
+"""The rules that all actions on many jobs share. `kind` names the jobs in errors: "failed" or "waiting"."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from datetime import datetime, timedelta
+from typing import TypeVar
+
+from ..channel import Channel
+from ..errors import JobNotFound, NotReached, ParamsInvalid
+from ..history.arguments import parse_time_s
+
+T = TypeVar("T")
+
+CONCURRENT_COUNT = 100
+"""The number of jobs that are changed concurrently, before other coroutines run."""
+
+
+def refuse_empty_filters(kind: str, **filters: object) -> None:
+    for argument, value in filters.items():
+        # An unset variable must not select every job, and every error contains a space.
+        if isinstance(value, str) and not value.strip():
+            raise ParamsInvalid(f"`{argument}` is empty: pass a filter, or omit it to select all {kind} jobs")
+
+
+def cut_off_ms(channel: Channel, until: datetime | timedelta | None) -> float:
+    return math.inf if until is None else round(1000 * parse_time_s("until", until, channel.time_of_day_ms() / 1000))
+
+
+def refuse_more_jobs(kind: str, count: int, max_count: int | None) -> None:
+    # A member that did not reply before, or whose clock is behind, adds jobs from before the cut-off time.
+    if max_count is not None and count > max_count:
+        raise ParamsInvalid(f"nothing was changed: {count} {kind} jobs match now, not {max_count}")
+
+
+def require_all_members(kind: str, done_count: int, silent: Sequence[str]) -> None:
+    if silent:
+        names = ", ".join(silent)
+        raise NotReached(f"done for {done_count} {kind} jobs, but {names} did not reply and may have more: try again")
+
+
+async def apply_to_all(
+    jobs: Sequence[T], action: Callable[[T], Awaitable[bool]], progress: Callable[[int, int], object] | None = None
+) -> int:
+    """Apply an action to the jobs in parts, and return the number of times that it succeeded.
+
+    `progress` is called after each part, with the number of handled jobs and the number of all jobs.
+    """
+    count = 0
+    for begin in range(0, len(jobs), CONCURRENT_COUNT):
+        try:
+            count += await count_successes(action, jobs[begin : begin + CONCURRENT_COUNT])
+        except NotReached as error:
+            raise NotReached(f"stopped after at least {count} of {len(jobs)} jobs: {error}") from None
+        if progress is not None:
+            progress(min(begin + CONCURRENT_COUNT, len(jobs)), len(jobs))
+        await asyncio.sleep(0)
+    return count
+
+
+async def count_successes(action: Callable[[T], Awaitable[bool]], jobs: Iterable[T]) -> int:
+    """Apply an action to the jobs concurrently, and return the number of times that it succeeded."""
+
+    async def apply(job: T) -> bool:
+        try:
+            return await action(job)
+        except JobNotFound:  # The job has finished, or another caller acted first.
+            return False
+
+    return sum(await asyncio.gather(*map(apply, jobs)))

@@ -1,0 +1,88 @@
+"""Cancellation of the waiting jobs that match a filter, in two steps, so that a user can confirm the selection."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from ..channel import Channel
+from ..core.lazy_dataclass import dataclass
+from ..core.schema.ids import JobId
+from ..core.schema.requests import ActionResult, CancelJob, JobList
+from ..core.schema.search import is_bookkeeping, is_waiting_job
+from ..core.schema.values import Queue
+from ..errors import ParamsInvalid
+from ..views.models import to_datetime
+from .bulk import apply_to_all, cut_off_ms, refuse_empty_filters, refuse_more_jobs, require_all_members
+from .filters import listing_call, warn_if_unknown
+
+JOBS_PER_ITERATION = 1_000
+"""The number of listed jobs that are examined before other coroutines run."""
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The jobs to cancel.
+
+    Attributes:
+        silent: The names of the members that did not reply, and may have more such jobs.
+        last_at: When the newest of the jobs was enqueued.
+    """
+
+    jobs: Sequence[JobId]
+    silent: Sequence[str] = ()
+    last_at: datetime | None = None
+
+
+async def select(
+    channel: Channel,
+    task: str | None,
+    queue: Queue | str | None,
+    stage: str | None,
+    text: str | None,
+    until: datetime | timedelta | None = None,
+    max_count: int | None = None,
+) -> Selection:
+    """Return the waiting jobs that match. `Hub.cancel_waiting` describes the arguments."""
+    refuse_empty_filters("waiting", name=task, queue=queue, text=text)
+    if stage == "running" or queue in (Queue.PROCESSING, Queue.PROCESSING.value):
+        raise ParamsInvalid("running jobs cannot be cancelled by filter: cancel each of them by its id")
+    if task is not None and is_bookkeeping(task):
+        raise ParamsInvalid(f"the jobs of {task} cannot be cancelled by filter: cancel each of them by its id")
+    if max_count is not None and (type(max_count) is not int or max_count < 0):
+        raise ParamsInvalid(f"max_count={max_count!r}: expected an integer of at least 0")
+    until_ms = cut_off_ms(channel, until)
+    call = await listing_call(channel, task, queue, stage, "" if text is None else text)
+    listed = await channel.request(replace(call, is_brief=True), JobList)
+    jobs: list[JobId] = []
+    last_at_ms = 0
+    # Empty the list gradually, because freeing all its objects at once would block the event loop.
+    while listed.jobs:
+        info = listed.jobs.pop()
+        # The runs of periodic tasks have a number. `stop_task` and `pause` are the means to prevent them.
+        if is_waiting_job(info.task, info.state) and not info.number and info.enqueued_at_ms <= until_ms:
+            jobs.append(info.job)
+            last_at_ms = max(last_at_ms, info.enqueued_at_ms)
+        if not len(listed.jobs) % JOBS_PER_ITERATION:
+            await asyncio.sleep(0)
+    jobs.reverse()  # Shards list their oldest jobs first, and those would start first.
+    refuse_more_jobs("waiting", len(jobs), max_count)
+    if task is not None and not jobs:
+        await warn_if_unknown(channel, task)
+    return Selection(jobs, listed.unreachable, to_datetime(last_at_ms))
+
+
+async def cancel(channel: Channel, selection: Selection, progress: Callable[[int, int], object] | None = None) -> int:
+    """Cancel the selected jobs that are still waiting, and return their number."""
+    if progress is not None and (not callable(progress) or inspect.iscoroutinefunction(progress)):
+        raise ParamsInvalid(f"progress={progress!r}: expected a plain function that takes two numbers")
+
+    async def cancel_job(job: JobId) -> bool:
+        return (await channel.request(CancelJob(job, if_waiting=True), ActionResult)).done
+
+    count = await apply_to_all(selection.jobs, cancel_job, progress)
+    require_all_members("waiting", count, selection.silent)
+    return count
