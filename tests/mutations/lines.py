@@ -188,6 +188,9 @@ LINES: dict[str, LineMutation] = {
     "omitted arguments are not read from the replica": LineMutation(
         "P3", "dispatch.assignments", "message.omits_params and not", "False and not", "batched"
     ),
+    "a wake ends the delay of other jobs": LineMutation(
+        "P3", "api.job_calls", "Due([call.job],", "Due([*log.shard.jobs.delayed] or [call.job],", "woken"
+    ),
     # --- P4: one occurrence per period ---
     "an occurrence number is reused": LineMutation(
         "P4",

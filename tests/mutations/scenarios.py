@@ -97,6 +97,7 @@ SCENARIOS = {
     "zones": ZONES,
     "routed": DEATHS,
     "batched": DEATHS,
+    "woken": DEATHS,
     "shared": CALM,
 }
 FEATURES: dict[str, tuple[Feature, ...]] = {
@@ -105,6 +106,7 @@ FEATURES: dict[str, tuple[Feature, ...]] = {
     "flowing": ("flows",),
     "zones": ("zones",),
     "batched": ("batching",),
+    "woken": ("actions",),
     "shared": ("shared",),
     "routed": ("queues", "expiry", "handlers"),
     "absent": ("unique", "checkpoints", "pauses", "deploys", "absences", "schedules"),

@@ -148,6 +148,8 @@ SMALL_SITUATIONS = ("takeover with jobs", "handoff on shutdown", "reconcile", "t
 """The situations that the simulations of the small profile must reach."""
 
 RARE_SITUATIONS = (
+    "retry woken",
+    "woken job moved",
     "pause of minutes",
     "loop blocked too long",
     "heartbeats stopped",
@@ -197,6 +199,7 @@ ADDED_SITUATIONS = {
     "batching": ("work postponed under steady load", "assignment without arguments"),
     "shared": ("job accepted locally", "journal opened by a recovery node", "journal written again"),
     "slow": ("node became slow",),
+    "actions": ("job woken",),
 }
 """For each of `ADDED_FEATURES`, the situations that must occur if `FEATURES_MIN_SEEDS` or more simulations use it."""
 

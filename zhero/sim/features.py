@@ -38,6 +38,7 @@ Feature = Literal[
     "batching",
     "shared",
     "slow",
+    "actions",
 ]
 ALL_FEATURES: tuple[Feature, ...] = get_args(Feature)
 
@@ -47,7 +48,7 @@ _SHARES = (0.0, 0.25, 0.4, 0.6, 0.9)
 """The probabilities with which a seed may use each feature."""
 _ZONES_PROBABILITY = 0.5
 """The probability that a cluster of several hosts has zones."""
-ADDED_FEATURES: tuple[Feature, ...] = ("queues", "expiry", "handlers", "batching", "shared", "slow")
+ADDED_FEATURES: tuple[Feature, ...] = ("queues", "expiry", "handlers", "batching", "shared", "slow", "actions")
 """Features that are drawn separately, so that they do not change which other features a seed uses."""
 _ADDED_PROBABILITY = 0.3
 """The probability that a seed with other features also uses one of `ADDED_FEATURES`."""

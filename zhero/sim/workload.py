@@ -39,6 +39,7 @@ from ..core.schema.requests import (
     RetryFailedJob,
     StartTask,
     StopTask,
+    WakeJob,
 )
 from ..core.schema.schedule_records import Action, ScheduleDefinition, ScheduleRecord, ScheduleRequest, Timing
 from ..core.schema.schedules import SCHEDULE_TASK
@@ -175,6 +176,7 @@ class Workload:
         self._floods_left = _FLOODS_MAX_COUNT
         self._jobs: deque[JobId] = deque(maxlen=60)  # recent jobs that a caller has enqueued or listed
         self._long_delayed: list[JobId] = []
+        self._delayed: deque[JobId] = deque(maxlen=8)  # recent jobs that were seen to have a delay
         self._long_paused: list[str] = []
         self._dead: deque[JobId] = deque(maxlen=10)
         # Recent enqueue calls per caller: a caller may repeat a call only to the node that received it.
@@ -244,6 +246,10 @@ class Workload:
             generators.append((self._enqueue_with_options, 3 * len(self._with_options) + 4))
         if not is_single_node and any(sim_task.spec.name == WORKFLOW_TASK for sim_task in self.sim_tasks):
             generators.append((self._enqueue_workflow, 40))
+        if "actions" in features:
+            generators += [(self._enqueue_for_seconds, 8), (self._wake, 16)]
+            generators.append((lambda ids: ListJobs(stage="retrying"), 4))
+            generators.append((lambda ids: CancelJob(self._pick_job(), if_waiting=True), 4))
         self._generators = [generator for generator, _ in generators]
         self._weights = [share * rng.choice((0.2, 1, 1, 2.5)) for _, share in generators]
 
@@ -259,9 +265,12 @@ class Workload:
         """Remember the job ids in a reply, so that later calls can refer to them."""
         if isinstance(answer, Accepted):
             self._jobs.extend(answer.jobs[:3])
+            if isinstance(call, Enqueue) and call.delay_ms >= 500:
+                self._delayed.extend(answer.jobs[:1])
             if isinstance(call, Enqueue) and call.delay_ms == self._long_delay_ms > 0:
                 self._long_delayed += answer.jobs
         elif isinstance(answer, JobList):
+            self._delayed.extend([info.job for info in answer.jobs if info.state is JobState.DELAYED and info.attempt])
             for info in answer.jobs[:5]:
                 (self._dead if info.state is JobState.DEAD else self._jobs).append(info.job)
 
@@ -355,6 +364,9 @@ class Workload:
 
     def _cancel(self, ids: IdSource) -> Call:
         return CancelJob(self._pick_job())
+
+    def _wake(self, ids: IdSource) -> Call:
+        return WakeJob(self._delayed.pop() if self._delayed and self._rng.random() < 0.8 else self._pick_job())
 
     def _enqueue_periodic(self, ids: IdSource) -> Call:
         delay_ms = self._rng.choice((0, 0, self._rng.randint(1, 5_000)))

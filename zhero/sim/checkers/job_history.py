@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from ...codec.matching import unique_key
 from ...core.schema.constraints import UniqueKey, UniqueRule
 from ...core.schema.effects import Caller, Emit, Persist
-from ...core.schema.entries import Assigned, Done, Imported, Put, Revived, ScheduleAdvanced
+from ...core.schema.entries import Assigned, Done, Due, Imported, Put, Revived, ScheduleAdvanced
 from ...core.schema.events import JobFinished
 from ...core.schema.ids import NO_JOB, JobId, NodeId, child_job_id, occurrence_id, reissued_id, step_id
 from ...core.schema.journal import AppendToSegment, CompactSegment, JournalOp
@@ -32,6 +32,7 @@ from ...core.schema.requests import (
     Refusal,
     Refused,
     RetryFailedJob,
+    WakeJob,
 )
 from ...core.schema.schedules import SCHEDULE_TASK
 from ...core.schema.values import Disposition, JobState, Run, RunReport, Scope, TaskSpec
@@ -238,6 +239,8 @@ class JobHistories:
         self.finished_in_step: list[JobHistory] = []
         self.cancelled: set[JobId] = set()  # ids named in cancel calls, whether or not such a job exists
         self.revived: set[JobId] = set()  # ids named in revival calls, whether or not such a job exists
+        self.wakes_us: dict[JobId, list[int]] = {}  # the times at which a primary woke a job, because a call named it
+        self._named_in_wakes: set[JobId] = set()
         self._successors: dict[JobId, JobId] = {}  # the id of a unique job -> the job to which that id now refers
         self._members: dict[NodeId, None] = {}  # the nodes that have run a child job
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
@@ -262,6 +265,8 @@ class JobHistories:
                 self._request_cancel_of_successors(call.job, step.at_us)
             elif isinstance(call, RetryFailedJob):
                 self.revived.add(call.job)
+            elif isinstance(call, WakeJob):
+                self._named_in_wakes.add(call.job)
             if isinstance(call, DiscardFailedJob) and call.job in self.jobs:
                 self.jobs[call.job].was_discard_requested = True
             if isinstance(call, (CancelJob, RetryFailedJob)) and call.job in self.jobs:
@@ -286,6 +291,8 @@ class JobHistories:
                 self._record_reissue(entry, entry.header.unique)
             if isinstance(entry, ScheduleAdvanced):
                 self._occurrences.setdefault(entry.header.task, {})[entry.job] = entry.number
+            elif isinstance(entry, Due) and entry.is_woken:
+                self._record_wakes(entry.jobs, step.at_us)
             elif isinstance(entry, Assigned):
                 for job in entry.jobs:
                     if job in self.jobs:
@@ -302,6 +309,7 @@ class JobHistories:
             if isinstance(entry, Imported):
                 for job in entry.chunk.jobs:
                     if job in self.jobs:
+                        self._coverage["woken job moved"] += job in self.wakes_us
                         self.jobs[job].moved_count += 1
                         self.jobs[job].importers.add(node.address)
         for effect in step.effects:
@@ -323,6 +331,19 @@ class JobHistories:
                 # Only local calls are removed: a client may resend a request and get another reply.
                 del self.pending_calls[node, caller]
         return answered
+
+    def _record_wakes(self, jobs: list[JobId], at_us: int) -> None:
+        """Record which of these woken jobs a call has named, directly or by an alias. The others must not start yet."""
+        named = self._named_in_wakes
+        while successors := {self._successors.get(job, job) for job in named} - named:
+            named |= successors
+        for job in named.intersection(jobs):
+            self.wakes_us.setdefault(job, []).append(at_us)
+            self._coverage["retry woken" if job in self.jobs and self.jobs[job].runs else "job woken"] += 1
+
+    def was_woken(self, job: JobId, since_us: int) -> bool:
+        """Return whether a call has made the job due at or after `since_us`. An earlier wake ended another delay."""
+        return any(at_us >= since_us for at_us in self.wakes_us.get(job, ()))
 
     def _record_reissue(self, entry: Put, unique: UniqueKey) -> None:
         """Create the history of a job that a merge has enqueued for a call whose own job had finished."""

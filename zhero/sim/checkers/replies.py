@@ -35,6 +35,7 @@ from ...core.schema.requests import (
     Refused,
     RetryFailedJob,
     Stats,
+    WakeJob,
 )
 from ...core.schema.values import Disposition, Outcome, Status, expired_retry
 from ..coverage import count_exemption
@@ -45,7 +46,7 @@ from .fault_history import FaultHistory
 from .job_history import JobHistories, JobHistory, PendingCallKey
 from .losses import LossChecker
 
-_SINGLE_JOB_CALLS = (AwaitResult, CancelJob, FindJob, RetryFailedJob, DiscardFailedJob)
+_SINGLE_JOB_CALLS = (AwaitResult, CancelJob, FindJob, RetryFailedJob, DiscardFailedJob, WakeJob)
 _FAULT_WINDOW_US = 12_000_000
 _POISON_COUNT = 3
 """The cluster stops retrying a job after this many processes have died while they were running that job."""

@@ -408,6 +408,8 @@ class RunChecker:
     def _is_retry_due(self, run: ObservedRun, at_us: int) -> bool:
         if run.report is None or not runs_again(run.report):
             return False
+        if self._histories.was_woken(run.run.job, run.ended_us):
+            return True
         return at_us - run.ended_us >= self._min_duration_us(max(1, run.report.delay_ms))
 
     def _is_schedule_forgotten(self, history: JobHistory, at_us: int) -> bool:
@@ -445,7 +447,9 @@ class RunChecker:
         A result of 0 or less means that the job is not early.
         """
         due_times_us = [
-            enqueue.at_us + self._min_duration_us(enqueue.call.delay_ms)
+            enqueue.at_us
+            if self._histories.was_woken(history.parent or history.job, enqueue.at_us)
+            else enqueue.at_us + self._min_duration_us(enqueue.call.delay_ms)
             for enqueue in self._get_sources(history)
             if history.group is None or enqueue.params == run.params
         ]
