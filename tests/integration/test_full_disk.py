@@ -98,9 +98,15 @@ def fill(node: Program, first: int, count: int, size_bytes: int) -> int:
     return end
 
 
-def drain(node: Program) -> None:
+def run_backlog(node: Program) -> None:
     node("await hub.resume('mail')")
-    node.wait_until("not await backlog() and not await full_disks()")
+    while count := node("await backlog()"):  # Each part has its own time limit.
+        node.wait_until(f"await backlog() <= {max(0, count - 1_000)}")
+
+
+def drain(node: Program) -> None:
+    run_backlog(node)
+    node.wait_until("not await full_disks()")
 
 
 @pytest.mark.slow
@@ -116,8 +122,7 @@ def test_node_fills_its_disk_restarts_and_recovers(tmp_path: Path) -> None:
         other = site.fill_with_other_file("a")
         node = site.start(CURRENT, "a")
         assert node("await backlog()") == end
-        node("await hub.resume('mail')")
-        node.wait_until("not await backlog()")
+        run_backlog(node)
         other.unlink()
         drain(node)
         assert node(f"await enqueue({end}, 1, 8_000)") is None
@@ -180,8 +185,7 @@ def test_journal_of_the_previous_release_gives_its_space_back(tmp_path: Path) ->
         old = site.start(PREVIOUS, "a")
         old("await hub.pause('mail')")
         old("[await enqueue(first, 100, 8_000) for first in range(0, 8_000, 100)]")
-        old("await hub.resume('mail')")
-        old.wait_until("not await backlog()")
+        run_backlog(old)
         old.kill()
         assert site.journal_bytes("a") > 60 * MIB
         site.start(CURRENT, "a")
