@@ -1,6 +1,7 @@
-"""Plain, delayed and cancelled jobs, and results that are read on another node."""
+"""Plain, delayed, woken and cancelled jobs, and results that are read on another node."""
 
 import asyncio
+import contextlib
 
 import zhero
 
@@ -60,6 +61,32 @@ async def cancel(node, argument):
     record("cancelling", task="delayed", key=key)
     if await node.cancel(job_id):
         record("cancelled", task="delayed", key=key)
+
+
+@route(every_s=2)
+async def send_woken(node, key):
+    if not await is_upgraded(node):
+        return
+    job = await node.enqueue(delayed, {"key": key}, run_in=DAY_S)
+    with accepting("delayed", key):  # The job counts as lost unless it runs now.
+        await job.wake()
+
+
+@route(every_s=2)
+async def send_cancelled_by_filter(node, key):
+    if not await is_upgraded(node):
+        return
+    key = f"{key}-unwanted"
+    with accepting("delayed", key, delay_s=4):
+        await node.enqueue(delayed, {"key": key}, run_in=4)
+    record("cancelling", task="delayed", key=key)
+    with contextlib.suppress(zhero.NotReached):  # It names the members that are down.
+        if await node.cancel_waiting(delayed, text=f"key={key}"):
+            record("cancelled", task="delayed", key=key)
+
+
+async def is_upgraded(node):
+    return not any(member.version.startswith("0.3.") for member in (await node.status()).members)
 
 
 @route(every_s=1)
