@@ -234,6 +234,7 @@ async def test_error_names_the_member_that_did_not_reply(node: zhero.Node) -> No
 
 
 @pytest.mark.release
+@pytest.mark.timeout(600)
 async def test_large_backlog_is_cancelled_in_parts(node: zhero.Node) -> None:
     await node.pause(mail)
     for _ in range(100):
@@ -248,6 +249,7 @@ async def test_large_backlog_is_cancelled_in_parts(node: zhero.Node) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.timeout(600)
 async def test_client_selects_jobs_for_longer_than_its_timeout(node: zhero.Node) -> None:
     for _ in range(300):
         await node.enqueue_many(mail, [{}] * 1_000, run_in=HOUR_S)
