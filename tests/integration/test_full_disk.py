@@ -48,7 +48,8 @@ name = sys.argv[1]
 if name == "optional":
     del os.environ["ZHERO_DATA_DIR"]
 data_dir = None if name == "optional" else f"{name}/data"
-hub = zhero.Node([mail], name=name, cluster="disks", data_dir=data_dir, profile="fast", drain_timeout=10)
+drain_s = 10 if name == "optional" else 90  # A handoff must finish: see "A full disk" in the manual.
+hub = zhero.Node([mail], name=name, cluster="disks", data_dir=data_dir, profile="fast", drain_timeout=drain_s)
 """
 
 
@@ -145,7 +146,7 @@ def test_node_starts_on_a_disk_without_a_free_byte(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("stop", [Program.stop, Program.kill])
 def test_two_nodes_fill_and_drain_their_volumes_three_times(tmp_path: Path, stop) -> None:
     with site_with(tmp_path, ["a", "b"], 120) as site:
