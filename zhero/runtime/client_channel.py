@@ -421,6 +421,9 @@ class ClientChannel(Channel):
         except BaseException:
             connection.close(0)
             raise
+        finally:
+            if not welcomed.cancel() and not welcomed.cancelled():
+                welcomed.exception()  # Otherwise asyncio would log a rejection that came with another error.
         connection.open(self._handle_frame, lambda why: None, lambda: self._on_disconnect(connection, welcome))
         if is_leaving:
             self._suspect_connection = connection  # use a stopping node only if no other node replies
