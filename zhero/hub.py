@@ -408,11 +408,11 @@ class Hub(HubBase):
             job_id: The id of the job.
 
         Returns:
-            True if the job will not run or was stopped. False if it has already finished, or is running and cannot be
-            stopped.
+            True if the job will not run or was stopped. False if it is running and cannot be stopped, or has already
+            finished. An unknown id in the form of a generated id counts as finished.
 
         Raises:
-            JobNotFound: The job is unknown.
+            JobNotFound: No job has this custom id.
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
         return await jobs.change_job(self._channel, job_id, CancelJob)
