@@ -150,7 +150,8 @@ async def test_kill_right_after_a_local_acceptance_loses_no_job(workers, kills):
 
 
 @pytest.mark.release
-async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers):
+@pytest.mark.parametrize("is_reloaded", [False, True])
+async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers, is_reloaded):
     backup = await workers.start("backup")
     caller = await workers.start("caller")
     await workers.suspend_unneeded(backup, caller)
@@ -159,8 +160,12 @@ async def test_jobs_of_a_suspended_node_are_awaited_until_it_is_killed(workers):
     job, n = (await workers.answer(caller)).split()
     caller.send_signal(signal.SIGSTOP)
     backup.send_signal(signal.SIGCONT)
+    await until(lambda: "member declared dead node=caller" in (workers.folder / "log").read_text())
+    if is_reloaded:
+        await workers.start("successor")
+        backup.stdin.close()
+        await backup.wait()
     async with zhero.Client() as client:
-        await until(lambda: "member declared dead node=caller" in (workers.folder / "log").read_text())
         with pytest.raises(TimeoutError):
             await client.result(job, timeout=25)
         assert (await client.status()).silent == ("caller",)

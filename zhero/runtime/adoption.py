@@ -28,8 +28,9 @@ from pathlib import Path
 from random import Random
 
 from ..cluster.addresses import is_loopback
-from ..cluster.directory import split_endpoint
+from ..cluster.directory import NodeEntry, split_endpoint
 from ..cluster.seeds import scan_interval_s
+from ..cluster.shared_directory import SharedDirectory
 from ..concurrency.blocking import in_thread
 from ..core.limits import NAME_MAX_LENGTH
 from ..core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerOutdated
@@ -54,6 +55,8 @@ SCAN_AFTER_DEPARTURE_S = 0.5
 """Delay of the scan after a member has left. A stopping process leaves first, and unlocks its journal last."""
 RETRY_INTERVAL_S = 60.0
 """Time until the next attempt, if the recovery of a journal has failed or has left jobs behind."""
+JOIN_MAX_MS = 3_000
+"""The age from which a running node of this data directory counts as dead, and not as starting, if it is no member."""
 RECOVERY_POLL_S = 0.05
 RECONCILE_TIMEOUT_S = 10.0
 """How long a recovery node may ask which of its shards were taken over, in addition to the `solo_after` setting."""
@@ -101,6 +104,7 @@ class JournalAdopter:
         self._driver = driver
         self._directory_id = directory_id
         self._dead: dict[int, str] = {}  # by process id, the dead members whose journals have yet to be recovered
+        self._knows_earlier_deaths = False  # whether `_dead` has the nodes that died before this one joined
         self._rng = Random()
         self._retry_at: dict[Path, float] = {}
         self._recovery_nodes: list[_RecoveryNode] = []
@@ -118,8 +122,7 @@ class JournalAdopter:
     def handle_departure(self, member: MemberInfo, *, has_died: bool) -> None:
         """Bring the next scan forward, because a member has left or died."""
         if has_died and not self._stopping.is_set():
-            self._dead[member.pid] = member.name
-            self._driver.set_unrecovered_nodes([*self._dead.values()])
+            self._add_dead({member.pid: member.name})
         self._scan_requested.set()
         self._expect_recovery()
 
@@ -183,7 +186,18 @@ class JournalAdopter:
         if not self._stopping.is_set() and (self._watcher is None or self._watcher.done()):
             self._watcher = asyncio.get_running_loop().create_task(self._watch_recovery(), name="zhero-recovery")
 
+    def _add_dead(self, names: dict[int, str]) -> None:
+        self._dead.update(names)
+        self._driver.set_unrecovered_nodes([*self._dead.values()])
+
+    def _older_nodes(self) -> list[NodeEntry]:
+        """Return the running nodes of this data directory that have had time to join. This call blocks."""
+        cluster, before_ms = self._setup.network_config.cluster, time.time() * 1000 - JOIN_MAX_MS
+        entries = [] if cluster.data_dir is None else SharedDirectory(cluster.data_dir, cluster.name).entries()
+        return [entry for entry in entries if entry.started_at_ms < before_ms]
+
     async def _watch_recovery(self) -> None:
+        members: set[int] = set()  # the process ids of all members so far, including those that are leaving
         with contextlib.suppress(NotRunning):  # the node has stopped by itself
             while self.is_recovering():
                 holders = await in_thread("zhero-journals", partial(last_holders, self._roots()))
@@ -193,6 +207,11 @@ class JournalAdopter:
                     break
                 # A suspended process can keep its lock for any time, and may have the only copy of an accepted job.
                 alive = {status.member.pid for status in self._driver.alive_members()}
+                members.update(alive)
+                if self._driver.is_settled and not self._knows_earlier_deaths:
+                    self._knows_earlier_deaths = True
+                    entries = await in_thread("zhero-journals", self._older_nodes)
+                    self._add_dead({entry.pid: entry.name for entry in entries if entry.pid not in members})
                 if not (self._dead.keys() - alive).isdisjoint(holders.values()):
                     self._recovering_until = time.monotonic() + RECOVERY_WAIT_S
                     self._scan_requested.set()
