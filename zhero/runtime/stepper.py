@@ -188,11 +188,11 @@ class Stepper:
             self._is_idle = not more
 
     def _report_written(self, ticket: int, now_ms: int, *, more: bool) -> list[Effect]:
-        effects = self._check_journal(now_ms) if self._engine.relies_on_journal else []
+        effects = self._check_journal(now_ms, is_quick=True) if self._engine.relies_on_journal else []
         return effects + self._engine.handle_persisted(ticket, now_ms, more=more)
 
-    def _check_journal(self, now_ms: int) -> list[Effect]:
-        return [] if self.journal_watch is None else self.journal_watch.check(now_ms)
+    def _check_journal(self, now_ms: int, *, is_quick: bool = False) -> list[Effect]:
+        return [] if self.journal_watch is None else self.journal_watch.check(now_ms, is_quick=is_quick)
 
     def check_journal(self) -> None:
         """Write the journal again if it was deleted or replaced."""

@@ -202,6 +202,7 @@ class Journal(JournalDatabase):
                 self._execute(*meta_op({"unsynced": b""}))
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
+        self.files.close()
 
     def _run(self) -> None:
         while True:
@@ -260,17 +261,25 @@ class Journal(JournalDatabase):
                 if not self._wait_for_space():
                     return False
         except Exception as error:  # after any other error, the contents of the disk are unknown
-            return self._fail(error)
+            if rewrites or not self._expects_rewrite():
+                return self._fail(error)
+            self._on_written(batch[-1].ticket)  # Other writes to the deleted files succeed, and are no safer.
+            return True
         if rewrites:
             self._on_rewritten()
         self._on_written(batch[-1].ticket)
         self._wal_pages += pages if batch[0].ticket else WAL_CHECKPOINT_PAGES  # Ticket 0 has the node's identity.
         return self._maintain()
 
+    def _expects_rewrite(self) -> bool:
+        """Return whether the files are gone, so that an error is no fault of the disk (see `watch.py`)."""
+        return not (self._location is None or self.files.are_in_place() or self._location.has_moved_with_project())
+
     def _replace_database(self) -> None:
         assert self._location is not None
         # First, because SQLite would otherwise delete the WAL by its path, which may now be that of another node.
-        self.files.remove_remains()
+        self.files.retire()
+        self.files.close()
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
         self._create_again(self._location.renew())
@@ -301,7 +310,8 @@ class Journal(JournalDatabase):
             if must_measure:
                 self._check_space()
         except sqlite3.Error as error:
-            return self._fail(error)
+            self._measure_at_s = time.monotonic() + FREE_SPACE_CHECK_S
+            return self._expects_rewrite() or self._fail(error)
         return True
 
     def _check_space(self) -> None:

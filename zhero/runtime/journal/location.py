@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from ...cluster.files import make_private_directory
-from ...errors import DataDirInvalid
+from ...errors import DataDirLocked
 from .data_dir import (
     DATABASE_FILE,
     LOCATION_FILE,
@@ -24,6 +24,7 @@ from .data_dir import (
     WAL_FILE,
     DataDir,
     has_journal,
+    is_copy,
     lock_free_slot,
     shared_directory_id,
 )
@@ -31,7 +32,8 @@ from .data_dir import (
 MTIME_RESOLUTION_S = 2.0
 """The coarsest resolution with which a file system records when a directory was changed."""
 REPLACED_PREFIX = "replaced-"
-"""The start of the name of a directory that keeps a journal which was put in the place of a running node's journal."""
+"""The start of the name of a directory that keeps an outdated journal, which no node reads."""
+_JOURNAL_FILES = (DATABASE_FILE, WAL_FILE, SHM_FILE, PAYLOADS_DIR)
 
 
 class JournalFiles:
@@ -39,35 +41,76 @@ class JournalFiles:
 
     def __init__(self, folder: Path) -> None:
         self._folder = str(folder)
-        self._inodes = self._current_inodes()
+        # The first descriptor follows the directory if it is moved. The second keeps an inode from being used again.
+        self._descriptors = [_open_directory(folder), _open_directory(folder / PAYLOADS_DIR)]
+        self._identities = self._current_identities()
         self._checked_version: tuple[int, int] | None = None
 
     def are_in_place(self) -> bool:
-        """Return whether another process would find the journal. This usually takes one system call."""
+        """Return whether another process would find the journal."""
+        return self._identities.items() <= self._current_identities().items()
+
+    def seem_in_place(self) -> bool:
+        """Like `are_in_place`, but usually with one system call, which does not show that a file was overwritten."""
         try:
             folder_stat = os.stat(self._folder)
         except OSError:
             return False
-        version = folder_stat.st_ino, folder_stat.st_mtime_ns
+        version = folder_stat.st_ino, folder_stat.st_ctime_ns
         if version != self._checked_version:
-            if self._current_inodes() != self._inodes:
+            if not self.are_in_place():
                 return False
-            if time.time() - folder_stat.st_mtime > MTIME_RESOLUTION_S:  # Otherwise a change may not alter the time.
+            if time.time() - folder_stat.st_ctime > MTIME_RESOLUTION_S:  # Otherwise a change may not alter the time.
                 self._checked_version = version
         return True
 
-    def remove_remains(self) -> None:
-        """Remove the database files that are still in the directory, so that no node reads a part of the journal."""
-        for name, inode in self._current_inodes().items():
-            if name != LOCK_FILE and inode == self._inodes.get(name):
-                os.unlink(os.path.join(self._folder, name))
+    def stamp(self) -> None:
+        """Give the lock file a new time if the journal has changed, so that an earlier copy has another time."""
+        lock = os.path.join(self._folder, LOCK_FILE)
+        with contextlib.suppress(OSError):
+            if os.stat(os.path.join(self._folder, WAL_FILE)).st_mtime_ns >= os.stat(lock).st_mtime_ns:
+                os.utime(lock)
+                status = os.stat(lock)
+                self._identities[LOCK_FILE] = status.st_ino, status.st_mtime_ns
 
-    def _current_inodes(self) -> dict[str, int]:
-        inodes: dict[str, int] = {}
-        for name in (DATABASE_FILE, WAL_FILE, LOCK_FILE):
+    def retire(self) -> None:
+        """Set aside what remains of the journal, even in a moved directory. A node that read it would be a clone."""
+        if (directory := self._descriptors[0]) is not None:
+            for name in (DATABASE_FILE, WAL_FILE):
+                with contextlib.suppress(FileNotFoundError):
+                    if os.stat(name, dir_fd=directory).st_ino == self._identities.get(name):
+                        _set_aside(directory)
+
+    def close(self) -> None:
+        for descriptor in self._descriptors:
+            if descriptor is not None:
+                os.close(descriptor)
+        self._descriptors = [None, None]
+
+    def _current_identities(self) -> dict[str, object]:
+        identities: dict[str, object] = {}
+        for name in (DATABASE_FILE, WAL_FILE, PAYLOADS_DIR, LOCK_FILE):
             with contextlib.suppress(OSError):
-                inodes[name] = os.stat(os.path.join(self._folder, name)).st_ino
-        return inodes
+                status = os.stat(os.path.join(self._folder, name))
+                # Copying over the directory keeps every inode, but changes the time of the lock file (see `stamp`).
+                identities[name] = (status.st_ino, status.st_mtime_ns) if name == LOCK_FILE else status.st_ino
+        return identities
+
+
+def _open_directory(folder: Path) -> int | None:
+    try:
+        return os.open(folder, os.O_RDONLY)
+    except OSError:  # Windows cannot open a directory. Nor does it allow an open file to be deleted.
+        return None
+
+
+def _set_aside(directory: int) -> None:
+    """Move the journal in an open directory to a new subdirectory."""
+    kept = f"{REPLACED_PREFIX}{time.time_ns()}"
+    os.mkdir(kept, 0o700, dir_fd=directory)
+    for name in _JOURNAL_FILES:
+        with contextlib.suppress(FileNotFoundError):
+            os.rename(name, f"{kept}/{name}", src_dir_fd=directory, dst_dir_fd=directory)
 
 
 class JournalLocation:
@@ -89,6 +132,12 @@ class JournalLocation:
         self._slots_root = slots_root
         self._zone = zone
         self.is_shared = False
+        self._make_payloads_dir()
+
+    def _make_payloads_dir(self) -> None:
+        # `JournalFiles` notices the deletion only of what has existed from the start.
+        with contextlib.suppress(OSError):  # The disk may be full.
+            make_private_directory(self.folder / PAYLOADS_DIR)
 
     @property
     def folder(self) -> Path:
@@ -112,17 +161,31 @@ class JournalLocation:
             DataDirInvalid: The directory cannot be used.
         """
         if not self._has_lock():
-            root, former = self._slots_root, self._data_dir
-            self._data_dir = _lock_replaced(self.folder) if root is None else lock_free_slot(root, [], only_empty=True)
+            former, self._data_dir = self._data_dir, self._lock_again()
             former.close()
         if has_journal(self.folder) or (self.folder / WAL_FILE).exists():
-            kept = self.folder / f"{REPLACED_PREFIX}{time.time_ns() // 1_000_000}"
-            make_private_directory(kept)
-            for name in (DATABASE_FILE, WAL_FILE, SHM_FILE, PAYLOADS_DIR):
-                with contextlib.suppress(FileNotFoundError):
-                    (self.folder / name).rename(kept / name)
+            directory = os.open(self.folder, os.O_RDONLY)
+            try:
+                _set_aside(directory)
+            finally:
+                os.close(directory)
+        self._make_payloads_dir()
         self._on_renewed()
         return self.folder
+
+    def _lock_again(self) -> DataDir:
+        # A copy in this node's place is an outdated journal of this node, which `renew` sets aside.
+        was_copied = is_copy(self.folder)
+        if was_copied:
+            (self.folder / LOCATION_FILE).unlink(missing_ok=True)
+        if self._slots_root is None:
+            return DataDir(self.folder)
+        with contextlib.suppress(DataDirLocked):
+            data_dir = DataDir(self.folder)
+            if was_copied or not has_journal(self.folder):
+                return data_dir
+            data_dir.close()  # Another node has used the slot meanwhile.
+        return lock_free_slot(self._slots_root, [], only_empty=True)
 
     def _has_lock(self) -> bool:
         try:
@@ -132,12 +195,3 @@ class JournalLocation:
 
     def close(self) -> None:
         self._data_dir.close()
-
-
-def _lock_replaced(folder: Path) -> DataDir:
-    """Lock a directory even if it is a copy. The caller must not use the journal that it may contain."""
-    try:
-        return DataDir(folder)
-    except DataDirInvalid:
-        (folder / LOCATION_FILE).unlink(missing_ok=True)
-        return DataDir(folder)

@@ -28,9 +28,13 @@ class JournalWatch:
         self._warn = warn
         self._is_rewriting = self._has_moved = False
 
-    def check(self, now_ms: int) -> list[Effect]:
+    def check(self, now_ms: int, *, is_quick: bool) -> list[Effect]:
         """Return the effects that write the journal again, if its files are gone."""
-        if self._is_rewriting or self._journal.files.are_in_place():
+        files = self._journal.files
+        if self._is_rewriting or (is_quick and files.seem_in_place()):
+            return []
+        if files.are_in_place():
+            files.stamp()
             return []
         self._engine.set_directory_id(0)
         if self._location is None:
@@ -49,6 +53,6 @@ class JournalWatch:
         self._is_rewriting = self._has_moved = False
         self._engine.set_directory_id(self._location.directory_id())
         self._warn(
-            f"! journal was deleted or replaced, and has been written again path={self._journal.folder}: any jobs "
-            "that only stopped nodes had in that directory are lost; keep clean-up scripts and deploys away from it"
+            f"! journal was deleted or replaced, and has been written again path={self._journal.folder}: the "
+            "journals of nodes that are not running cannot be restored; keep clean-up scripts and deploys away from it"
         )

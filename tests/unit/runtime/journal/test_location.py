@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
 import zhero
 from tests.support.waiting import until
-from zhero.runtime.journal.data_dir import DATABASE_FILE, LOCK_FILE, WAL_FILE, DataDir, lock_free_slot
+from zhero.runtime.journal.data_dir import DATABASE_FILE, LOCK_FILE, PAYLOADS_DIR, WAL_FILE, DataDir, lock_free_slot
 from zhero.runtime.journal.journal import Journal
 from zhero.runtime.journal.location import REPLACED_PREFIX, JournalLocation
 
@@ -35,10 +37,17 @@ def replace_with_copy(folder: Path) -> None:
     folder.with_name("copy").rename(folder)
 
 
+def copy_over(folder: Path) -> None:
+    # Another process must do this, because closing a file releases the locks of its process.
+    subprocess.run("cp -R data copy && cp -R copy/. data", shell=True, cwd=folder.parent, check=True)
+
+
 DAMAGE = {
     "deleted": shutil.rmtree,
     "renamed": lambda folder: folder.rename(folder.with_name("old")),
     "replaced": replace_with_copy,
+    "overwritten": copy_over,
+    "without payloads": lambda folder: shutil.rmtree(folder / PAYLOADS_DIR),
     "without WAL": lambda folder: (folder / WAL_FILE).unlink(),
     "without lock": lambda folder: (folder / LOCK_FILE).unlink(),
 }
@@ -58,7 +67,8 @@ async def test_journal_is_written_again_with_the_whole_state(tmp_path: Path, cap
         jobs.append(await later.enqueue(b"after"))
 
     assert caplog.text.count("has been written again") == 1
-    assert any(folder.glob(f"{REPLACED_PREFIX}*/{DATABASE_FILE}")) == (damage == "replaced")
+    assert any(folder.glob(f"{REPLACED_PREFIX}*/{DATABASE_FILE}")) == (damage not in ("deleted", "renamed"))
+    assert not (tmp_path / "old" / DATABASE_FILE).exists()
     async with zhero.Node([remind, fail, answer], data_dir=folder) as node:
         found = {job.id: job.params["data"] for job in (await node.all_jobs("remind")).values()}
         assert found == dict(zip([job.id for job in jobs], [*payloads, b"after"], strict=True))
@@ -78,6 +88,34 @@ async def test_journal_stays_in_a_project_that_was_moved(tmp_path: Path, caplog)
         assert [item.id for item in (await node.all_jobs("remind")).values()] == [job.id]
 
 
+def test_journal_notices_a_restored_copy_but_not_a_change_of_mode(tmp_path: Path) -> None:
+    def run(command: str) -> None:
+        subprocess.run(command, shell=True, cwd=tmp_path, check=True)
+
+    data_dir = DataDir(tmp_path / "data")
+    os.utime(data_dir.folder / LOCK_FILE, (1, 1))
+    journal = Journal(data_dir.folder, "shop", "process", 1)
+    run("cp -pR data copy")
+    journal.files.stamp()
+    run("chmod -R go-rwx data")
+    assert journal.files.are_in_place()
+    run("cp -pR copy/. data")
+    assert not journal.files.are_in_place()
+    journal.close()
+    data_dir.close()
+
+
+def test_copy_in_the_slot_of_a_node_is_set_aside(tmp_path: Path) -> None:
+    root = tmp_path / ".zhero" / "shop"
+    location = JournalLocation(lock_free_slot(root, []), root, "")
+    Journal(location.folder, "shop", "process", 1).close()
+    replace_with_copy(tmp_path / ".zhero")
+
+    assert location.renew() == root / "0"
+    assert [file.parent.name[:9] for file in root.rglob(DATABASE_FILE)] == [REPLACED_PREFIX]
+    location.close()
+
+
 def test_new_slot_has_no_journal_of_another_node(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     location = JournalLocation(lock_free_slot(root, []), root, "")
@@ -93,15 +131,16 @@ def test_new_slot_has_no_journal_of_another_node(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", [DATABASE_FILE, WAL_FILE, LOCK_FILE, ""])
 @pytest.mark.parametrize("is_old", [False, True])
-def test_journal_notices_that_one_of_its_files_was_moved(tmp_path: Path, name: str, is_old: bool) -> None:
+def test_journal_notices_that_one_of_its_files_was_moved(tmp_path: Path, monkeypatch, name: str, is_old: bool) -> None:
     data_dir = DataDir(tmp_path / "0")
     journal = Journal(data_dir.folder, "shop", "process", 1)
     try:
         if is_old:
-            os.utime(data_dir.folder, (0, 0))
-        assert journal.files.are_in_place()
+            monkeypatch.setattr("zhero.runtime.journal.location.MTIME_RESOLUTION_S", 0.02)
+            time.sleep(0.05)
+        assert journal.files.seem_in_place()
         (data_dir.folder / name).rename(tmp_path / "elsewhere")
-        assert not journal.files.are_in_place()
+        assert not journal.files.seem_in_place()
     finally:
         journal.close()
         data_dir.close()
