@@ -214,6 +214,14 @@ async def test_full_disk_of_a_best_effort_journal_is_reported(capsys: Capture, m
         await until(has_no_problem)
 
 
+async def test_node_that_has_lost_its_journal_is_reported(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("ZHERO_DATA_DIR")
+    async with zhero.Node([mail], name="bare") as node:
+        Path(".zhero").rename("old")
+        Path(".zhero").touch()
+        await check_reports(node, capsys, "failed_journal", "bare runs without its journal")
+
+
 async def test_node_without_a_majority_is_reported_and_not_ready(capsys: Capture) -> None:
     async with zhero.Node([mail], name="alone", partition="majority", quorum=2, drain_timeout=0) as node:
         await check_reports(node, capsys, "no_majority", "alone sees no majority", ready=503)

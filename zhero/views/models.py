@@ -461,6 +461,7 @@ class ClusterView:
             is best effort.
         limits: The concurrency limits and rate limits, with their current use.
         named_queues: The named queues, by name.
+        failed_journals: The names of the members that have continued without their journal after an error.
     """
 
     members: tuple[MemberView, ...]
@@ -481,6 +482,7 @@ class ClusterView:
     full_disks: tuple[str, ...] = ()
     limits: tuple[LimitView, ...] = ()
     named_queues: Mapping[str, QueueView] = field(default_factory=dict[str, QueueView])
+    failed_journals: tuple[str, ...] = ()
 
     @property
     def owner(self) -> MemberView | None:
@@ -511,6 +513,7 @@ def to_cluster_view(status: ClusterStatus) -> ClusterView:
         held=status.held,
         named_queues=queue_views(status),
         full_disks=tuple(status.full_disks),
+        failed_journals=tuple(status.failed_journals),
         limits=tuple(to_limit_view(usage, status.limited.get(usage.limit.name, 0)) for usage in status.limits),
     )
 

@@ -22,6 +22,7 @@ KINDS: Mapping[str, tuple[Severity, bool]] = {
     "missing_task": ("error", False),  # The rest of a deploy may be what adds the task or the queue.
     "unserved_queue": ("error", False),
     "possible_loss": ("warning", False),
+    "failed_journal": ("warning", False),  # A restart is the remedy.
     "awaited_journal": ("warning", True),
     "under_replicated": ("warning", True),
     "silent_node": ("warning", True),
@@ -114,6 +115,12 @@ def _in_cluster(status: ClusterView) -> _Found:
             "finish and discard failed ones"
         )
         yield "full_disk", name, text
+    for name in status.failed_journals:
+        text = (
+            f"{name} runs without its journal, so its jobs survive only through their backups: repair the cause, which "
+            'its log gives after "journal failed", and restart the nodes one by one'
+        )
+        yield "failed_journal", name, text
     for name in status.silent:
         yield "silent_node", name, f"no reply from {name}: its jobs are not counted; check its process and its log"
     for name, endpoint in status.unreachable_nodes.items():

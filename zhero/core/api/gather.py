@@ -378,6 +378,7 @@ def _merge_status(statuses: list[ClusterStatus], unreachable: list[str]) -> Clus
         losses=own.losses,
         held=sum(item.held for item in statuses),
         full_disks=sorted(name for item in statuses for name in item.full_disks),
+        failed_journals=sorted(name for item in statuses for name in item.failed_journals),
         unreachable_nodes=list(
             {info.incarnation.node: info for status in statuses for info in status.unreachable_nodes}.values()
         ),

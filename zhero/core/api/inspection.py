@@ -233,6 +233,7 @@ class Inspection:
             full_disks=[self._member_list.local.info.name] if context.journal.is_disk_full else [],
             limits=[] if self._shards.delayed is None else limit_usage(self._shards.delayed.shard, now_ms),
             named_queues=self._queues.statuses(now_ms),
+            failed_journals=[self._member_list.local.info.name] if context.journal.is_abandoned else [],
         )
 
     def count_lost_on_leave(self, *, has_journal: bool) -> int:

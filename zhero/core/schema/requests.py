@@ -609,6 +609,7 @@ class ClusterStatus:
         full_disks: The names of the members whose journal disk is full.
         limits: The current use of each limit.
         named_queues: The jobs of each named queue.
+        failed_journals: The names of the members that have continued without their journal after an error.
     """
 
     members: list[MemberStatus]
@@ -628,6 +629,7 @@ class ClusterStatus:
     full_disks: list[str] = field(default_factory=list[str])
     limits: list[LimitUsage] = field(default_factory=list[LimitUsage])
     named_queues: dict[str, QueueStatus] = field(default_factory=dict[str, QueueStatus])
+    failed_journals: list[str] = field(default_factory=list[str])
 
 
 @dataclass(slots=True)
