@@ -207,3 +207,22 @@ def test_best_effort_journal_recovers_from_a_backlog_larger_than_its_disk(tmp_pa
         node.stop()
         drain(site.start(CURRENT, "optional"))
         until_sync(lambda: site.runs() == [*range(8_010)])
+
+
+@pytest.mark.release
+def test_best_effort_journal_stores_jobs_while_they_fit_and_shrinks_without_a_free_byte(tmp_path: Path) -> None:
+    (tmp_path / "zhero.toml").touch()
+    with site_with(tmp_path, [".zhero"], 48) as site:
+        node = site.start(CURRENT, "optional")
+        node("await hub.pause('mail')")
+        assert not any(node("[await enqueue(first, 10, 60_000) for first in range(0, 400, 10)]"))
+        node.kill()
+        for reserve in (site.volumes / ".zhero").glob("*/*/reserve"):
+            reserve.unlink()
+        site.fill_with_other_file(".zhero")
+        node = site.start(CURRENT, "optional")
+        assert node("await backlog()") == 400
+        drain(node)
+        node.kill()
+        assert site.start(CURRENT, "optional")("await backlog()") == 0
+        assert site.runs() == [*range(400)]

@@ -111,8 +111,9 @@ def _in_cluster(status: ClusterView) -> _Found:
         yield "under_replicated", "", text
     for name in status.full_disks:
         text = (
-            f"the journal disk of {name} is full, so it stores no new jobs: free some space, or let the waiting jobs "
-            "finish and discard failed ones"
+            f"the journal disk of {name} is full, so it stores no new jobs: a required journal refuses them, and with "
+            "the default journal they are only in memory; free some space, or let the waiting jobs finish and discard "
+            "failed ones"
         )
         yield "full_disk", name, text
     for name in status.failed_journals:

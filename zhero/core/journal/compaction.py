@@ -205,11 +205,11 @@ class Compaction:
     def is_mostly_outdated(self, shard: Shard, slack_bytes: int, now_ms: int) -> bool:
         """Return whether compacting would free much space, although few jobs may have changed."""
         expired_bytes = sum([size for forget_at_ms, size in self._results if forget_at_ms <= now_ms])
-        return expired_bytes > slack_bytes or self._size + self.bytes > 2 * _current_bytes(shard) + slack_bytes
+        return expired_bytes > slack_bytes or self._size + self.bytes > 2 * current_bytes(shard) + slack_bytes
 
     def max_write_bytes(self, shard: Shard) -> int:
         """Estimate how much a compaction writes at most: the changed jobs and results, and a rewrite of all jobs."""
-        jobs_bytes = _current_bytes(shard)
+        jobs_bytes = current_bytes(shard)
         return min(self.bytes, jobs_bytes + shard.results.bytes) + jobs_bytes
 
     def compact(self, shard: Shard, slack_bytes: int | None = None) -> tuple[list[JournalChunk], Chunk]:
@@ -262,7 +262,7 @@ class Compaction:
         progress, a new rewrite starts only if the journal has too much outdated data.
         """
         slack_bytes, step_bytes = (SLACK_BYTES, 0) if slack_bytes is None else (slack_bytes, REWRITE_STEP_BYTES)
-        if not self._rewrite_from and self._size > 2 * _current_bytes(shard) + slack_bytes:
+        if not self._rewrite_from and self._size > 2 * current_bytes(shard) + slack_bytes:
             self._to_rewrite = [*shard.dead, *shard.jobs.live()]
             self._rewrite_from, self._size_before = self.next_chunk, self._size
         if self._to_rewrite:
@@ -277,7 +277,7 @@ class Compaction:
                     builder.add(job)
 
 
-def _current_bytes(shard: Shard) -> int:
+def current_bytes(shard: Shard) -> int:
     """Return the approximate size of the chunks that a complete rewrite of `shard` would produce."""
     queued = len(shard.jobs.ready) + len(shard.jobs.delayed)
     records = len(shard) - queued + len(shard.dead)

@@ -46,7 +46,7 @@ from ..schema.journal import (
 )
 from ..schema.members import ShardId
 from ..schema.values import FinalReport
-from .compaction import SLACK_BYTES, Compaction
+from .compaction import SLACK_BYTES, Compaction, current_bytes
 
 # A compaction of this size takes about 20 ms. Most of the changed jobs have finished before it starts.
 COMPACT_AFTER_COUNT = 20_000
@@ -118,7 +118,7 @@ class JournalWriter:
         # and results.
         self._segments: dict[int, _Segment] = {}  # Keyed by the `id()` of the shard log or replica.
         self._next_segment = 1
-        self._ticket = 0
+        self._ticket = self._rewrite_ticket = 0
         # Unconfirmed writes: the ticket, the start time, and the last index written of each log.
         self._in_flight: deque[tuple[int, int, list[tuple[ShardLog | Replica, int]]]] = deque()
         self._new_ids: dict[ShardLog, tuple[int, ShardId]] = {}  # The unconfirmed ids, each with its write's ticket.
@@ -220,7 +220,8 @@ class JournalWriter:
                 self._catch_up_ticket = self._ticket
             self._in_flight.append((self._ticket, now_ms, written))
             self._outbox.add_effect(Persist(self._ticket, ops, self._is_rewrite_due))
-            self._is_rewrite_due = False
+            if self._is_rewrite_due:
+                self._is_rewrite_due, self._rewrite_ticket = False, self._ticket
             if self._wait_ms and self._check_at_ms is None:
                 self._check_at_ms = now_ms + self._wait_ms
 
@@ -334,7 +335,8 @@ class JournalWriter:
         )
         is_over_threshold = is_large or compaction.count >= COMPACT_AFTER_COUNT
         # A write that does not fit would block the later writes, which finish the jobs and so free the space.
-        return is_over_threshold and not shard.open_batch and (not self.is_disk_full or self._has_room_for([segment]))
+        may_not_fit = self._wait_ms or self._replicas.disk_is_full
+        return is_over_threshold and not shard.open_batch and (not may_not_fit or self._has_room_for([segment]))
 
     def _can_free_space(self, segment: _Segment, now_ms: int) -> bool:
         is_outdated = segment.compaction.is_mostly_outdated(segment.log.shard, self._slack_bytes or 0, now_ms)
@@ -423,7 +425,19 @@ class JournalWriter:
         self._slack_bytes = min(SLACK_BYTES, max(usage.free_bytes // 32, MIB // 16))
         if not self._wait_ms:
             self.jobs_max_bytes = (usage.free_bytes + usage.used_bytes) // DISK_USE_FACTOR
+        if self._is_disk_full and self._is_beyond_repair(usage):
+            self.rewrite()
+            self._catch_up_ticket = NEXT_TICKET  # Earlier writes may wait for space forever.
         self._catch_up()  # Even on a full disk, because this write also deletes the jobs that have finished.
+
+    def _is_beyond_repair(self, usage: DiskUsage) -> bool:
+        """Return whether a best-effort journal is mostly outdated, and lacks room for the write that shrinks it."""
+        if not self.is_enabled or any(ticket == self._rewrite_ticket for ticket, _, _ in self._in_flight):
+            return False
+        state_bytes = sum(current_bytes(log.shard) + log.shard.results.bytes for log, _ in self._all_logs())
+        # The node has no journal until the rewrite is complete, so it must be certain to fit in the old one's space.
+        is_outdated = usage.files_bytes > (DISK_USE_FACTOR + 1) * state_bytes + SLACK_BYTES
+        return is_outdated and (bool(self._in_flight) or not self._has_room_for(self._segments.values()))
 
     # --- late journal -------------------------------------------------------------------------------------------------
 

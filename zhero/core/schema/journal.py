@@ -34,10 +34,11 @@ class DiskFault(Enum):
 
 @dataclass(frozen=True, slots=True)
 class DiskUsage:
-    """The space on the journal's disk that the journal can still use, and the size of its contents."""
+    """The space on the journal's disk that the journal can still use, and the sizes of its contents and its files."""
 
     free_bytes: int = 2**63
     used_bytes: int = 0
+    files_bytes: int = 0
 
 
 @dataclass(slots=True)

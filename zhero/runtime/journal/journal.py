@@ -88,6 +88,7 @@ class Journal(JournalDatabase):
         self._queue: SimpleQueue[Persist | _Statements | None] = SimpleQueue()
         # The loop counts the queued writes and the thread counts the finished ones, so neither needs a lock.
         self._queued_count = self._finished_count = 0
+        self._rewrite_ticket = self._rewritten_ticket = 0  # likewise
         self.speed = WriteSpeed()
         self._thread: threading.Thread | None = None
         self._is_disk_full = False
@@ -124,7 +125,7 @@ class Journal(JournalDatabase):
             on_rewritten: Called after the commit of such a write.
         """
         self._is_optional, self._location, self._on_rewritten = is_optional, location, on_rewritten
-        self._on_measured = on_measured
+        self._on_measured, self._space = on_measured, DiskSpace(self.folder, is_optional=is_optional)
         self._on_written, self._on_fault, self._on_space_available = on_written, on_fault, on_space_available
         self._thread = threading.Thread(target=self._run, name="zhero-journal", daemon=True)
         self._thread.start()
@@ -132,7 +133,14 @@ class Journal(JournalDatabase):
     def append(self, persist: Persist | _Statements) -> None:
         """Queue operations for the writer thread."""
         self._queued_count += 1
+        if type(persist) is Persist and persist.is_rewrite:
+            self._rewrite_ticket = persist.ticket
         self._queue.put(persist)
+
+    @property
+    def is_rewriting(self) -> bool:
+        """Whether a write that replaces the journal is queued or in progress."""
+        return self._rewrite_ticket > self._rewritten_ticket
 
     def write(self, persist: Persist) -> bool:
         """Commit operations in the calling thread if that is quick, and otherwise queue them like `append`.
@@ -242,6 +250,7 @@ class Journal(JournalDatabase):
             if rewrites:
                 batch = batch[rewrites[-1] :]
                 self._replace_database()
+                self._rewritten_ticket = batch[0].ticket
             ops = self._statements(batch)
             pages = estimate_pages(ops)
             self._space.write_budget_bytes -= pages * PAGE_BYTES + self._tables.files.unwritten_bytes
@@ -258,6 +267,8 @@ class Journal(JournalDatabase):
                     self.speed.record(started_at_s)
 
             while not self._try_write(commit):
+                if self._rewrite_ticket > batch[-1].ticket:  # That write includes this one.
+                    return True
                 if not self._wait_for_space():
                     return False
         except Exception as error:  # after any other error, the contents of the disk are unknown
@@ -278,12 +289,16 @@ class Journal(JournalDatabase):
     def _replace_database(self) -> None:
         assert self._location is not None
         # First, because SQLite would otherwise delete the WAL by its path, which may now be that of another node.
+        if self.files.are_in_place():  # The rewrite is meant to free the space of this journal.
+            self._close_unchanged()
+            remove_journal(self.folder)
         self.files.retire()
         self.files.close()
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
         self._create_again(self._location.renew())
-        self.files, self._space, self._wal_pages = JournalFiles(self.folder), DiskSpace(self.folder), 0
+        self.files, self._wal_pages = JournalFiles(self.folder), 0
+        self._space = DiskSpace(self.folder, is_optional=self._is_optional)
 
     def _fail(self, error: Exception) -> bool:
         name = getattr(error, "sqlite_errorname", type(error).__name__)
@@ -376,6 +391,9 @@ class Journal(JournalDatabase):
             # After a checkpoint, the write can reuse the space of the log. No garbage may be removed here, because the
             # write that makes it garbage is not committed.
             self._try_checkpoint(truncates=self._tables.files.unwritten_bytes > 0)
+            if self._is_optional:  # The engine may replace the journal.
+                self._space.measure(self._db)
+                self._on_measured(self._space.usage)
             time.sleep(FULL_DISK_RETRY_S)
         return True
 

@@ -1,6 +1,8 @@
 """The journal's use of its disk: when the disk counts as full, and how the journal gives space back.
 
-A disk counts as full long before a write fails, because finishing the stored jobs needs space too.
+For a required journal, a disk counts as full long before a write fails, because finishing the stored jobs needs space
+too. A best-effort journal cannot refuse jobs, so it stores them as long as they fit. If it then cannot shrink, the
+engine replaces it (see `JournalWriter.handle_disk_usage`).
 """
 
 from __future__ import annotations
@@ -39,7 +41,8 @@ class DiskSpace:
         write_budget_bytes: How much the journal may still write before it must measure again.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, is_optional: bool = False) -> None:
+        self._headroom_factor = 0 if is_optional else DISK_USE_FACTOR - 1
         self.usage = DiskUsage()
         self.write_budget_bytes = _BUDGET_MIN_BYTES
         self._folder = folder
@@ -54,18 +57,19 @@ class DiskSpace:
             if (disk := shutil.disk_usage(self._folder)).total:
                 # The journal can write to the space of these two files, so creating them must not fill the disk.
                 free_bytes = disk.free + self._wal_bytes + _size(self._folder / RESERVE_FILE)
-        self.usage = DiskUsage(free_bytes, self._rows_bytes + payload_bytes(self._folder))
+        used_bytes = self._rows_bytes + payload_bytes(self._folder)
+        self.usage = DiskUsage(free_bytes, used_bytes, used_bytes + self._unused_bytes + self._wal_bytes)
         # On either side of the threshold, measure often enough to notice when the disk crosses it.
         self.write_budget_bytes = max(abs(self._spare_bytes) // (2 * DISK_USE_FACTOR), _BUDGET_MIN_BYTES)
 
     @property
     def _spare_bytes(self) -> int:
-        return self.usage.free_bytes - (DISK_USE_FACTOR - 1) * self.usage.used_bytes - MARGIN_BYTES
+        return self.usage.free_bytes - self._headroom_factor * self.usage.used_bytes - MARGIN_BYTES
 
     def has_room(self, *, is_full: bool) -> bool:
         """Return whether the disk has room for new jobs. `is_full` is its current state."""
         # The threshold for leaving the full state is higher, because each change can move replicas and ownership.
-        return self._spare_bytes >= (self.usage.used_bytes // 4 + MIB if is_full else 0)
+        return self._spare_bytes >= (self._headroom_factor * self.usage.used_bytes // 8 + MIB if is_full else 0)
 
     @property
     def has_large_wal(self) -> bool:

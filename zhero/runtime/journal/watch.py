@@ -30,10 +30,9 @@ class JournalWatch:
 
     def check(self, now_ms: int, *, is_quick: bool) -> list[Effect]:
         """Return the effects that write the journal again, if its files are gone."""
-        files = self._journal.files
-        if self._is_rewriting or (is_quick and files.seem_in_place()):
+        if self._is_rewriting or self._journal.is_rewriting or (is_quick and self._journal.files.seem_in_place()):
             return []
-        if files.are_in_place():
+        if (files := self._journal.files).are_in_place():
             files.stamp()
             return []
         self._engine.set_directory_id(0)
@@ -50,6 +49,8 @@ class JournalWatch:
     def on_rewritten(self) -> None:
         """Record that the new journal has the node's whole state."""
         assert self._location is not None
+        if not self._is_rewriting:  # The engine has replaced a journal that had filled its disk.
+            return
         self._is_rewriting = self._has_moved = False
         self._engine.set_directory_id(self._location.directory_id())
         self._warn(
