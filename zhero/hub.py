@@ -33,6 +33,7 @@ from .core.schema.requests import (
 )
 from .core.schema.search import Stage
 from .core.schema.values import Queue
+from .diagnostics.logger import LOG
 from .errors import JobNotFound, ParamsInvalid
 from .history import queries as history_queries
 from .history.arguments import parse_search, parse_series, parse_text
@@ -430,8 +431,8 @@ class Hub(HubBase):
     ) -> int:
         """Cancel the waiting jobs that `all_jobs` lists for these filters, and return how many were cancelled.
 
-        The jobs are selected once, at the start. Jobs that a worker has received by their turn are not touched. Nor are
-        held jobs, schedules, the runs of periodic tasks, and workflows as a whole.
+        The jobs are selected once, at the start. A job is spared if a worker has received it since, or a later enqueue
+        has replaced its arguments. So are held jobs, schedules, the runs of periodic tasks, workflows and their steps.
 
         Args:
             name: Cancel only jobs of this task.
@@ -445,9 +446,12 @@ class Hub(HubBase):
         Raises:
             ParamsInvalid: A filter is invalid or empty, more than `max_count` jobs match, or a node runs zhero 0.3.0.
             ValueError: `queue` is not the name of a queue.
-            NotReached: A member did not reply. The error names it, and says how many jobs were cancelled.
+            NotReached: A member did not reply, or not in time. The error says how many jobs were cancelled, and for how
+                many that is unknown.
         """
         selection = await waiting.select(self._channel, _name_of(name), queue, stage, text, until, max_count)
+        if selection.step_count:
+            LOG.warning("! workflow steps not cancelled jobs=%d: cancel their workflows by id", selection.step_count)
         return await waiting.cancel(self._channel, selection, progress)
 
     async def wake(self, job_id: str) -> bool:

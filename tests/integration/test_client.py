@@ -41,6 +41,7 @@ from zhero.errors import (
     TaskInvalid,
     TaskNotFound,
 )
+from zhero.queries import waiting as waiting_jobs
 from zhero.runtime import client_channel
 from zhero.runtime.network.transport import Transport
 
@@ -480,6 +481,30 @@ def test_client_requests_a_result_again_if_the_reply_is_lost(
             node.finish(node.runs[0], Outcome(Status.SUCCEEDED, codec.encode(7, "result")))
             node.is_muted = False
             assert await waiting == 7
+
+    run_with_timeout(work())
+
+
+@pytest.mark.parametrize("result_ttl_ms", [60_000, 0])
+def test_resent_cancellation_is_counted_or_reported_as_unknown(
+    own_runtime_dir: Path, monkeypatch: pytest.MonkeyPatch, result_ttl_ms: int
+) -> None:
+    monkeypatch.setattr(client_channel, "LONG_CALL_RESEND_S", 0.1)
+    monkeypatch.setitem(globals(), "SPECS", [TaskSpec("add", result_ttl_ms=result_ttl_ms)])
+
+    async def work() -> None:
+        async with manual_node(own_runtime_dir) as node, Client(CLUSTER) as client:
+            await client.enqueue_many("add", [{}] * 3)
+            selection = await waiting_jobs.select(channel_of(client), "add", None, None, None)
+            node.is_muted, count = True, len(node.received)
+            cancelling = asyncio.ensure_future(waiting_jobs.cancel(channel_of(client), selection))
+            await until(lambda: sum(type(item) is ClientRequest for item in node.received[count:]) >= 3)
+            node.is_muted = False
+            if result_ttl_ms:
+                assert await cancelling == 3
+            else:
+                with pytest.raises(NotReached, match="0 of 3 cancelled; 3 more may have been cancelled"):
+                    await cancelling
 
     run_with_timeout(work())
 

@@ -15,7 +15,10 @@ import pytest
 
 import zhero
 from tests.support.waiting import PATIENCE_S, until
+from zhero.channel import channel_of
 from zhero.cli.main import main
+from zhero.core.schema.ids import JobId
+from zhero.queries import bulk, waiting
 
 pytestmark = pytest.mark.anyio
 
@@ -174,6 +177,38 @@ async def test_job_that_starts_or_arrives_after_the_selection_is_spared(node: zh
     assert reports == [(100, 101), (101, 101)]
     assert (await last.view()).state == "running"
     assert [job.params for job in (await node.all_jobs(mail)).values()] == [{"to": "late"}]
+
+
+async def test_job_that_gets_new_arguments_after_the_selection_is_spared(node: zhero.Node) -> None:
+    for key, version in (("a", 1), ("b", 1), ("b", 2), ("c", 1), ("c", 2)):
+        await index.options(run_in=HOUR_S).enqueue(key, version)
+    selection = await waiting.select(channel_of(node), "index", None, None, None)
+    later = [await index.options(run_in=HOUR_S).enqueue(key, 3) for key in "ab"]
+    assert await waiting.cancel(channel_of(node), selection) == 1
+    assert set(await node.all_jobs(index)) == {job.id for job in later}
+
+
+async def test_workflow_steps_are_counted_and_spared(node: zhero.Node, capsys, caplog) -> None:
+    await node.pause(mail)
+    flow = zhero.Flow("letters")
+    flow.add(mail, to="ann")
+    flow.add(book, entry="cleanup", run_on="ended")
+    job = await flow.enqueue()
+    await mail.enqueue("bob")
+    code, output = await cli(capsys, "cancel", "--stage", "waiting", "--yes")
+    assert (code, "leaving out 2 matching workflow steps" in output, "1 job cancelled\n" in output) == (0, True, True)
+    assert await node.cancel_waiting() == 0
+    assert "workflow steps not cancelled jobs=2" in caplog.text
+    step = JobId(int(await wait_for_stage(node, "book", "waiting"), 16))
+    assert await waiting.cancel(channel_of(node), waiting.Selection([step], {})) == 0  # The primary checks too.
+    await node.resume(mail)
+    await job.result(PATIENCE_S)
+    assert RUNS == ["cleanup"]
+
+
+def test_error_counts_one_job_in_the_singular() -> None:
+    with pytest.raises(zhero.NotReached, match="done for 1 waiting job, but"):
+        bulk.require_all_members("waiting", 1, ["blocked"])
 
 
 async def test_cut_off_time_and_count_limit_the_cancellation(node: zhero.Node) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 from playwright.async_api import Browser, Route, expect
 
 import zhero
+from tests.support.waiting import until
 from zhero.web.server import DashboardServer
 from zhero.web.site import Dashboard
 
@@ -19,17 +21,29 @@ pytestmark = MARKS
 async def mail(to: str) -> None: ...
 
 
+@zhero.task(unique=zhero.Unique("key", then="replace"))
+async def index(key: str, version: int) -> None: ...
+
+
+@zhero.task(retries=0)
+async def bounce(to: str) -> None:
+    raise OSError("no mailbox")
+
+
 @zhero.task(cron="0 9 1 1 *")
 async def report() -> None: ...
 
 
 async def test_operator_runs_a_job_now_and_cancels_the_counted_jobs(browser: Browser, tmp_path: Path) -> None:
-    async with zhero.Node([mail, report], data_dir=tmp_path) as node:
+    async with zhero.Node([mail, index, bounce, report], data_dir=tmp_path) as node:
         site = Dashboard(node)
         async with DashboardServer(site, "127.0.0.1", 0) as server:
             tab = await window(browser, site.link(server.url), width=390)
             await run_now(tab)
             await cancel_the_counted_jobs(tab, node)
+            await spare_steps_and_replaced_jobs(tab, node)
+            await refuse_an_outdated_filter(tab, node)
+            await repeat_a_failed_part(tab)
 
 
 async def run_now(tab: Window) -> None:
@@ -66,3 +80,67 @@ async def cancel_the_counted_jobs(tab: Window, node: zhero.Node) -> None:
     await expect(page.locator("#notifications")).to_contain_text("600 jobs cancelled.")
     assert shown == ["0/600", "500/600"]
     assert set(await node.all_jobs(mail)) == {other.id, later.id}
+    await page.unroute("**/api/cancel-waiting")
+
+
+async def spare_steps_and_replaced_jobs(tab: Window, node: zhero.Node) -> None:
+    await node.pause(index)
+    await node.pause(mail)
+    flow = zhero.Flow("nightly")
+    flow.add(mail, to="ann")
+    await flow.enqueue()
+    for key, version in (("a", 1), ("b", 1), ("b", 2)):
+        await index.enqueue(key, version)
+    await tab.go("jobs?stage=waiting")
+    await expect(tab.rows()).to_have_count(3)
+    await tab.press("Cancel all")
+    await expect(tab.page.get_by_role("dialog", name="Cancel 2 jobs?")).to_contain_text("1 matching workflow step")
+    later = await index.enqueue("a", 2)
+    await tab.confirm("Cancel jobs")
+    await expect(tab.page.locator("#notifications")).to_contain_text("1 job cancelled. 1 had started, finished or")
+    assert list(await node.all_jobs(index)) == [later.id]
+
+
+async def refuse_an_outdated_filter(tab: Window, node: zhero.Node) -> None:
+    page, may_load = tab.page, asyncio.Event()
+    await node.enqueue_many(bounce, [{"to": "ann"}, {"to": "bob"}])
+
+    async def have_failed() -> bool:
+        return len(await node.failed_jobs()) == 2
+
+    async def delay(route: Route) -> None:
+        await may_load.wait()
+        await route.continue_()
+
+    await until(have_failed)
+    await page.route("**/api/*text=bob*", delay)
+    for screen, before, after, heading in (
+        ("failed", "Discard all", "Discard all 1 matching", "Discard 1 job?"),
+        ("jobs?stage=scheduled", "Cancel all", "Cancel all matching", "Cancel 1 job?"),
+        ("failed", "Retry 2", "Retry 1", "Retry 1 job?"),
+    ):
+        may_load.clear()
+        await tab.go(screen)
+        await page.locator("#notifications").evaluate("element => element.replaceChildren()")
+        await page.get_by_label("Filter by text").press_sequentially("bob")
+        await tab.press(before)
+        await expect(page.locator("#notifications")).to_contain_text("The filter has changed")
+        await expect(page.get_by_role("dialog")).to_have_count(0)
+        may_load.set()
+        await tab.press(after)
+        await expect(page.get_by_role("dialog", name=heading)).to_be_visible()
+        await page.keyboard.press("Escape")
+
+
+async def repeat_a_failed_part(tab: Window) -> None:
+    async def lose_the_response(route: Route) -> None:
+        await route.fetch()
+        await route.abort()
+
+    await tab.go("jobs?stage=scheduled&text=bob")
+    await tab.page.route("**/api/cancel-waiting", lose_the_response, times=1)
+    await tab.press("Cancel all matching")
+    await tab.press("Cancel jobs")
+    await expect(tab.page.get_by_role("dialog").get_by_role("alert")).to_be_visible()
+    await tab.confirm("Cancel jobs")
+    await expect(tab.page.locator("#notifications")).to_contain_text("may have cancelled 1 more")

@@ -36,6 +36,9 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
         raise ConfigError(str(error)) from None
     finally:
         notice.cancel()
+    if selection.step_count:
+        steps = pluralize(selection.step_count, "matching workflow step")
+        print_notice(f"leaving out {steps}: cancel the workflow by its id instead")
     if selection.last_at is not None and not args.yes:
         warn_unresponsive(selection.silent)
         jobs = f"{pluralize(len(selection.jobs), 'waiting job')}, enqueued until {format_time(selection.last_at)}"
@@ -53,7 +56,7 @@ async def cancel(client: Client, args: argparse.Namespace) -> bool:
 
     count = await waiting.cancel(channel_of(client), selection, show_progress)
     spared = len(selection.jobs) - count
-    print(f"{pluralize(count, 'job')} cancelled" + (f"; {spared} no longer waited" if spared else ""))
+    print(f"{pluralize(count, 'job')} cancelled" + (f"; {spared} had started, finished or changed" if spared else ""))
     return True
 
 

@@ -32,13 +32,15 @@ def cut_off_ms(channel: Channel, until: datetime | timedelta | None) -> float:
 def refuse_more_jobs(kind: str, count: int, max_count: int | None) -> None:
     # A member that did not reply before, or whose clock is behind, adds jobs from before the cut-off time.
     if max_count is not None and count > max_count:
-        raise ParamsInvalid(f"nothing was changed: {count} {kind} jobs match now, not {max_count}")
+        matches = "job matches" if count == 1 else "jobs match"
+        raise ParamsInvalid(f"nothing was changed: {count} {kind} {matches} now, not {max_count}")
 
 
 def require_all_members(kind: str, done_count: int, silent: Sequence[str]) -> None:
     if silent:
         names = ", ".join(silent)
-        raise NotReached(f"done for {done_count} {kind} jobs, but {names} did not reply and may have more: try again")
+        jobs = f"{done_count} {kind} job{'' if done_count == 1 else 's'}"
+        raise NotReached(f"done for {jobs}, but {names} did not reply and may have more: try again")
 
 
 async def apply_to_all(
@@ -50,10 +52,12 @@ async def apply_to_all(
     """
     count = 0
     for begin in range(0, len(jobs), CONCURRENT_COUNT):
+        part = jobs[begin : begin + CONCURRENT_COUNT]
         try:
-            count += await count_successes(action, jobs[begin : begin + CONCURRENT_COUNT])
+            count += await count_successes(action, part)
         except NotReached as error:
-            raise NotReached(f"stopped after at least {count} of {len(jobs)} jobs: {error}") from None
+            problem = f"stopped with {count} of {len(jobs)} done, and the outcome of {len(part)} more unknown"
+            raise NotReached(f"{problem}: {error}") from None
         if progress is not None:
             progress(min(begin + CONCURRENT_COUNT, len(jobs)), len(jobs))
         await asyncio.sleep(0)

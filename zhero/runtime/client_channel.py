@@ -665,6 +665,8 @@ class ClientChannel(Channel):
             if not isinstance(in_flight.call, LONG_CALLS) and self._loop.time() >= until_s:
                 self._send(in_flight.connection, [AbandonRequest(ref)])
                 raise NotReached(f"node {self.welcome.member.name} did not reply in time")
+            if type(in_flight.call) is CancelJob:  # The node may have cancelled the job, and still wait for the commit.
+                in_flight.call = replace(in_flight.call, is_resent=True)
             if not isinstance(in_flight.call, NEVER_RESENT_CALLS):
                 self._send(in_flight.connection, [ClientRequest(ref, in_flight.call)])
         except Exception as error:  # raised in the waiting caller

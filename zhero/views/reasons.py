@@ -33,7 +33,7 @@ _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "duplicate": ("earlier_job", "an earlier job with the same unique key has not finished"),
     "superseded": ("earlier_job", "a newer job with the same unique key replaces it"),
     "step": ("step", "it waits for {steps} in its workflow"),
-    "failed_workflow": ("step", "its workflow has failed, and continues only after a retry"),
+    "failed_workflow": ("step", "its workflow has failed: retry its failed steps, or discard it if it has none"),
     "no_task": ("no_node", "no node has the task {task}"),
     "no_workers": ("no_node", "no node that has the task {task} runs jobs"),
     "no_version": ("no_node", "no node runs the version of the task {task} that the job needs"),

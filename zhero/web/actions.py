@@ -10,7 +10,7 @@ from difflib import get_close_matches
 from typing import Any, cast
 
 from ..channel import channel_of
-from ..core.schema.ids import JobId, parse_job_id
+from ..core.schema.ids import JobId
 from ..core.schema.requests import Call, DiscardFailedJob, RetryFailedJob
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
@@ -100,10 +100,7 @@ async def _cancel(hub: Hub, payload: Payload) -> int:
 
 async def _cancel_waiting(hub: Hub, payload: Payload) -> int:
     """Cancel one part of the jobs that the screen `waiting-ids` has selected."""
-    jobs = [parse_job_id(job_id) for job_id in _ids_field(payload)]
-    if None in jobs:
-        raise ParamsInvalid("`ids` must be generated job ids, as `waiting-ids` lists them")
-    return await waiting.cancel(channel_of(hub), waiting.Selection(cast("list[JobId]", jobs)))
+    return await waiting.cancel(channel_of(hub), waiting.from_tokens(_ids_field(payload)))
 
 
 async def _apply_to_ids(payload: Payload, operation: Callable[[str], Awaitable[bool]]) -> int:

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, cast
 
 from ..channel import channel_of
-from ..core.schema.ids import format_job_id
 from ..core.schema.search import Stage
 from ..errors import JobFailed, NotReached, ParamsInvalid
 from ..hub import Hub
@@ -57,9 +56,10 @@ async def waiting_ids(hub: Hub, query: Query) -> dict[str, Any]:
         raise ParamsInvalid(str(error)) from None
     ids: list[str] = []
     for begin in range(0, len(selection.jobs), waiting.JOBS_PER_ITERATION):
-        ids += map(format_job_id, selection.jobs[begin : begin + waiting.JOBS_PER_ITERATION])
+        ids += map(selection.token, selection.jobs[begin : begin + waiting.JOBS_PER_ITERATION])
         await asyncio.sleep(0)
-    return {"ids": ids, "last_at": to_json_value(selection.last_at), "silent": selection.silent}
+    last_at = to_json_value(selection.last_at)
+    return {"ids": ids, "last_at": last_at, "step_count": selection.step_count, "silent": selection.silent}
 
 
 async def failed(hub: Hub, query: Query) -> dict[str, Any]:

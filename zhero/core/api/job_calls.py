@@ -43,6 +43,15 @@ def _is_waiting(log: ShardLog, job: JobId) -> bool:
     return log.shard.jobs.is_live(job) and is_waiting_job(log.shard.jobs.header_of(job).task, log.shard.jobs.state(job))
 
 
+def _is_as_selected(log: ShardLog, call: CancelJob) -> bool:
+    """Return whether a cancellation by filter applies to its job."""
+    record = log.shard.jobs.find_record(call.job)
+    if record is None or not _is_waiting(log, call.job):
+        return False
+    # New arguments are from a later enqueue, which the caller has not selected.
+    return record.header.step is None and record.params_version == call.params_version
+
+
 class JobCalls:
     """The handlers of calls about a single job. The calls are carried out on the job's primary."""
 
@@ -73,7 +82,7 @@ class JobCalls:
                 self._replies.send_when_replicated(holder, caller, ActionResult(True))
             else:
                 self._replies.send(caller, ActionResult(False))
-        elif call.if_waiting and not _is_waiting(log, job):
+        elif call.if_waiting and not _is_as_selected(log, call):
             self._replies.send(caller, ActionResult(False))
         elif is_decided_elsewhere(log.shard, job):
             self._replies.send(caller, ActionResult(False, is_held=True))

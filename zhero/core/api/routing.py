@@ -322,7 +322,9 @@ class Routing:
         elif verdict is Verdict.UNSURE:
             self._reply(request.caller, Refused(Refusal.NOT_PRIMARY, f"{job:032x}"))
         elif isinstance(request.call, CancelJob):
-            self._reply(request.caller, ActionResult(False, is_unknown_job=True))
+            # A job with a short `result_ttl` leaves no outcome that shows whether an earlier attempt has cancelled it.
+            is_in_doubt = request.call.if_waiting and (request.call.is_resent or request.may_run)
+            self._reply(request.caller, ActionResult(False, is_unknown_job=True, is_in_doubt=is_in_doubt))
         else:
             self._reply(request.caller, Refused(Refusal.UNKNOWN_JOB, f"{job:032x}"))
 

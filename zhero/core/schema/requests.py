@@ -33,6 +33,7 @@ from .members import MemberInfo, MemberState
 from .payloads import NO_PARAMS, CarriedHeaders
 from .queues import QueueStatus
 from .values import JobInfo, Outcome, Pause
+from .versions import NO_VERSION, Version
 from .waits import LimitUsage
 from .workflows import StepSpec
 
@@ -167,13 +168,17 @@ class CancelJob:
     """Cancel a job. The answer is `ActionResult(False)` if the job has already finished or cannot be stopped.
 
     Attributes:
-        is_resent: Whether a primary may have cancelled the job for this call, and died before it answered.
-        if_waiting: Whether to leave the job alone if a worker has it, or may have it because the job is held.
+        is_resent: Whether a primary may already have cancelled the job for this call, without an answer so far.
+        if_waiting: Whether this is a cancellation by filter. It spares a workflow step, and a job that a worker has, or
+            may have because the job is held.
+        params_version: With `if_waiting`, the `JobInfo.params_version` that the caller has selected. The job is spared
+            if its arguments have been replaced since.
     """
 
     job: JobId
     is_resent: bool = False
     if_waiting: bool = False
+    params_version: Version = NO_VERSION
 
 
 @dataclass(slots=True)
@@ -423,12 +428,14 @@ class ActionResult:
         unreachable: The members that did not reply, and may not know of the change yet.
         is_unknown_job: No member has the job that `CancelJob` names. zhero 0.3.0 never sets this field.
         is_held: `CancelJob` had no effect, because only an absent node has the job's newest state.
+        is_in_doubt: A resent cancellation by filter has found no outcome, so its first attempt may have had its effect.
     """
 
     done: bool
     unreachable: list[str] = field(default_factory=list[str])
     is_unknown_job: bool = False
     is_held: bool = False
+    is_in_doubt: bool = False
 
 
 @dataclass(slots=True)

@@ -19,6 +19,7 @@ from .ids import JobId
 from .members import Incarnation
 from .payloads import ENCODED_NONE, NO_PARAMS, CarriedHeaders, carried_size
 from .queues import DEFAULT_QUEUE
+from .versions import NO_VERSION, Version
 from .waits import Wait
 from .workflows import StepSpec
 
@@ -506,6 +507,7 @@ class JobInfo:
         step: The job's position in its workflow. Set only in a listing of that workflow.
         queue: The name of the job's named queue.
         expires_at_ms: The time by which the job must start.
+        params_version: The log position at which the job's arguments were last replaced.
     """
 
     job: JobId
@@ -535,6 +537,7 @@ class JobInfo:
     queue: str = DEFAULT_QUEUE
     expires_at_ms: int = 0
     omitted_params_bytes: int = 0
+    params_version: Version = NO_VERSION
 
     @property
     def sort_key(self) -> SortKey:

@@ -24,7 +24,7 @@ export async function confirmCancelAll({ stage, task = "", text = "", queue = ""
     const selection = await get("waiting-ids", { stage, task, text, queue }, SELECTION_TIMEOUT_MS);
     const filters = Object.entries({ task, text, queue }).filter(([, value]) => value).map(([name, value]) => `${name}: ${value}`);
     if (selection.ids.length) showDialog(selection, [tabLabel, ...filters].join(" · "));
-    else notify(`None of these jobs can be cancelled together.${silentText(selection)}`, "bad");
+    else notify(`None of these jobs can be cancelled together.${stepsText(selection)}${silentText(selection)}`, "bad");
   } catch (error) {
     notify(error.message, "bad");
   }
@@ -33,27 +33,36 @@ export async function confirmCancelAll({ stage, task = "", text = "", queue = ""
 }
 
 const silentText = ({ silent }) => (silent.length ? ` No reply from ${silent.join(", ")}, which may have more.` : "");
+const stepsText = ({ step_count: count }) =>
+  (count ? ` This leaves out ${pluralize(count, "matching workflow step")}: cancel the workflow instead.` : "");
 
 function showDialog(selection, scope) {
   const { ids, last_at: lastAt, now } = selection;
   const progress = h("p", { class: "progress", role: "status" });
-  let [handled, cancelled] = [0, 0]; // After an error, submitting again continues from here.
+  let [sent, handled, cancelled, unknown] = [0, 0, 0, 0]; // After an error, submitting again continues from here.
   const cancelParts = async (form) => {
     while (handled < ids.length && form.isConnected) { // Closing the dialog stops after the current part.
       progress.replaceChildren(usageBar(handled, ids.length, "jobs handled"));
       const part = ids.slice(handled, handled + PART_COUNT);
-      cancelled += (await post("api/cancel-waiting", { ids: part })).done;
+      const isRepeated = sent > handled;
+      sent = handled + part.length;
+      const { done } = await post("api/cancel-waiting", { ids: part });
+      cancelled += done;
+      if (isRepeated) unknown += part.length - done; // The request that has failed may have cancelled these jobs.
       handled += part.length;
     }
-    const spared = handled > cancelled ? ` ${formatCount(handled - cancelled)} no longer waited.` : "";
+    const sparedCount = handled - cancelled - unknown;
+    const spared = sparedCount ? ` ${formatCount(sparedCount)} had started, finished or changed.` : "";
+    const doubt = unknown ? ` The request that failed may have cancelled ${formatCount(unknown)} more.` : "";
     const stopped = handled < ids.length ? ` Stopped with ${formatCount(ids.length - handled)} left.` : "";
-    notify(`${pluralize(cancelled, "job")} cancelled.${spared}${stopped}${silentText(selection)}`, selection.silent.length ? "bad" : undefined);
+    notify(`${pluralize(cancelled, "job")} cancelled.${doubt}${spared}${stopped}${silentText(selection)}`, selection.silent.length ? "bad" : undefined);
     refresh();
   };
   formDialog(`Cancel ${pluralize(ids.length, "job")}?`, [
     h("p", {}, h("b", {}, scope)),
     h("p", {}, `This cancels the jobs that were enqueued until ${formatTime(lastAt, now)}, and cannot be undone. `,
-      "Later jobs, jobs that a worker has received, held jobs and periodic tasks are not affected."),
+      "Later jobs, jobs that get new arguments, jobs that a worker has received, held jobs and periodic tasks are not affected.",
+      stepsText(selection)),
     unreachableNote(selection),
     progress,
   ], "Cancel jobs", "danger", cancelParts, "Close");

@@ -7,7 +7,7 @@ import { argumentsCell, button, emptyState, screenUrl, table, timeAgo, title, un
 import { confirmDialog } from "./dialogs.js";
 import { h } from "./dom.js";
 import { formatArguments, formatCount, pluralize } from "./format.js";
-import { errorText, filterChip, filterForm, jobName, pagination, reachNote, taskCell } from "./job-list.js";
+import { bulkButton, errorText, filterChip, filterForm, jobName, pagination, reachNote, taskCell } from "./job-list.js";
 import { redraw } from "./polling.js";
 
 const FIRST_GROUPS = 5;
@@ -43,8 +43,8 @@ function bulkButtons({ total, last_at }, ids, query, isFiltered) {
   const scope = ids.length ? `${formatCount(ids.length)} selected` : isFiltered ? `all ${formatCount(total)} matching` : "all";
   const payload = ids.length ? { ids } : counted(query, total, last_at);
   return h("span", { class: "buttons" },
-    button(`Retry ${scope}`, ids.length ? actionHandler("retry", payload, clearingSelection(retriedMessage)) : () => confirmRetry(total, payload)),
-    button(`Discard ${scope}`, () => confirmDiscard(ids.length || total, payload), "danger"));
+    bulkButton(`Retry ${scope}`, ids.length ? actionHandler("retry", payload, clearingSelection(retriedMessage)) : () => confirmRetry(total, payload)),
+    bulkButton(`Discard ${scope}`, () => confirmDiscard(ids.length || total, payload), "danger"));
 }
 
 const groupKey = (group) => `${group.name} ${group.error}`;
@@ -70,8 +70,8 @@ function groupsTable({ groups, group_count, now, visitor }, route) {
     table([
       ...groupColumns((group) => screenUrl("failed", queryOf(group)), "Jobs", now),
       ["", (group) => (visitor.may_act ? [
-        button(`Retry ${formatCount(group.count)}`, () => confirmRetry(group.count, payloadOf(group))),
-        button(`Discard ${formatCount(group.count)}`, () => confirmDiscard(group.count, payloadOf(group)), "danger"),
+        bulkButton(`Retry ${formatCount(group.count)}`, () => confirmRetry(group.count, payloadOf(group))),
+        bulkButton(`Discard ${formatCount(group.count)}`, () => confirmDiscard(group.count, payloadOf(group)), "danger"),
       ] : null), "actions"],
     ], showsAllGroups ? groups : groups.slice(0, FIRST_GROUPS), groupKey, "Failure groups"),
     h("h2", { key: "jobs" }, "Jobs"),

@@ -1,8 +1,10 @@
 // Parts that the lists of jobs share: cells, filters and pages.
 
-import { badge, jobLink, screenUrl, shortId, timeAgo, timestamp, timeUntil } from "./components.js";
+import { notify } from "./actions.js";
+import { badge, button, jobLink, screenUrl, shortId, timeAgo, timestamp, timeUntil } from "./components.js";
 import { h } from "./dom.js";
 import { formatCount, formatTime } from "./format.js";
+import { isDrawn } from "./polling.js";
 
 // The built-in task whose job represents a whole workflow.
 export const WORKFLOW_TASK = "runFlow";
@@ -64,6 +66,13 @@ export function filterForm(route, names = ["task", "text"]) {
     })),
     h("button", { hidden: true }, "Search"));
 }
+
+// Return a button that acts on many jobs. It refuses while the list, and with it `onclick`, is for an earlier filter.
+export const bulkButton = (text, onclick, className) => button(text, (event) => {
+  document.querySelector(".filter :focus")?.blur(); // This applies a typed filter. A tap may leave the focus in its field.
+  if (isDrawn()) onclick(event);
+  else notify("The filter has changed. Check the list, and try again.", "bad");
+}, className);
 
 // Show a filter that a link has set and that has no field. Following the returned link removes the filter.
 export const filterChip = (route, name) => (route.query[name]

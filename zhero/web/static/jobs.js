@@ -6,7 +6,7 @@ import { confirmCancelAll } from "./cancel-all.js";
 import { argumentsCell, button, emptyState, progressBar, table, tabs, timeAgo, title, unreachableNote } from "./components.js";
 import { h } from "./dom.js";
 import { elapsedMs, formatDuration, pluralize } from "./format.js";
-import { errorText, filterChip, filterForm, pagination, reasonText, stateBadge, taskCell } from "./job-list.js";
+import { bulkButton, errorText, filterChip, filterForm, pagination, reasonText, stateBadge, taskCell } from "./job-list.js";
 
 const SCHEDULE_TASK = "runPlan";
 const STAGES = {
@@ -60,7 +60,7 @@ export const jobs = {
     return [
       title("Waiting", h("span", { class: "muted" }, pluralize(data.total, "job")), filterChip(route, "queue"), filterForm(route),
         data.visitor.may_act && data.total ? h("span", { class: "buttons" },
-          button(task || text || queue ? "Cancel all matching" : "Cancel all", () => confirmCancelAll(route.query, STAGES[stage].label), "danger")) : null),
+          bulkButton(task || text || queue ? "Cancel all matching" : "Cancel all", () => confirmCancelAll(route.query, STAGES[stage].label), "danger")) : null),
       tabs("Kind of waiting jobs", route, "stage", stage, Object.entries(STAGES).map(([name, { label }]) => [name, label])),
       unreachableNote(data),
       data.jobs.length ? table([

@@ -10,7 +10,7 @@ const BACKOFF_FACTOR = 25;
 // The elements whose appearance or removal moves the rest of a screen.
 const LANDMARKS = ".note, tbody tr, button";
 
-let current = null; // {screen, route, intervalMs, data}
+let current = null; // {screen, route, intervalMs, address, data}
 let timer = 0;
 let latestPoll = 0;
 let pointed = null; // The element under the pointer. Unlike :hover, this ends when a finger is lifted.
@@ -19,9 +19,12 @@ addEventListener("pointerover", (event) => { pointed = event.target; });
 addEventListener("pointerout", () => { pointed = null; });
 
 export function startPolling(screen, route, intervalMs) {
-  current = { screen, route, intervalMs };
+  current = { screen, route, intervalMs, address: location.hash };
   refresh();
 }
+
+// Return whether the screen was drawn for the current address. After a change of a filter, it is not until data arrives.
+export const isDrawn = () => Boolean(current.data) && current.address === location.hash;
 
 // Poll now instead of waiting for the timer. The user has caused this update, so it is not held back.
 export function refresh() {
