@@ -48,8 +48,7 @@ name = sys.argv[1]
 if name == "optional":
     del os.environ["ZHERO_DATA_DIR"]
 data_dir = None if name == "optional" else f"{name}/data"
-drain_s = 10 if name == "optional" else 90  # A handoff must finish: see "A full disk" in the manual.
-hub = zhero.Node([mail], name=name, cluster="disks", data_dir=data_dir, profile="fast", drain_timeout=drain_s)
+hub = zhero.Node([mail], name=name, cluster="disks", data_dir=data_dir, profile="fast")
 """
 
 
