@@ -43,6 +43,7 @@ class JournalFiles:
         self._folder = str(folder)
         # The first descriptor follows the directory if it is moved. The second keeps an inode from being used again.
         self._descriptors = [_open_directory(folder), _open_directory(folder / PAYLOADS_DIR)]
+        self._identities: dict[str, object] = {}
         self._identities = self._current_identities()
         self._checked_version: tuple[int, int] | None = None
 
@@ -55,7 +56,7 @@ class JournalFiles:
         try:
             folder_stat = os.stat(self._folder)
         except OSError:
-            return False
+            return self.are_in_place()
         version = folder_stat.st_ino, folder_stat.st_ctime_ns
         if version != self._checked_version:
             if not self.are_in_place():
@@ -90,8 +91,14 @@ class JournalFiles:
     def _current_identities(self) -> dict[str, object]:
         identities: dict[str, object] = {}
         for name in (DATABASE_FILE, WAL_FILE, PAYLOADS_DIR, LOCK_FILE):
-            with contextlib.suppress(OSError):
+            try:
                 status = os.stat(os.path.join(self._folder, name))
+            except (FileNotFoundError, NotADirectoryError):
+                continue
+            except OSError:  # After a wrong `chown`, for example, the open files are still the best place to write to.
+                if name in self._identities:
+                    identities[name] = self._identities[name]
+            else:
                 # Copying over the directory keeps every inode, but changes the time of the lock file (see `stamp`).
                 identities[name] = (status.st_ino, status.st_mtime_ns) if name == LOCK_FILE else status.st_ino
         return identities

@@ -105,6 +105,18 @@ def test_journal_notices_a_restored_copy_but_not_a_change_of_mode(tmp_path: Path
     data_dir.close()
 
 
+def test_journal_that_has_become_inaccessible_is_not_replaced(tmp_path: Path, monkeypatch) -> None:
+    def deny(path, **options):
+        raise PermissionError(path)
+
+    journal = Journal(tmp_path, "shop", "process", 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", deny)
+        found = journal.files.are_in_place(), journal.files.seem_in_place()
+    journal.close()
+    assert found == (True, True)
+
+
 def test_copy_in_the_slot_of_a_node_is_set_aside(tmp_path: Path) -> None:
     root = tmp_path / ".zhero" / "shop"
     location = JournalLocation(lock_free_slot(root, []), root, "")
