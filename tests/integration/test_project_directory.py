@@ -90,6 +90,15 @@ async def test_moved_and_renamed_project_keeps_its_jobs(shop: Path, settings: st
     assert await jobs_after_start() == 1
 
 
+async def test_project_that_is_writable_again_recovers_the_jobs_in_its_state_directory(shop: Path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(shop.parent / "state"))
+    (shop / ".zhero").touch(0o400)
+    await leave_job()
+    assert any(shop.parent.glob("state/zhero/*/0/journal.sqlite"))
+    (shop / ".zhero").unlink()
+    assert await jobs_after_start() == 1
+
+
 @pytest.mark.release
 async def test_moved_project_of_the_previous_release_keeps_its_journal_and_inbox(shop: Path) -> None:
     for mode in ("node", "script"):

@@ -254,6 +254,8 @@ class Settings:
         if self.origins["cluster"] == "default":
             candidates += self.project.former_clusters(self.title)
         paths = dict.fromkeys(folder / JOURNAL_ROOT / name for folder, name in candidates)
+        # Nodes have used one of these while the project was not writable.
+        paths.update(dict.fromkeys(root / self.cluster for root in _state_roots()))
         return [path for path in paths if path != self.data_dir and os.path.isdir(path)]
 
     @property
@@ -450,12 +452,8 @@ def _isolate_reloader(values: dict[str, Any], origins: dict[str, str]) -> None:
     origins.update(dict.fromkeys((*DEPLOYMENT_SETTINGS, "workers"), origin))
 
 
-def _journal_root(project: Project) -> Path:
-    """Return the folder in which the nodes of a project keep their journals.
-
-    The first choice is a folder in the project that is kept when a new release is deployed. If that folder is not
-    writable, the systemd or XDG state directory is used. The last choice is the folder of the current release.
-    """
+def _state_roots() -> list[Path]:
+    """Return the folders for the journals of projects that are not writable, in order of preference."""
     state_dirs = [
         Path(path)
         for name in ("STATE_DIRECTORY", "XDG_STATE_HOME")
@@ -463,12 +461,18 @@ def _journal_root(project: Project) -> Path:
         if path
     ]
     user_dir = Path(os.path.expanduser("~"))
-    if user_dir.is_dir():
+    if os.path.isdir(user_dir):
         state_dirs.append(user_dir / ".local" / "state")
-    for folder in (
-        project.deployment.root / JOURNAL_ROOT,
-        *(path / "zhero" for path in state_dirs if path.is_absolute()),
-    ):
+    return [path / "zhero" for path in state_dirs if path.is_absolute()]
+
+
+def _journal_root(project: Project) -> Path:
+    """Return the folder in which the nodes of a project keep their journals.
+
+    The first choice is a folder in the project that is kept when a new release is deployed. If that folder is not
+    writable, the systemd or XDG state directory is used. The last choice is the folder of the current release.
+    """
+    for folder in (project.deployment.root / JOURNAL_ROOT, *_state_roots()):
         existing = next(path for path in (folder, *folder.parents) if path.exists())
         if os.access(existing, os.W_OK | os.X_OK):
             return folder
