@@ -432,6 +432,7 @@ class Node(Hub):
             if data_directory is None
             else partial(open_journal_in, data_directory.folder, cluster, config.durability),
             journal_location=data_directory,
+            wants_journal=config.data_dir is not None and config.durability != "memory",
             is_journal_optional=config.is_journal_optional,
             zone=config.zone or "",
             durable_disk=config.durable_disk,

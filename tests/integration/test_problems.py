@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import shutil
+import os
 import signal
 import sqlite3
 import subprocess
@@ -204,13 +204,13 @@ async def test_full_disk_of_a_best_effort_journal_is_reported(capsys: Capture, m
     async def has_no_problem() -> bool:
         return not await node.problems()
 
-    usage = shutil.disk_usage(".")
+    usage = os.statvfs(".")
     monkeypatch.delenv("ZHERO_DATA_DIR")
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=0))
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((*usage[:3], 0, 0, *usage[5:])))
     async with zhero.Node([mail], name="full") as node:
         await check_reports(node, capsys, "full_disk", "the journal disk of full is full", ready=200)
         await (await mail.enqueue()).result()
-        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+        monkeypatch.setattr(os, "statvfs", lambda _: usage)
         await until(has_no_problem)
 
 
@@ -219,6 +219,13 @@ async def test_node_that_has_lost_its_journal_is_reported(capsys: Capture, monke
     async with zhero.Node([mail], name="bare") as node:
         Path(".zhero").rename("old")
         Path(".zhero").touch()
+        await check_reports(node, capsys, "failed_journal", "bare runs without its journal")
+
+
+async def test_node_that_cannot_create_its_journal_is_reported(capsys: Capture, monkeypatch) -> None:
+    monkeypatch.delenv("ZHERO_DATA_DIR")
+    Path(".zhero").touch(0o700)
+    async with zhero.Node([mail], name="bare") as node:
         await check_reports(node, capsys, "failed_journal", "bare runs without its journal")
 
 

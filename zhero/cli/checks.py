@@ -302,7 +302,7 @@ def _check_journal_disk(journals: JournalDisk) -> Finding:
         return Finding("journals", "ok", found)
     # A node refuses jobs before the disk is completely full, so that it can still record the jobs that are running.
     level: Level = "problem" if journals.free_bytes < FREE_PROBLEM_BYTES else "warning"
-    return Finding("journals", level, found, "free some space: a node with a full disk refuses new jobs")
+    return Finding("journals", level, found, "free some space: a node with a full disk cannot store new jobs")
 
 
 def _check_bind(setup: SetupState) -> Finding:

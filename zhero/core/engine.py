@@ -386,6 +386,10 @@ class Engine:
         """Record a measurement of the journal's disk, and remove outdated data from the journal if there is much."""
         return self._cluster_input(now_ms, self._context.journal.handle_disk_usage, usage)
 
+    def report_missing_journal(self) -> None:
+        """Record that this node runs without a journal, because it could not open one."""
+        self._context.journal.is_abandoned = True
+
     def rewrite_journal(self, now_ms: int) -> list[Effect]:
         """Write the node's whole state again, because its journal was deleted or replaced."""
         return self._cluster_input(now_ms, self._context.journal.rewrite)

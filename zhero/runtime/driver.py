@@ -105,6 +105,8 @@ class Driver:
             codec=CODEC,
             pools=[*setup.pools],
         )
+        if journal is None and setup.wants_journal:
+            self._engine.report_missing_journal()
         self._connect_parts(stack)
         self._log.info(
             "· node %s at=%s cluster=%s workers=%d seeds=%d journal=%s",

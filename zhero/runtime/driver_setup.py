@@ -70,6 +70,7 @@ class DriverSetup:
     open_history: Callable[[Engine, Clock, Callable[[Call], Awaitable[Answer]], Feed, bool], History]
     open_journal: Callable[[int], Journal] | None = None
     journal_location: JournalLocation | None = None
+    wants_journal: bool = False
     is_journal_optional: bool = False
     zone: str = ""
     durable_disk: bool = False

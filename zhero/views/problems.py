@@ -119,7 +119,7 @@ def _in_cluster(status: ClusterView) -> _Found:
     for name in status.failed_journals:
         text = (
             f"{name} runs without its journal, so its jobs survive only through their backups: repair the cause, which "
-            'its log gives after "journal failed", and restart the nodes one by one'
+            "its log gives, and restart the nodes one by one"
         )
         yield "failed_journal", name, text
     for name in status.silent:

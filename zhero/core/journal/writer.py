@@ -112,7 +112,7 @@ class JournalWriter:
         self._sources_of = sources_of
         self.is_enabled = is_enabled
         self.has_failed = False  # A write has failed, and nothing is written any more.
-        self.is_abandoned = False  # A write to a best-effort journal has failed, and the node continues without it.
+        self.is_abandoned = False  # A best-effort journal has failed, and the node continues without it.
         # Per segment, the writer tracks `COMPACT_AFTER_BYTES` of entries and at most twice `COMPACT_AFTER_COUNT` jobs
         # (or the jobs of one message or call). While the journal is late, the bound is twice the number of live jobs
         # and results.

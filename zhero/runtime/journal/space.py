@@ -8,7 +8,7 @@ engine replaces it (see `JournalWriter.handle_disk_usage`).
 from __future__ import annotations
 
 import contextlib
-import shutil
+import os
 import sqlite3
 import sys
 from pathlib import Path
@@ -54,9 +54,9 @@ class DiskSpace:
         self._wal_bytes = _size(self._folder / WAL_FILE)
         free_bytes = sys.maxsize  # If the file system reports no size, only a failed write reveals a full disk.
         with contextlib.suppress(OSError):
-            if (disk := shutil.disk_usage(self._folder)).total:
+            if (disk := os.statvfs(self._folder)).f_blocks:
                 # The journal can write to the space of these two files, so creating them must not fill the disk.
-                free_bytes = disk.free + self._wal_bytes + _size(self._folder / RESERVE_FILE)
+                free_bytes = disk.f_bavail * disk.f_frsize + self._wal_bytes + _size(self._folder / RESERVE_FILE)
         used_bytes = self._rows_bytes + payload_bytes(self._folder)
         self.usage = DiskUsage(free_bytes, used_bytes, used_bytes + self._unused_bytes + self._wal_bytes)
         # On either side of the threshold, measure often enough to notice when the disk crosses it.
