@@ -308,7 +308,7 @@ LINES: dict[str, LineMutation] = {
     "an unknown job is reported as cancelled": LineMutation(
         "P7",
         "api.routing",
-        "self._reply(request.caller, ActionResult(False, is_unknown_job=True))",
+        "self._reply(request.caller, ActionResult(False, is_unknown_job=True, is_in_doubt=is_in_doubt))",
         "self._reply(request.caller, ActionResult(True))",
     ),
     "waiters are dropped when a job moves": LineMutation(
