@@ -182,6 +182,14 @@ async def decorated(unknown: Any) -> None:
     assert_type(await resize.enqueue(unknown, unknown), Job[bytes])
 
 
+async def jobs_by_id() -> None:
+    assert_type(await send_email.get_job("id"), Job[str])
+    assert_type(resize.get_job_sync("id"), Job[bytes])
+    assert_type(await clean.get_job("id"), Job[Outcomes[int]])
+    assert_type(await Clean().get_job("id"), Job[int])
+    assert_type(Resize().get_job_sync("id"), Job[bytes])
+
+
 async def on_all_members() -> None:
     assert_type(await clean.enqueue(max_bytes=5), Job[Outcomes[int]])
     assert_type(await (await clean.enqueue()).result(), Outcomes[int])

@@ -164,6 +164,11 @@ class TaskDefinition:
             )
         return with_defaults(rule, self.signature)
 
+    def result_loader(self) -> Callable[[Any], Any] | None:
+        """Return the function that converts a decoded result to the return type, or None if none is needed."""
+        adapter = self.signature.adapter
+        return None if adapter.is_result_plain else adapter.result_loader()
+
     # --- running ------------------------------------------------------------------------------------------------------
 
     def call(self, params: dict[str, Any], api: Any) -> Any:

@@ -335,9 +335,7 @@ def _result_loader(prepared: Prepared) -> ResultLoader | None:
     """Return the function that converts the result of a job to its task's return type, if one is needed."""
     if prepared.flow is None:
         definition = prepared.template.definition
-        if definition is None or definition.signature.adapter.is_result_plain:
-            return None
-        return definition.signature.adapter.result_loader()
+        return None if definition is None else definition.result_loader()
     spec, step = prepared.flow.steps[prepared.flow.result_step - 1]
     load = _result_loader(step)
     if load is None:

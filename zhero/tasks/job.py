@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import time
-from collections.abc import AsyncGenerator, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import closing, suppress
 from datetime import timedelta
 from typing import Any, Generic, TypeVar, cast, overload
 
@@ -37,8 +37,8 @@ FOLLOW_POLL_S = 0.3
 class Job(Generic[R_co]):
     """A handle to an enqueued job, with which you can wait for the result, inspect the job or cancel it.
 
-    `enqueue` returns a `Job`; do not create one yourself. The handle stores only the job's id. Dropping the handle, or
-    cancelling a wait for the result, does not affect the job.
+    `enqueue` and `Task.get_job` return a `Job`; do not create one yourself. The handle stores only the job's id.
+    Dropping the handle, or cancelling a wait for the result, does not affect the job.
 
     Attributes:
         task: The name of the job's task.
@@ -199,6 +199,26 @@ class Job(Generic[R_co]):
         finally:
             ended.cancel()
             await asyncio.gather(ended, return_exceptions=True)
+
+    def follow_sync(self) -> Generator[JobView]:
+        """Yield the snapshots of `follow`, and block between them. Use this in a thread with no event loop."""
+        require_no_event_loop("follow_sync()", "use `async for view in job.follow()` here")
+        views = self.follow()
+        with closing(asyncio.new_event_loop()) as loop:
+            try:
+                while True:
+                    with self._channel.waiting_sync():
+                        view = loop.run_until_complete(anext(views, None))
+                    if view is None:
+                        return
+                    yield view
+            finally:
+                # After an interruption such as Ctrl-C, a step of `follow` is still in progress.
+                for task in (tasks := asyncio.all_tasks(loop)):
+                    task.cancel()
+                if tasks:
+                    loop.run_until_complete(asyncio.wait(tasks))
+                loop.run_until_complete(views.aclose())
 
     async def _final_view(self, previous: JobView | None, outcome: Outcome) -> JobView:
         if outcome.status is not Status.SUCCEEDED:

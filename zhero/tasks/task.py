@@ -6,7 +6,7 @@ parsed options.
 
 Defining a task does not register it anywhere: you pass each node its tasks explicitly. A task enqueues its jobs through
 the node that was chosen with `Task.on`. If no node was chosen, it uses the node that `default_node` returns.
-Only `enqueue_sync` also works without a node.
+Only `enqueue_sync` and `get_job` also work without a node.
 
 Type checkers derive the parameter types and the result type of `enqueue` from the task's `run` method. The tests in
 `tests/typing` verify these types with mypy and pyright.
@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from datetime import timedelta, tzinfo
 from typing import Any, Never, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, overload
 
-from ..channel import require_no_event_loop
+from ..channel import channel_of, require_no_event_loop
 from ..concurrency.blocking import running_loop
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import Refusal, Refused
@@ -35,6 +35,7 @@ from .inline import run_inline
 from .job import Job
 from .job_options import JobKeywords
 from .limits import Limit
+from .lookup import find_job
 from .middleware import MiddlewareLike
 from .options import Delivery, Executor
 from .running_nodes import THREAD_HINT, any_hub, find_default_node, node_for, require_hub
@@ -454,6 +455,45 @@ class Task(TaskBase):
         error = error_from_refusal(Refused(Refusal.ALREADY_QUEUED, template.task))
         error.add_note("To restart a stopped schedule from async code, use `await node.start_task(name)`.")
         raise error
+
+    @overload
+    async def get_job(self: HasRun[..., Async[R]], job_id: str) -> Job[R]: ...
+    @overload
+    async def get_job(self: HasRun[..., R], job_id: str) -> Job[R]: ...
+    async def get_job(self, job_id: str) -> Job[Any]:
+        """Return a handle to a job of this task, in any process. The handle works like the one from `enqueue`.
+
+        A process without a node finds the cluster as for `enqueue_sync`. The task of a finished job is known only from
+        the history, so if the history lacks the job, a generated id is not checked against this task.
+
+        Example:
+            ```python
+            job = await send_email.get_job(job_id)
+            receipt = await job.result(timeout=5)
+            ```
+
+        Args:
+            job_id: The job's `id`.
+
+        Raises:
+            JobNotFound: No job has this id, or the job belongs to another task.
+            ParamsInvalid: `job_id` is not a string.
+            NotBound: This process has several nodes. Choose one with `on`.
+            NotReached: No node is running, or a member that may have the job did not reply.
+        """
+        template = self.__zhero__
+        return await find_job(channel_of(template.hub or any_hub(template.task, self)), definition_of(self), job_id)
+
+    @overload
+    def get_job_sync(self: HasRun[..., Async[R]], job_id: str) -> Job[R]: ...
+    @overload
+    def get_job_sync(self: HasRun[..., R], job_id: str) -> Job[R]: ...
+    def get_job_sync(self, job_id: str) -> Job[Any]:
+        """Call `get_job` and block until it returns. Use this in a thread with no event loop."""
+        require_no_event_loop("get_job_sync()", "use `await task.get_job(...)` here")
+        template = self.__zhero__
+        channel = channel_of(template.hub or any_hub(template.task, self))
+        return channel.run_sync(find_job(channel, definition_of(self), job_id), needs_loop=True)
 
     def options(self, **options: Unpack[JobKeywords]) -> Self:
         """Return a copy of the task that enqueues its jobs with the given options.
