@@ -19,8 +19,10 @@ import asyncio
 import inspect
 import json
 import sys
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import asdict
 from functools import lru_cache
 from importlib import import_module
 from importlib.util import find_spec
@@ -31,12 +33,13 @@ from typing import Annotated, Any, cast
 
 from fastapi import APIRouter, Depends, HTTPException, Request
 from fastapi.requests import HTTPConnection
-from fastapi.responses import StreamingResponse
+from fastapi.responses import Response, StreamingResponse
 
 from . import node as nodes
 from .cluster.project import find_project
+from .concurrency.stop_signals import watch_stop_signals
 from .diagnostics.logger import LOG
-from .errors import JobFailed, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
+from .errors import JobCancelled, JobFailed, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
 from .tasks.decorator import task
 from .tasks.enqueue import Prepared, prepare, submit, submit_or_log
 from .tasks.function_names import function_name
@@ -54,6 +57,8 @@ POLL_S = 0.5
 RESULT_TIMEOUT_S = 5.0
 """The timeout for fetching the result of a job that has already finished."""
 WAIT_MAX_S = 60.0
+"""The longest wait for a result, and the time after which a browser's event stream ends and the browser reconnects."""
+FINAL_STATES = ("succeeded", "failed", "cancelled")
 # The folders matter because a virtual environment can be inside the project's folder.
 INSTALL_FOLDERS = {"site-packages", "dist-packages"}
 """The names of the folders that hold installed packages. Modules in these folders never count as project code."""
@@ -255,9 +260,9 @@ async def _run_coroutine(function: str, params: dict[str, Any]) -> None:
 def router(may_see: MaySee, **options: Any) -> APIRouter:
     """Return a router with routes that inspect and cancel jobs.
 
-    - `GET /{id}` returns the job's state.
+    - `GET /{id}` returns the job's state and progress.
     - `GET /{id}/result` waits for the job's result.
-    - `GET /{id}/events` streams state changes as server-sent events.
+    - `GET /{id}/events` streams each change of the state or the progress as a server-sent event.
     - `DELETE /{id}` cancels the job.
 
     Args:
@@ -288,10 +293,15 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
         except NotReached:
             raise HTTPException(503, "the job cannot be looked up now") from None
         except JobFailed as error:
-            raise HTTPException(500, str(error)) from None
+            raise HTTPException(409 if isinstance(error, JobCancelled) else 500, str(error)) from None
 
-    async def follow(node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> StreamingResponse:
-        return StreamingResponse(_stream_states(node, job_id), media_type="text/event-stream")
+    async def follow(request: Request, node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> Response:
+        must_end = _end_of_stream(request)
+        state = await _next_state(node, job_id, {})
+        if state is None:  # After an empty stream with status 200, a browser would reconnect forever.
+            return Response(status_code=204, media_type="text/event-stream")
+        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # nginx would hold the events back
+        return StreamingResponse(_stream_states(node, job_id, state, must_end), 200, headers, "text/event-stream")
 
     async def cancel(node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> dict[str, Any]:
         try:
@@ -312,15 +322,16 @@ async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
     """Return a job's state as a dict for an HTTP response. Omit arguments and errors, which can be confidential."""
     try:
         job = await node.queued_job(job_id)
-        return {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}
+        state = {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}
+        return state if job.progress is None else {**state, "progress": asdict(job.progress)}
     except JobNotFound:  # the job has finished, or never existed
         pass
     except NotReached:
         raise HTTPException(503, "the job cannot be looked up now") from None
     try:
         await node.result(job_id, RESULT_TIMEOUT_S)
-    except JobFailed:
-        return {"id": job_id, "state": "failed"}
+    except JobFailed as error:
+        return {"id": job_id, "state": "cancelled" if isinstance(error, JobCancelled) else "failed"}
     except (NotReached, TimeoutError):
         raise HTTPException(503, "the job cannot be looked up now") from None
     except JobNotFound:
@@ -328,17 +339,34 @@ async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
     return {"id": job_id, "state": "succeeded"}
 
 
-async def _stream_states(node: nodes.Node, job_id: str) -> AsyncIterator[str]:
-    previous: dict[str, Any] = {}
-    while previous.get("state") not in ("succeeded", "failed"):
-        try:
-            current = await _state(node, job_id)
-        except HTTPException as error:
-            if error.status_code == 404:
-                return
-            current = previous
-        if current != previous:
-            yield f"data: {json.dumps(current)}\n\n"
-            previous = current
-        else:
-            await asyncio.sleep(POLL_S)
+async def _next_state(node: nodes.Node, job_id: str, previous: dict[str, Any]) -> dict[str, Any] | None:
+    """Return a job's state, `previous` if the job cannot be looked up now, or None if it is unknown."""
+    try:
+        return await _state(node, job_id)
+    except HTTPException as error:
+        return None if error.status_code == 404 else previous
+
+
+def _end_of_stream(request: Request) -> Callable[[], bool]:
+    """Return a function that tells whether an event stream must end, because the server may be waiting to stop."""
+    has_signal, ends_at_s = watch_stop_signals(), time.monotonic() + WAIT_MAX_S
+    if has_signal is None:
+        return lambda: time.monotonic() >= ends_at_s
+    # A server can also stop without a signal, for example after a number of requests. But a client that just reads the
+    # response does not reconnect, and would miss the end of the job.
+    reconnects = "text/event-stream" in request.headers.get("accept", "")
+    return lambda: has_signal() or (reconnects and time.monotonic() >= ends_at_s)
+
+
+async def _stream_states(
+    node: nodes.Node, job_id: str, state: dict[str, Any] | None, must_end: Callable[[], bool]
+) -> AsyncIterator[str]:
+    sent: dict[str, Any] = {}
+    while state is not None:
+        if state != sent:
+            yield f"data: {json.dumps(state)}\n\n"
+            sent = state
+        if sent.get("state") in FINAL_STATES or must_end():
+            return
+        await asyncio.sleep(POLL_S)
+        state = await _next_state(node, job_id, sent)
