@@ -25,6 +25,7 @@ from typing import Any, Self, TypeVar
 from ._version import __version__
 from .channel import Channel, channel_of, parent_node
 from .cluster.secrets import permissions_warning
+from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
 from .core.schema.releases import UNSUPPORTED_RELEASE
@@ -55,7 +56,7 @@ from .runtime.moves import journal_roots, record_owner, settle_data_dir
 from .runtime.network.network import NetworkConfig
 from .runtime.node_channel import NodeChannel
 from .settings import resolve as settings
-from .settings.process_kind import wait_for_reloader
+from .settings.process_kind import is_reloader, wait_for_reloader
 from .settings.queues import OTHER_QUEUES, slot_pools
 from .settings.units import parse_duration
 from .settings.uwsgi import uwsgi_stop_warning
@@ -135,7 +136,8 @@ class Node(Hub):
         wait_for_replica: Whether an enqueue call waits for the replicas even if all members share this node's data
             directory. By default, it then returns as soon as the journal has the job.
         accept_timeout: How long an enqueue call waits for replication before it raises `NotAccepted`. Defaults to 10.
-        drain_timeout: How long running jobs may take to finish during a graceful shutdown. Defaults to 25.
+        drain_timeout: How long running jobs may take to finish during a graceful shutdown. Defaults to 25, and to 1
+            under a development server.
         solo_after: How long the node tries to reach other nodes before it works alone. Defaults to 30 with `join`, and
             otherwise to 5.
         stuck_after: How long this node's event loop may be blocked before other nodes declare it dead. Defaults to 60.
@@ -241,12 +243,14 @@ class Node(Hub):
         self._data_directory: JournalLocation | None = None
         self._adoption: JournalAdopter | None = None
         self._inbox: InboxReader | None = None
-        self._lifecycle = Lifecycle(self.name, self.settings.drain_timeout, self._open, self._on_fork)
+        self._lifecycle = Lifecycle(self.name, self._drain_timeout_s, self._open, self._on_fork)
         self._own_channel = self._create_channel()
         self._events: weakref.WeakSet[EventStream] = weakref.WeakSet()
         source = self.settings.tasks or () if tasks is None else tasks
         self.set_tasks(source if is_collection(source) else [source])
         add_created_node(self)
+        if is_reloader():
+            wait_for_server_at_exit()
 
     # --- tasks and actions ----------------------------------------------------------------------------------------
 
@@ -556,8 +560,17 @@ class Node(Hub):
         ended = self._lifecycle.stop_within(self._drain_timeout_s(drain_timeout))
         return 0 if ended is None or self._is_in_job() else await self._lifecycle.wait_closed()
 
-    def _drain_timeout_s(self, timeout: float | timedelta | None) -> float:
-        return self.settings.drain_timeout if timeout is None else _parse_drain_timeout(timeout)
+    def _drain_timeout_s(self, timeout: float | timedelta | None = None) -> float:
+        if timeout is not None:
+            return _parse_drain_timeout(timeout)
+        is_shortened = self.settings.origins["drain_timeout"] == settings.DEVELOPMENT_ORIGIN
+        # An at-most-once job would be lost, because it cannot continue after the restart.
+        if is_shortened and self._driver is not None and (task := self._driver.running_at_most_once_task()):
+            LOG.log_task_message(
+                logging.INFO, f"· waiting up to {settings.DRAIN_S:g} s for an at-most-once job to finish task={task}"
+            )
+            return settings.DRAIN_S
+        return self.settings.drain_timeout
 
     def _is_in_job(self) -> bool:
         return self._driver is not None and self._driver.is_in_job

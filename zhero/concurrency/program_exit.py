@@ -16,11 +16,14 @@ from __future__ import annotations
 import contextlib
 import gc
 import os
+import signal
 import sys
 import threading
 import time
 from collections.abc import Callable, Generator
 from typing import Any, Protocol
+
+from .reloader_exit import is_reloader_child
 
 POLL_S = 0.02
 POOL_START_MAX_S = 5.0
@@ -80,6 +83,14 @@ def start_thread(thread: threading.Thread) -> None:
         thread.start()
 
 
+def abandon_pool_threads() -> None:
+    """Let the program exit without waiting for the daemon threads of thread pools, such as those that jobs start."""
+    workers = _pool_threads(_THREAD_POOLS, "_threads_queues")
+    for thread in threading.enumerate():
+        if thread.daemon:
+            workers.pop(thread, None)
+
+
 def _after_fork() -> None:
     for node in list(_nodes):
         node.after_fork()
@@ -98,6 +109,9 @@ def _shutdown() -> None:
     if not _nodes:
         _python_shutdown()
         return
+    if is_reloader_child() and threading.current_thread() is threading.main_thread():
+        # After Ctrl-C, the reloader also sends SIGTERM (see `reloader_exit`), whose handler would abort the shutdown.
+        signal.signal(signal.SIGTERM, lambda *_: None)
     hooks: list[Callable[[], None]] = _threading._threading_atexits
     postponed = [hook for hook in hooks if _is_pool_hook(hook)]
 

@@ -5,7 +5,8 @@ that, only the jobs that still run in it are affected. Running jobs and the appl
 left. Clients are redirected to other nodes.
 
 If all members are stopping, the node first runs the jobs that are ready, because the program may never start again. A
-node with a journal that the user configured skips this step. What happens to the other jobs depends on the disks:
+node skips this step if it has a journal that the user configured, or any journal in a development server. What happens
+to the other jobs depends on the disks:
 
 - A node with a durable disk keeps its jobs in its journal. It leaves after the nodes that have no durable disk.
 - Any other node hands its jobs to a member with a durable disk, if there is one.
@@ -125,6 +126,8 @@ class Draining:
             )
             if has_had_peers or limits.join_timeout_ms is not None or self._has_vanishing_journal:
                 self._expects_successor_until_ms = now_ms + limits.successor_wait_ms
+            if limits.is_development:
+                self._record_intention_to_leave()
         if self._lifecycle.stage is Stage.RUNNING:
             self._lifecycle.enter(Stage.DRAINING)
             self._handoffs.refused_by.clear()
@@ -139,6 +142,13 @@ class Draining:
         self._until_ms = now_ms + call.within_ms
         if len(self._callers) == 1 or self._last_start_ms is not None:
             self._last_start_ms = now_ms + call.within_ms * LAST_START_PERCENT // 100
+
+    def _record_intention_to_leave(self) -> None:
+        """Journal an empty final report, so that a kill during the shutdown does not count against the running jobs."""
+        local = self._member_list.local.incarnation
+        reports = self._journal.final_reports
+        kept = [report for report in reports if report.worker.node != local.node or report.reports or report.unstarted]
+        self._journal.set_final_reports([*kept, FinalReport(local, [], [])])
 
     def become_recovery_node(self) -> None:
         """Mark this node as a temporary node that only recovers jobs from a journal.
@@ -290,7 +300,8 @@ class Draining:
             member.has_workers and not member.is_leaving for member in self._member_list.others
         ):
             return True  # Otherwise no member would run the job that a running job waits for.
-        return successor is None and not self._journal.can_keep_ready_jobs
+        is_kept_for_restart = self._context.limits.is_development and self._journal.is_current
+        return successor is None and not (self._journal.can_keep_ready_jobs or is_kept_for_restart)
 
     def _leave(self, now_ms: int) -> None:
         """Leave the cluster: notify all members, and reply to the callers that requested the shutdown."""

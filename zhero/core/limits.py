@@ -60,6 +60,8 @@ class Limits:
             jobs. The delay applies only if the jobs would otherwise be lost.
         majority: Whether only the larger side of a network partition may accept and start jobs.
         quorum: How many members must be reachable if `majority` is set. 0 means more than half of the members.
+        is_development: Whether the node runs in a development server, which restarts soon after it has stopped, and
+            which may be killed during its shutdown.
     """
 
     jobs_max: int = 2_000_000
@@ -88,6 +90,7 @@ class Limits:
     successor_wait_ms: int = SUCCESSOR_WAIT_MS
     majority: bool = False
     quorum: int = 0
+    is_development: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from ..concurrency.reloader_exit import wait_for_server_at_exit
+from ..settings.process_kind import is_reloader
 from .backend import start_at_request
 from .contract import AppConfig, request_started
 
@@ -18,3 +20,5 @@ class ZheroConfig(AppConfig):  # type: ignore[misc]  # pyright: ignore[reportUnt
 
     def ready(self) -> None:
         request_started.connect(start_at_request, dispatch_uid="zhero")
+        if is_reloader():
+            wait_for_server_at_exit()

@@ -247,6 +247,11 @@ class Driver:
             self._executor.finish_within(drain_s)
         return self._stepper.callers.ask_nowait(Leave(max(0, round(drain_s * 1000))))
 
+    def running_at_most_once_task(self) -> str | None:
+        """Return the task of an at-most-once job that is running here, or None. Any thread may call this method."""
+        headers = [active.run.header for active in [*self._executor.active.values()]]
+        return next((header.task for header in headers if header.once), None)
+
     def close_in_child(self) -> None:
         """Close the peer connections that a forked child has inherited."""
         self._network.gate.close_in_child()

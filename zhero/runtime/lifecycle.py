@@ -93,7 +93,7 @@ class Lifecycle:
 
     Args:
         name: The node's name, for messages.
-        drain_s: The time that running jobs get to finish if the program ends without stopping the node.
+        drain_s: Returns the time that running jobs get to finish if the program ends without stopping the node.
         open_: Opens the node on the running event loop, and adds cleanup callbacks to the given `AsyncExitStack`.
         on_fork: Called in a child process that was forked while the node was running.
     """
@@ -101,7 +101,7 @@ class Lifecycle:
     def __init__(
         self,
         name: str,
-        drain_s: float,
+        drain_s: Callable[[], float],
         open_: Callable[[AsyncExitStack], Awaitable[Driver]],
         on_fork: Callable[[], None],
     ) -> None:
@@ -110,6 +110,7 @@ class Lifecycle:
         self.failure: str | None = None
         """The reason why the node stopped by itself, or None."""
         self._drain_s = drain_s
+        self._exit_drain_s = 0.0
         self._open = open_
         self._on_fork = on_fork
         self._lock = threading.RLock()  # reentrant: a signal handler may call in while its thread holds it
@@ -458,12 +459,13 @@ class Lifecycle:
 
     def begin_exit(self) -> None:
         """Start a graceful shutdown, because the program has ended without stopping this node."""
-        if self.stop_within(self._drain_s) is not None and self._loop is not None and not self._loop.is_running():
+        self._exit_drain_s = self._drain_s()
+        if self.stop_within(self._exit_drain_s) is not None and self._loop is not None and not self._loop.is_running():
             self._run_idle_loop(self._loop)
 
     def finish_exit(self) -> None:
         """Wait until the graceful shutdown that `begin_exit` started is complete."""
-        closed = self.stop_within(self._drain_s)
+        closed = self.stop_within(self._exit_drain_s)
         if closed is None:
             return
         with contextlib.suppress(TimeoutError):
@@ -471,7 +473,7 @@ class Lifecycle:
         if not closed.done():
             LOG.log_task_message(
                 logging.INFO,
-                f"· program is exiting; waiting up to {self._drain_s:g} s for jobs to finish; node={self.name}",
+                f"· program is exiting; waiting up to {self._exit_drain_s:g} s for jobs to finish; node={self.name}",
             )
             self._wait(closed)
 

@@ -1,7 +1,7 @@
-"""Detect whether this process is a test runner or the auto-reloader of a development server.
+"""Detect whether this process is a test runner, a development server or the auto-reloader of such a server.
 
-These processes load the application's code. They must not join the cluster of the real application, which may be
-running on the same machine.
+Test runners and auto-reloaders load the application's code. They must not join the cluster of the real application,
+which may be running on the same machine.
 """
 
 from __future__ import annotations
@@ -11,11 +11,14 @@ import os
 import sys
 import time
 
+from ..concurrency.reloader_exit import is_reloader_child
+
 WERKZEUG_RELOADER_MODULE = "werkzeug._reloader"
 RELOADER_WAIT_S = 60.0
 """How long a node keeps checking whether its process has turned into the auto-reloader of a development server."""
 POLL_INTERVAL_S = 0.1
 DJANGO_PROGRAMS = ("manage.py", "django-admin", "django")
+DJANGO_SERVERS = ("runserver", "runserver_plus")
 RUN_VARIABLE = "_ZHERO_TEST_RUN"
 """The environment variable that passes the id of a test run to subprocesses.
 
@@ -94,14 +97,36 @@ def is_reloader() -> bool:
     arguments = sys.argv[1:]
     # With `flask run --debug` and `manage.py runserver`, parent and child both load the application, and an environment
     # variable marks the child.
-    if _is_reloader_child():
+    if is_reloader_child():
         return False
     # `app.run(debug=True)` turns a running process into a reloader. Only such a process imports this module.
     if WERKZEUG_RELOADER_MODULE in sys.modules:
         return True
     if _program_name() in DJANGO_PROGRAMS:
-        return arguments[:1] in (["runserver"], ["runserver_plus"]) and "--noreload" not in arguments
-    if _program_name() != "flask" or "run" not in arguments or "--no-reload" in arguments:
+        return django_command() in DJANGO_SERVERS and "--noreload" not in arguments
+    return _is_flask_in_development() and "--no-reload" not in arguments
+
+
+def is_development_server() -> bool:
+    """Return whether this process serves requests during development, and is therefore restarted often.
+
+    The answer can be wrong while `multiprocessing` is still importing the main module.
+    """
+    if django_command() in DJANGO_SERVERS or _is_flask_in_development():
+        return True
+    if os.environ.get("WERKZEUG_RUN_MAIN") == "true" and "WERKZEUG_SERVER_FD" in os.environ:  # `app.run(debug=True)`
+        return True
+    if _program_name() == "fastapi" and sys.argv[1:2] == ["dev"]:
+        return True
+    # uvicorn passes its configuration to the process that it reloads, however the option was given.
+    process = sys.modules.get("multiprocessing.process")
+    config = None if process is None else getattr(process.current_process(), "_kwargs", {}).get("config")
+    return "uvicorn" in sys.modules and getattr(config, "should_reload", False) is True
+
+
+def _is_flask_in_development() -> bool:
+    arguments = sys.argv[1:]
+    if _program_name() != "flask" or "run" not in arguments:
         return False
     debug = os.environ.get("FLASK_DEBUG", "").lower() not in ("", "0", "false", "no")
     return "--reload" in arguments or ("--no-debug" not in arguments and (debug or "--debug" in arguments))
@@ -113,16 +138,11 @@ async def wait_for_reloader() -> bool:
     Return False if that cannot happen, or has not happened within `RELOADER_WAIT_S`.
     """
     deadline = time.monotonic() + RELOADER_WAIT_S
-    while "werkzeug" in sys.modules and not _is_reloader_child() and time.monotonic() < deadline:
+    while "werkzeug" in sys.modules and not is_reloader_child() and time.monotonic() < deadline:
         if WERKZEUG_RELOADER_MODULE in sys.modules:
             return True
         await asyncio.sleep(POLL_INTERVAL_S)
     return False
-
-
-def _is_reloader_child() -> bool:
-    """Return whether the auto-reloader of a development server started this process."""
-    return "true" in (os.environ.get("WERKZEUG_RUN_MAIN"), os.environ.get("RUN_MAIN"))
 
 
 def _program_name() -> str:

@@ -53,7 +53,7 @@ from ..errors import ConfigError
 from ..views.redaction import redact_keys
 from . import fields
 from .fields import JOURNAL_ROOT, InvalidSetting, Kind
-from .process_kind import id_of_test_run, is_gunicorn, is_reloader, is_test
+from .process_kind import id_of_test_run, is_development_server, is_gunicorn, is_reloader, is_test
 from .queues import WORKERS_MAX
 from .size_defaults import HISTORY_BYTES, default_history_bytes, default_max_bytes
 
@@ -71,6 +71,9 @@ GUNICORN_CALL_WAIT_MS = 20_000
 
 gunicorn kills a worker that is blocked for 30 seconds. A program that enqueues at startup would never start.
 """
+DRAIN_S, DEVELOPMENT_DRAIN_S = 25.0, 1.0
+"""The default of `drain_timeout`, and its default under a development server."""
+DEVELOPMENT_ORIGIN = "the default under a development server"
 DEPLOYMENT_SETTINGS = ("cluster", "join", "bind", "advertise", "data_dir", "durability", "durable_disk")
 """The settings that a test run ignores if they come from the project file.
 
@@ -123,7 +126,8 @@ class Settings:
             on both. With "majority", only the larger side starts and accepts jobs. It must be equal on all members.
         quorum: With `partition="majority"`, the number of members that must be able to reach each other. Use more than
             half of a fixed cluster size, or 0 for more than half of the member list.
-        drain_timeout: The time in seconds that running jobs get to finish when the node stops.
+        drain_timeout: The time in seconds that running jobs get to finish when the node stops. Under a development
+            server, the default is 1.
         max_running: The concurrency limit for all tasks in the whole cluster, or 0 for none. It must be equal on all
             members.
         max_jobs: The maximum number of unfinished jobs on this node. An enqueue call raises `QueueFull` if it would
@@ -185,7 +189,7 @@ class Settings:
     stuck_after: float = _setting(fields.duration(2, _DAY_S), STUCK_AFTER_MS / 1000)
     partition: str = _setting(fields.choice("available", "majority"), "available")
     quorum: int = _setting(fields.integer(0, MEMBERS_MAX_COUNT), _ENGINE.quorum)
-    drain_timeout: float = _setting(fields.duration(0, _DAY_S), 25.0)
+    drain_timeout: float = _setting(fields.duration(0, _DAY_S), DRAIN_S)
     max_running: int = _setting(fields.integer(0, RUNNING_MAX_COUNT), 0)
     max_jobs: int = _setting(fields.integer(1, 100_000_000), _ENGINE.jobs_max)
     max_bytes: int = _setting(fields.size(1, _TIB), _ENGINE.jobs_max_bytes)
@@ -280,14 +284,17 @@ class Settings:
             successor_wait_ms=0 if is_test() else SUCCESSOR_WAIT_MS,
             majority=self.partition == "majority",
             quorum=self.quorum,
+            is_development=is_development_server(),
         )
 
     def for_current_process(self) -> Settings:
-        """Return these settings with the default node name updated for the current process.
-
-        The default name contains the process id, which changes after a fork. A name that the user has set is kept.
-        """
-        return replace(self, name=_default_name()) if self.origins["name"] == "default" else self
+        """Return these settings with the defaults that depend on the process in which the node starts."""
+        # The default name contains the process id, which changes after a fork.
+        current = replace(self, name=_default_name()) if self.origins["name"] == "default" else self
+        if self.origins["drain_timeout"] != "default" or not is_development_server():
+            return current
+        origins = {**self.origins, "drain_timeout": DEVELOPMENT_ORIGIN}
+        return replace(current, drain_timeout=DEVELOPMENT_DRAIN_S, origins=origins)
 
     def explain(self) -> list[tuple[str, object, str]]:
         """Return the name, value and origin of each setting, in display order."""

@@ -6,9 +6,10 @@ from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Literal
 
+from ..core.jobs.crashes import NODE_DIED
 from ..core.lazy_dataclass import dataclass
 from ..core.schema.ids import NO_JOB, format_job_id
-from ..core.schema.values import JobInfo, JobState, Status
+from ..core.schema.values import SNOOZE_KINDS, JobInfo, JobState, Status
 from ..core.schema.waits import Wait
 from ..core.schema.workflows import WORKFLOW_TASK
 from .limits import describe_limit, format_rate
@@ -22,6 +23,8 @@ _UNKNOWN: tuple[WaitKind, str] = ("unknown", "its node runs another release of z
 _REASON_BY_CAUSE: dict[str, tuple[WaitKind, str]] = {
     "due": ("due", "it is not due yet"),
     "postponed": ("due", "its last run has postponed it"),
+    "interrupted": ("due", "a node that was stopping has returned it"),
+    "deaths": ("due", "several nodes have died while running it, so it waits for `crash_delay`"),
     "retry": ("retry", "attempt {attempt} has failed, and the retry is not due yet"),
     "paused": ("paused", "the task {task} is paused"),
     "queue_paused": ("paused", "the queue {queue} is paused"),
@@ -103,14 +106,25 @@ def _describe(wait: Wait, task: str, queue: str, attempt: int, waits_for: tuple[
     )
 
 
+def _cause_of_delay(info: JobInfo) -> str:
+    outcome = info.outcome
+    kind = None if outcome is None or outcome.failure is None else outcome.failure.kind
+    if kind == NODE_DIED:
+        return "deaths"
+    if kind in SNOOZE_KINDS:
+        return "postponed"
+    if outcome is not None and kind is None and outcome.status in (Status.CANCELLED, Status.SKIPPED):
+        return "interrupted"
+    return "retry" if info.tries else "due"
+
+
 def _wait_of(info: JobInfo) -> Wait | None:
     status = None if info.outcome is None else info.outcome.status
     match info.state:
         case JobState.READY:
             return info.wait or Wait("")
         case JobState.DELAYED:
-            cause = "retry" if info.tries else "postponed" if info.attempt else "due"
-            return Wait(cause, until_ms=info.run_at_ms)
+            return Wait(_cause_of_delay(info), until_ms=info.run_at_ms)
         case JobState.WAITING if info.task != WORKFLOW_TASK:  # A workflow as a whole is in progress, not waiting.
             wait = info.wait or Wait("step")
             return Wait("failed_workflow", job=wait.job) if status is Status.CANCELLED else wait

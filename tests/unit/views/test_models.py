@@ -93,6 +93,21 @@ def test_job_view_derives_the_queue_name_from_the_job_state(state: JobState, que
     assert to_job_view(info(state=state)).queue == queue
 
 
+@pytest.mark.parametrize(
+    ("outcome", "tries", "text"),
+    [
+        (None, 0, "it is not due yet"),
+        (Outcome(Status.FAILED, failure=Failure("OSError", "")), 1, "has failed"),
+        (Outcome(Status.FAILED, failure=Failure("Snooze", "")), 1, "its last run has postponed it"),
+        (Outcome(Status.CRASHED, failure=Failure("NodeDied", "")), 0, "several nodes have died"),
+        (Outcome(Status.CRASHED, failure=Failure("NodeDied", "")), 1, "several nodes have died"),
+        (Outcome(Status.CANCELLED), 0, "a node that was stopping"),
+    ],
+)
+def test_delayed_job_names_the_cause_of_its_delay(outcome: Outcome | None, tries: int, text: str) -> None:
+    assert text in str(to_job_view(info(state=JobState.DELAYED, attempt=2, tries=tries, outcome=outcome)).reason)
+
+
 def test_timestamps_are_exact_to_the_millisecond() -> None:
     at_ms = 1_893_456_000_001
     view = to_job_view(info(run_at_ms=at_ms, started_at_ms=at_ms))

@@ -475,6 +475,11 @@ class JournalWriter:
             self._catch_up_ticket = NEXT_TICKET
             self._outbox.pending_work.journal = True
 
+    def set_final_reports(self, final_reports: list[FinalReport]) -> None:
+        if final_reports != self.final_reports:
+            self.final_reports, self._written_metadata = final_reports, None
+            self._outbox.pending_work.journal = True
+
     def finish(self, final_reports: list[FinalReport], *, is_final: bool) -> None:
         """Record how the node is leaving (see `ClusterMetadata`), and bring a late journal up to date.
 
@@ -483,8 +488,7 @@ class JournalWriter:
         self._is_final = is_final
         if any(log.is_outdated for log in self._shards):  # A peer that leaves after this node may have newer state.
             self._awaited_peers = self._peer_nodes()
-        if final_reports != self.final_reports:
-            self.final_reports, self._written_metadata = final_reports, None
+        self.set_final_reports(final_reports)
         if self._is_late and not self._is_disk_full:
             self._is_finishing = self._outbox.pending_work.journal = True
             if self._catch_up_ticket is None:

@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing import Literal
 
 from ...concurrency.background import BackgroundTasks, call_on_loop
+from ...concurrency.program_exit import abandon_pool_threads
 from ...core.schema.ids import JobId
 from ...core.schema.values import Status
 from .children.pool import ProcessPool
@@ -33,7 +34,11 @@ ABANDONED_MAX_COUNT = 32
 
 
 class Stopper:
-    """The component that stops the running jobs of one executor. One timer serves the deadlines of all of them."""
+    """The component that stops the running jobs of one executor. One timer serves the deadlines of all of them.
+
+    Attributes:
+        is_development: Whether the node runs in a development server, whose exit ends the threads of interrupted jobs.
+    """
 
     def __init__(
         self,
@@ -42,6 +47,7 @@ class Stopper:
         processes: ProcessPool,
         logger: logging.Logger,
     ) -> None:
+        self.is_development = False
         self._loop = asyncio.get_running_loop()
         self._active = active
         self._coroutines = coroutines
@@ -85,12 +91,17 @@ class Stopper:
 
     def interrupt(self, active: ActiveRun) -> bool:
         """Stop a running job because the node is shutting down. See `Executor.interrupt`."""
+        if self.is_development:
+            abandon_pool_threads()  # The job may be waiting in `asyncio.to_thread`.
         if active.handler.polls_stop:  # if it does not stop, its thread is abandoned when coroutines are force-closed
             self._set_deadline(active, time.monotonic() + CLOSE_CANCELS_MAX * CANCEL_RETRY_S)
         elif active.handler.mode == "thread" and active.stop is Status.TIMED_OUT:
             # The run has already failed, and the node cannot wait for its thread any longer.
             self.cancel_worker(active)
             return True
+        elif active.handler.mode == "thread" and self.is_development:
+            self._log.info("· %s is still running in a thread, which ends with the process", describe_job(active.run))
+            return False
         elif active.handler.mode == "thread":
             self._log.warning(
                 "! %s is still running in a thread, which cannot be interrupted. The job could start again on another"

@@ -1,0 +1,36 @@
+"""Make the auto-reloader of Django or Flask wait while its server shuts down.
+
+Both reloaders run the server with the `subprocess` module, which kills it a quarter of a second after Ctrl-C, and
+immediately after SIGTERM. That is too early for a graceful shutdown.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import traceback
+
+_RELOADER_FUNCTION = "restart_with_reloader"
+"""The name of the function that runs the server, in both Django and Werkzeug."""
+_kill = subprocess.Popen.kill
+
+
+def is_reloader_child() -> bool:
+    """Return whether the auto-reloader of Django or Flask started this process."""
+    return "true" in (os.environ.get("WERKZEUG_RUN_MAIN"), os.environ.get("RUN_MAIN"))
+
+
+def wait_for_server_at_exit() -> None:
+    """Replace the reloader's SIGKILL with SIGTERM and a wait. Call this function only in a reloader process."""
+    subprocess.Popen.kill = _stop_and_kill  # type: ignore[method-assign, assignment]
+
+
+def _stop_and_kill(self: subprocess.Popen[bytes]) -> None:
+    stack = traceback.walk_stack(sys._getframe())  # pyright: ignore[reportPrivateUsage]
+    try:
+        if any(frame.f_code.co_name == _RELOADER_FUNCTION for frame, _ in stack):
+            self.terminate()  # The signal may have reached only the reloader.
+            self.wait()  # A second signal ends the wait.
+    finally:
+        _kill(self)
