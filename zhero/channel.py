@@ -16,7 +16,8 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
-from .concurrency.blocking import result_of, run_without_loop, running_loop
+from .concurrency.blocking import result_of, run_without_loop, running_loop, wait_for_thread
+from .concurrency.notebooks import current_cell_line
 from .core.schema.ids import IdSource, JobId
 from .core.schema.requests import Answer, Call, Enqueue, Refused
 from .errors import Bug, NotRunning, ZheroError
@@ -86,11 +87,13 @@ class Channel(ABC):
     def run_sync(self, coroutine: Coroutine[Any, Any, R], *, needs_loop: bool = False) -> R:
         """Run a coroutine that uses this channel, block until it has finished, and return its result.
 
-        Call this method only in a thread that has no running event loop.
+        Call `require_no_event_loop` first.
 
         Args:
             needs_loop: Whether the coroutine waits for anything but `ask`, such as a timer or concurrent requests.
         """
+        if running_loop() is not None:  # in a notebook
+            return wait_for_thread("zhero-cell", lambda: self.run_sync(coroutine, needs_loop=needs_loop))
         if not needs_loop:
             return run_without_loop(coroutine)
         loop = asyncio.new_event_loop()  # `asyncio.run` would unset a loop that the thread may have set
@@ -149,8 +152,14 @@ def blocking(
 
 
 def require_no_event_loop(operation: str, hint: str) -> None:
-    """Raise `NotRunning` if an event loop is running in this thread, because `operation` would block it."""
+    """Raise `NotRunning` if an event loop is running in this thread, because `operation` would block it.
+
+    A cell of a notebook may block the kernel's loop, as most cells do, unless a node or client runs on that loop.
+    """
     if running_loop() is None:
+        return
+    # A node and a client each have a task with such a name for as long as they run.
+    if current_cell_line() and not any(task.get_name().startswith("zhero") for task in asyncio.all_tasks()):
         return
     raise NotRunning(
         f"{operation} would block the event loop of this thread, and the job may need that loop in order to run: {hint}"

@@ -69,6 +69,7 @@ from .tasks.limits import check_shared_limits, with_cluster_limit
 from .tasks.loader import is_collection, load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .tasks.permits import bind_limits, permit_tasks_for
+from .tasks.repeated_cells import note_starting_line, replace_earlier_nodes
 from .tasks.running_nodes import add_created_node, running_nodes
 from .tasks.schedule_jobs import run_schedule_job
 from .tasks.selections import convert_for_caller
@@ -393,6 +394,7 @@ class Node(Hub):
         # called here, so that its exception aborts the import and not a background asyncio task
         refuse_while_imported()
         if self._substitute() is None:
+            note_starting_line(self)
             await self._lifecycle.enter()
         return self
 
@@ -414,6 +416,7 @@ class Node(Hub):
         if warning := uwsgi_stop_warning():
             LOG.warning("! %s", warning)
         cluster = config.as_cluster()
+        await replace_earlier_nodes(self, is_open=False)
         data_directory = self._data_directory = self._open_data_dir()
         if data_directory is not None:
             stack.callback(data_directory.close)
@@ -487,6 +490,7 @@ class Node(Hub):
             )
             stack.push_async_callback(self._inbox.close)
             await self._inbox.start(driver.handle_inbox_read if awaits_inbox else None)
+        await replace_earlier_nodes(self, is_open=True)
         reloader_watch = asyncio.create_task(self._stop_if_reloader())
         stack.callback(lambda: reloader_watch.get_loop().is_closed() or reloader_watch.cancel())
         return driver
@@ -598,6 +602,7 @@ class Node(Hub):
         refuse_while_imported()
         # In a child process, this object sends its calls to the parent's node instead.
         if self._substitute() is None and not is_importing_tasks():
+            note_starting_line(self)
             self._lifecycle.start()
 
     def stop(self, drain_timeout: float | timedelta | None = None) -> int:

@@ -55,6 +55,20 @@ def run_without_loop(coroutine: Coroutine[Any, Any, T]) -> T:
         return result
 
 
+def wait_for_thread(name: str, function: Callable[[], T]) -> T:
+    """Run a function in a new thread with a copy of the context, and block until it returns."""
+    future: concurrent.futures.Future[T] = concurrent.futures.Future()
+
+    def call() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as error:
+            future.set_exception(error)
+
+    start_thread(threading.Thread(target=copy_context().run, args=[call], name=name, daemon=True))
+    return future.result()
+
+
 async def in_thread(name: str, function: Callable[[], T]) -> T:
     """Run a function in a new thread, and return its result after the thread has exited.
 

@@ -246,7 +246,7 @@ class ClientChannel(Channel):
             raise
         self._open_batch, self._deferred_count = None, 0
         self._mailbox.open()
-        self._liveness_task = self._loop.create_task(self._check_liveness())
+        self._liveness_task = self._loop.create_task(self._check_liveness(), name="zhero-client")
 
     async def close(self, *, waits_for_enqueues: bool = True) -> None:
         assert self._connection is not None
