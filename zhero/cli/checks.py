@@ -83,11 +83,12 @@ class SeedState:
 
 @dataclass(frozen=True, slots=True)
 class JournalDisk:
-    """The directory that holds the journals of this project's nodes, and the free space on its disk."""
+    """The directory that holds the journals of this project's nodes, and the state of its disk."""
 
     path: str
     free_bytes: int
     network_warning: str = ""
+    is_writable: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,6 +298,11 @@ def _check_runtime_dirs(directories: Collection[RuntimeDirState]) -> Finding:
 
 
 def _check_journal_disk(journals: JournalDisk) -> Finding:
+    if not journals.is_writable:
+        advice = (
+            "`zhero run` cannot start, and other nodes may lose jobs at a restart: set data_dir to a writable folder"
+        )
+        return Finding("journals", "problem", f"{journals.path} is not writable", advice)
     found = f"{journals.free_bytes // 1024**2:,} MiB are free at {journals.path}"
     if journals.free_bytes >= FREE_WARNING_BYTES:
         return Finding("journals", "ok", found)

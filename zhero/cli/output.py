@@ -21,6 +21,9 @@ from ..views.redaction import redact_keys
 CELL_MAX_LENGTH = 60
 """The maximum number of characters in a table cell. Longer values are truncated."""
 
+ID_HEADERS = ("ID", "EXAMPLE")
+"""The headers of the columns that contain job ids. Ids often differ only at the end, so they are never cut off."""
+
 _NOT_ASCII = re.compile(r"[^\x00-\x7e]")
 
 
@@ -56,7 +59,7 @@ def show_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> None
 
 
 def format_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
-    cells = [headers, *([_format_cell(value) for value in row] for row in rows)]
+    cells = [headers, *(_format_row(headers, row) for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in cells]
 
@@ -66,9 +69,12 @@ def _show_rich_table(headers: Sequence[str], rows: Iterable[Sequence[object]]) -
     from rich.table import Table
     from rich.text import Text
 
-    rich_table = Table(*headers, box=None, pad_edge=False, header_style="bold")
+    rich_table = Table(box=None, pad_edge=False, header_style="bold")
+    for header in headers:
+        is_id = header in ID_HEADERS
+        rich_table.add_column(header, no_wrap=is_id, overflow="fold" if is_id else "ellipsis")
     for row in rows:
-        rich_table.add_row(*(Text(_format_cell(value)) for value in row))
+        rich_table.add_row(*map(Text, _format_row(headers, row)))
     Console().print(rich_table)
 
 
@@ -120,6 +126,11 @@ def format_duration(ms: float) -> str:
         if ms >= size_ms:
             return f"{ms / size_ms:.3g}{unit}"
     return f"{ms:.0f}ms" if ms >= 10 else f"{ms:.2g}ms"
+
+
+def _format_row(headers: Sequence[str], row: Sequence[object]) -> list[str]:
+    cells = zip(headers, row, strict=True)
+    return [_format_cell(Untruncated.of(value) if header in ID_HEADERS else value) for header, value in cells]
 
 
 def _format_cell(value: object) -> str:

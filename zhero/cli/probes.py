@@ -27,6 +27,7 @@ from ..channel import channel_of
 from ..client import Client
 from ..cluster.addresses import is_loopback, is_refused, resolve
 from ..cluster.directory import ANY_HOST, PORT_MAX, connectable_endpoint, parse_endpoint, refuse_shared
+from ..cluster.files import can_create_files_in
 from ..cluster.mounts import network_warning
 from ..cluster.secrets import permissions_warning
 from ..errors import RuntimeDirInvalid, ZheroError
@@ -128,17 +129,18 @@ def _inspect_runtime_dir(path: Path, cluster: str) -> RuntimeDirState:
 
 
 def inspect_journal_disk(settings: Settings) -> JournalDisk | None:
-    """Return the free disk space for journals, or None if the journal folder cannot be inspected.
+    """Return the state of the journal folder, or None if the folder cannot be inspected.
 
     The folder is the `data_dir` setting, or else the default folder of `zhero run`.
     """
     folder = settings.data_dir or resolve_settings(cluster=settings.cluster, data_dir=AUTO).data_dir
+    if folder is None:
+        return None
+    is_disabled = settings.possible_data_dir() is None
+    if not (is_disabled or can_create_files_in(folder)):
+        return JournalDisk(str(folder), 0, is_writable=False)
     try:
-        return (
-            None
-            if folder is None
-            else JournalDisk(str(folder), shutil.disk_usage(folder).free, network_warning(folder))
-        )
+        return JournalDisk(str(folder), shutil.disk_usage(folder).free, network_warning(folder))
     except OSError:
         return None
 

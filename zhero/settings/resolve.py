@@ -27,7 +27,7 @@ from typing import Any, NamedTuple, cast
 from ..cluster.addresses import is_loopback
 from ..cluster.cluster import Cluster
 from ..cluster.directory import parse_endpoint
-from ..cluster.files import decode_text
+from ..cluster.files import can_create_files_in, decode_text
 from ..cluster.identity import Identity, read_identity
 from ..cluster.project import PROJECT_FILES, ROOT, TITLE_MAX_LENGTH, Project, find_project
 from ..cluster.secrets import Secret, read_secret_file
@@ -480,8 +480,7 @@ def _journal_root(project: Project) -> Path:
     writable, the systemd or XDG state directory is used. The last choice is the folder of the current release.
     """
     for folder in (project.deployment.root / JOURNAL_ROOT, *_state_roots()):
-        existing = next(path for path in (folder, *folder.parents) if path.exists())
-        if os.access(existing, os.W_OK | os.X_OK):
+        if can_create_files_in(folder):
             return folder
     return project.folder / JOURNAL_ROOT
 

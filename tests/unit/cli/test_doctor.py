@@ -198,6 +198,12 @@ def test_low_disk_space_is_reported(free_mib: int, level: str) -> None:
     assert ("free some space" in result.advice) is (level != "ok")
 
 
+def test_journal_folder_that_cannot_be_created_is_a_problem(project: Path) -> None:
+    (project / "file").touch()  # Permissions would not stop the root user.
+    result = finding_for("journals", observations(journals=inspect_journal_disk(resolve(data_dir="./file/journal"))))
+    assert (result.level, result.found) == ("problem", f"{project / 'file' / 'journal'} is not writable")
+
+
 def test_journal_check_uses_the_data_directory(project: Path) -> None:
     assert inspect_journal_disk(resolve()) is None
     (project / ".zhero" / "garden").mkdir(parents=True)

@@ -44,7 +44,7 @@ export const title = (text, ...children) => h("div", { class: "title" }, h("h1",
 export const panel = (heading, ...children) => h("section", { class: "panel pad", key: heading }, h("h2", {}, heading), ...children);
 export const jobLink = (id, text) => h("a", { class: text ? null : "id link", href: screenUrl("job", { id }) }, text ?? shortId(id));
 export const timestamp = (iso, now) => h("time", { datetime: iso }, formatTime(iso, now));
-export const shortId = (id) => (/^[0-9a-f]{32}$/.test(id) ? `${id.slice(0, 4)}…${id.slice(-8)}` : id);
+export const shortId = (id) => (/^[0-9a-f]{32}$/.test(id) ? `${id.slice(0, 6)}…${id.slice(-8)}` : id);
 export const timeAgo = (iso, now) => h("time", { datetime: iso, title: formatTime(iso, now) }, formatAge(elapsedMs(iso, now)));
 const formatAge = (ms) => (ms < 1000 ? "just now" : `${formatDuration(ms < 10_000 ? Math.floor(ms / 1000) * 1000 : ms)} ago`);
 
