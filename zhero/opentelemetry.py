@@ -28,6 +28,7 @@ from ._version import __version__
 from .core.schema.values import Status
 from .errors import JobTimedOut, Signal
 from .runtime.execution.context import RUNNING, Context, current
+from .runtime.execution.failures import application_frames
 from .tasks.middleware import EnqueueContext, Middleware
 
 if TYPE_CHECKING:
@@ -163,7 +164,7 @@ def _record_error(span: trace.Span, error: BaseException) -> str:
         message = str(error)
     except Exception:
         message = ""
-    stack = "".join(traceback.format_exception(error))
+    stack = "".join(traceback.format_exception(type(error), error, application_frames(error)))
     running = RUNNING.get(None)
     if running is not None and (redactor := running.redactor()) is not None:
         message, stack = redactor.redact(message), redactor.redact(stack)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -98,6 +99,19 @@ print(result.status, result.return_value, result.attempts)
         "FAILED builtins.TypeError",
         "SUCCESSFUL 3 3",
     ]
+
+
+def test_traceback_of_a_failed_task_begins_in_its_module(project: Path) -> None:
+    program = """
+import logging, sys
+from zhero.django.contract import task_finished
+logging.basicConfig(stream=sys.stdout)
+task_finished.connect(lambda task_result, **_: print(task_result.errors[0].traceback), weak=False)
+print(ended(tasks.fails.enqueue("no stamp")).errors[0].traceback)
+"""
+    files = re.findall(r'most recent call last\):\n *File "(.*?)"', run(project, program))
+    assert len(files) >= 3
+    assert set(files) == {str(project / "shop" / "tasks.py")}
 
 
 def test_invalid_arguments_and_backend_options_raise_errors(project: Path) -> None:

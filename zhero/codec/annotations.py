@@ -146,7 +146,7 @@ def unserializable_type_name(hint: Any, scope: AnnotationScope) -> str | None:
     for origin in classes:
         if origin is Any or getattr(origin, "_is_protocol", False):  # `Any` is a class too.
             return None
-        if _is_subclass(origin, collections.abc.Awaitable) or is_serializable(origin, scope):
+        if _is_subclass(origin, collections.abc.Awaitable) or has_pydantic(origin) or is_serializable(origin, scope):
             return None
         if any(_is_subclass(builtin, origin) for builtin in (dict, list, str, int, float, bytes, set, tuple)):
             return None

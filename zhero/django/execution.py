@@ -14,6 +14,7 @@ from ..channel import parent_node
 from ..core.schema.values import Status as RunStatus
 from ..errors import Interrupted, JobCancelled, JobTimedOut, Retry, Snooze, ZheroError
 from ..runtime.execution.context import INTERRUPT_WITH, RUNNING, Context, current
+from ..runtime.execution.failures import application_frames
 from ..runtime.execution.groups import find_signal
 from ..runtime.execution.stopping import CANCEL_RETRY_S
 from ..tasks.functions import is_coroutine_function
@@ -68,6 +69,7 @@ def run_task(
         except BaseException as error:
             if running.interrupted:  # the task has not failed: the node is stopping, and requeues the job
                 raise
+            error.__traceback__ = application_frames(error)  # Django logs and stores the exception itself.
             note_class(error)
             signal = find_signal(error)
             if isinstance(signal, Snooze) or (isinstance(signal, Retry) and job.tries <= options.retries):

@@ -103,6 +103,8 @@ class Dispositions:
             ):
                 self._outbox.emit(ReportIgnored(job, report.attempt))
                 continue
+            if 0 < report.ran_ms < now_ms:
+                record.started_at_ms = now_ms - report.ran_ms
             if job in shard.unique.keys and _has_run(report):  # A short run is reported without its start.
                 supersede_older(log, [record], now_ms)
             if report.disposition is Disposition.DONE and record.header.step is not None:

@@ -7,7 +7,7 @@ arguments.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import field, replace
 from enum import Enum
 from operator import attrgetter
 from typing import Literal, NamedTuple
@@ -365,6 +365,7 @@ class RunReport:
         delay_ms: If the job must run again (RETRY or SNOOZE), how long to wait before the next run.
         pauses_limits: Whether other jobs must also wait for `delay_ms`. This affects the jobs that share a concurrency
             or rate limit with this job. Used only if the job postponed itself (SNOOZE).
+        ran_ms: The duration of the run, for display, or 0. A job that blocks the event loop reports its start late.
     """
 
     job: JobId
@@ -373,6 +374,7 @@ class RunReport:
     outcome: Outcome
     delay_ms: int = 0
     pauses_limits: bool = False
+    ran_ms: int = field(default=0, compare=False)
 
     def summarized(self, reason: str) -> RunReport:
         """Return this report without its result or traceback. `reason` explains to the user why a result is missing."""

@@ -3,7 +3,7 @@
 The message and the traceback are truncated, and lone surrogates are escaped, so a `Failure` can always be encoded.
 
 The stack of a running job helps to diagnose a job that hangs. It has code locations but no values, so it cannot leak
-the job's arguments. zhero's own outer frames are omitted from stacks and tracebacks.
+the job's arguments. Stacks and tracebacks begin in the application's code, without the frames that called it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ MESSAGE_MAX_LENGTH = 4 * 1024
 STACKS_MAX_COUNT = 200
 """Maximum number of formatted stacks that are kept for reuse. At this number, all are dropped."""
 
-_PACKAGE_PREFIX = f"{__name__.partition('.')[0]}."
+_CALLERS = {__name__.partition(".")[0], "asgiref", "asyncio", "celery", "concurrent", "contextlib", "threading"}
+"""The packages through which zhero calls a task and its middleware."""
 
 FRAMES_MAX = 100
 """Maximum number of frames in a job's stack trace. If the stack is deeper, the innermost frames are kept."""
@@ -47,9 +48,8 @@ def failure_from_exception(error: BaseException) -> Failure:
 
 def _traceback_text(error: BaseException) -> str:
     try:
-        trace = _skip_own_frames(error.__traceback__)
-        summary = traceback.TracebackException(type(error), error, trace, limit=0, compact=True)
-        _add_stacks(summary, error, trace)
+        summary = traceback.TracebackException(type(error), error, error.__traceback__, limit=0, compact=True)
+        _add_stacks(summary, error)
         lines = [*summary.format()]
     except Exception as format_error:  # formatting runs the exception's own code
         return f"(no traceback: formatting it raised {type(format_error).__name__})"
@@ -90,27 +90,25 @@ def _stack_of(trace: TracebackType) -> _FormattedStack:
     return stack
 
 
-def _add_stacks(summary: traceback.TracebackException, error: BaseException, trace: TracebackType | None) -> None:
+def _add_stacks(summary: traceback.TracebackException, error: BaseException) -> None:
     """Add the frames to the summary of an exception, and to the summaries of its causes and its group members."""
-    pending = [(summary, error, trace)]
+    pending = [(summary, error)]
     while pending:
-        summary, error, trace = pending.pop()
-        if trace is not None:
+        summary, error = pending.pop()
+        if (trace := application_frames(error)) is not None:
             summary.stack = _stack_of(trace)
         related = [(summary.__cause__, error.__cause__), (summary.__context__, error.__context__)]
         if summary.exceptions:
             related += zip(summary.exceptions, cast("BaseExceptionGroup[BaseException]", error).exceptions, strict=True)
-        pending += [
-            (part, other, other.__traceback__) for part, other in related if part is not None and other is not None
-        ]
+        pending += [(part, other) for part, other in related if part is not None and other is not None]
 
 
-def _skip_own_frames(trace: TracebackType | None) -> TracebackType | None:
-    """Return the traceback without zhero's own frames at its start, unless it has no other frames."""
-    foreign = trace
-    while foreign is not None and foreign.tb_frame.f_globals.get("__name__", "").startswith(_PACKAGE_PREFIX):
-        foreign = foreign.tb_next
-    return foreign or trace
+def application_frames(error: BaseException) -> TracebackType | None:
+    """Return an exception's traceback from the application's first frame, or all of it if there is no such frame."""
+    trace = error.__traceback__
+    while trace is not None and _is_internal(trace.tb_frame):
+        trace = trace.tb_next
+    return trace or error.__traceback__
 
 
 def escape_surrogates(text: str) -> str:
@@ -140,12 +138,11 @@ def _awaited_frames(awaited: Any) -> Iterator[FrameType]:
 
 
 def _format_frames(frames: list[FrameType]) -> str:
-    """Format stack frames (outermost first) as a traceback. Omit the leading frames from zhero and `threading`."""
+    """Format stack frames (outermost first) as a traceback. Begin at the application's first frame."""
     first = next((index for index, candidate in enumerate(frames) if not _is_internal(candidate)), len(frames) - 1)
     entries = [(frame, frame.f_lineno) for frame in frames[first:][-FRAMES_MAX:]]
     return "".join(traceback.StackSummary.extract(iter(entries)).format())
 
 
 def _is_internal(frame: FrameType) -> bool:
-    """Return whether the frame belongs to zhero or to the `threading` module."""
-    return str(frame.f_globals.get("__name__", "")).startswith((_PACKAGE_PREFIX, "threading"))
+    return str(frame.f_globals.get("__name__", "")).partition(".")[0] in _CALLERS

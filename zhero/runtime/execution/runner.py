@@ -225,7 +225,7 @@ class Runner:
             return
         elapsed_s = self._measure(active, now)
         if type(result) is Outcome and result.failure is None and active.stop is None:
-            report = RunReport(active.run.job, active.run.attempt, _DONE, result)
+            report = RunReport(active.run.job, active.run.attempt, _DONE, result, ran_ms=int(elapsed_s * 1000))
             self._reports.add_succeeded(active, report)
         else:
             report = self._decide_and_report(active, result)
@@ -266,6 +266,7 @@ class Runner:
         if run.header.once and finished.outcome.status is Status.CRASHED and active.is_start_reported:
             # As after the death of a node, nobody knows how much of the job was done.
             finished = replace(finished, outcome=replace(finished.outcome, status=Status.LOST))
+        finished = replace(finished, ran_ms=int((time.monotonic() - active.started_at) * 1000))
         step = run.header.step
         is_needed = step is not None and step.is_result_used  # Without its result, such a step fails on its primary.
         if finished.outcome.status is Status.SUCCEEDED and finished.outcome.failure is not None and not is_needed:

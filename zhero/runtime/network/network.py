@@ -324,7 +324,8 @@ class Network:
     def log_dropped(self) -> None:
         if dropped := self.dropped():
             counts = " ".join(f"{reason!r}={count}" for reason, count in dropped.items())
-            self._log.info("· network messages dropped (no job was lost); counts by reason: %s", counts)
+            # Even a client that disconnects is counted. The gate logs the denials that need attention.
+            self._log.debug("· network messages dropped (no job was lost); counts by reason: %s", counts)
 
     # --- effects ------------------------------------------------------------------------------------------------------
 
