@@ -79,7 +79,7 @@ def run_cells(request: pytest.FixtureRequest, tmp_path: Path) -> RunCells:
     ("start", "options"),
     [
         ("node.start()", ""),
-        pytest.param("await node.__aenter__()", "", marks=pytest.mark.release),
+        pytest.param("_ = await node.__aenter__()", "", marks=pytest.mark.release),
         pytest.param("node.start()", "data_dir='./journal'", marks=pytest.mark.release),
         pytest.param("node.start()", "data_dir='auto'", marks=pytest.mark.release),
     ],
@@ -93,7 +93,7 @@ def test_repeated_setup_cell_replaces_the_node_and_keeps_its_jobs(
         SETUP.format(version=2, start=start, options=options),
         "print(await (await version.enqueue()).result(20))",
         "await first.wait_stopped()\nawait node.wake(waiting.id)\nprint(await node.result(waiting.id, timeout=20))",
-        "await node.aclose()",
+        "_ = await node.aclose()",
     )
     assert printed == ["2", "2"]
 
