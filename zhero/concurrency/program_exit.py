@@ -111,7 +111,7 @@ def _shutdown() -> None:
         return
     if is_reloader_child() and threading.current_thread() is threading.main_thread():
         # After Ctrl-C, the reloader also sends SIGTERM (see `reloader_exit`), whose handler would abort the shutdown.
-        signal.signal(signal.SIGTERM, lambda *_: None)
+        signal.signal(signal.SIGTERM, _ignore_signal)
     hooks: list[Callable[[], None]] = _threading._threading_atexits
     postponed = [hook for hook in hooks if _is_pool_hook(hook)]
 
@@ -127,6 +127,10 @@ def _shutdown() -> None:
     with _new_threads_allowed():
         _has_allowed_new_threads.set()
         _python_shutdown()
+
+
+def _ignore_signal(number: int, frame: object) -> None:
+    """Do nothing. Unlike `SIG_IGN`, this handler is not inherited by the programs that jobs start."""
 
 
 def _is_pool_hook(hook: Any) -> bool:

@@ -13,7 +13,7 @@ import traceback
 
 _RELOADER_FUNCTION = "restart_with_reloader"
 """The name of the function that runs the server, in both Django and Werkzeug."""
-_kill = subprocess.Popen.kill
+_kill = subprocess.Popen[bytes].kill
 
 
 def is_reloader_child() -> bool:
