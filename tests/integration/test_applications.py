@@ -1,4 +1,7 @@
-"""The example applications under their real servers: a job finishes even if its worker is killed."""
+"""The example applications under their real servers: a job finishes even if its worker is killed.
+
+Nothing but that kill may cause a warning, from the server's start to its stop.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.logged_warnings import record_warnings
 from tests.support.waiting import until_sync
 from tests.support.web_server import TIMEOUT_S, environment, served
 
@@ -65,7 +69,10 @@ def post_order(ask: Callable[..., Any]) -> Any:
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", SERVERS)
-def test_job_finishes_after_its_web_worker_is_killed(name: str, tmp_path: Path) -> None:
+def test_job_finishes_after_its_web_worker_is_killed(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take_warnings = record_warnings(tmp_path, monkeypatch)
     folder = tmp_path / name
     shutil.copytree(EXAMPLES / name, folder, ignore=shutil.ignore_patterns("__pycache__", ".zhero"))
     (folder / "zhero.toml").touch()
@@ -75,16 +82,21 @@ def test_job_finishes_after_its_web_worker_is_killed(name: str, tmp_path: Path) 
             list(users.map(post_order, [ask] * 2 * WORKERS))
             return members_count(folder) == WORKERS
 
-        for _ in range(TRIES):
+        for number in range(TRIES):
             until_sync(all_workers_joined)
             accepted = [until_sync(lambda: post_order(ask)) for _ in range(ORDERS)]
+            assert number > 0 or take_warnings() == []
             os.kill(accepted[-1]["worker"], signal.SIGKILL)
             receipts = [until_sync(lambda job=job: receipt_of(ask, job["id"])) for job in accepted]
             assert {(receipt["order"], receipt["cents"]) for receipt in receipts} == {(17, 6499)}
             # the job started on the killed worker and ran again
             if max(receipt["attempt"] for receipt in receipts) > 1:
-                return
-        raise AssertionError("all jobs finished before its worker was killed")
+                break
+        else:
+            raise AssertionError("all jobs finished before its worker was killed")
+        until_sync(all_workers_joined)
+        take_warnings()  # Those about the kill are justified.
+    assert take_warnings() == []
 
 
 def receipt_of(ask: Callable[..., Any], job: str) -> Any:

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.logged_warnings import record_warnings
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
@@ -139,12 +141,13 @@ EXPECTED_OUTPUT = {
 EXPECTED_LOG = {
     "hello": ["! job failed task=divide "],
     "broadcast": ["! job failed task=check_disk "],
+    "three_nodes_and_a_kill": ["! member declared dead node=web-1 "],
     "retries": ["! job will retry task=call_shop ", "! job failed task=buy ", "! job discarded task=buy "],
     "workflow": ["! job failed task=read_page ", "! job failed task=runFlow "],
     "processes": ["! job crashed task=crash ", "! job timed_out task=loop_forever "],
     "dict_tasks": ["! job failed task=runAction "],
 }
-"""For each example with deliberate failures, the prefixes of its warnings. All other examples must log nothing."""
+"""For each example with deliberate failures, the prefixes of its warnings. No process of an example may log others."""
 
 REQUIRED_PACKAGES = {"web_app": ("starlette", "uvicorn")}
 """Optional packages that an example needs. The example is skipped if they are not installed."""
@@ -200,15 +203,16 @@ def is_running(group: int) -> bool:
 
 
 @pytest.mark.parametrize("name", EXPECTED_OUTPUT)
-def test_example_prints_the_expected_output(name: str) -> None:
+def test_example_prints_the_expected_output(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in REQUIRED_PACKAGES.get(name, ()):
         pytest.importorskip(module)
+    take_warnings = record_warnings(tmp_path, monkeypatch)
     code, out, err = run(name)
     assert code == 0, err
-    logged = [line for line in err.splitlines() if line.startswith("! ")]
+    logged = take_warnings()
     prefixes = EXPECTED_LOG.get(name, [])
-    assert all(any(line.startswith(prefix) for line in logged) for prefix in prefixes), err
-    assert all(line.startswith(tuple(prefixes)) for line in logged), err
+    assert all(any(line.startswith(prefix) for line in logged) for prefix in prefixes), logged
+    assert all(line.startswith(tuple(prefixes)) for line in logged), logged
     assert prefixes or err == "", err
     assert "a process is left running" not in err
     lines = out.splitlines()
