@@ -225,3 +225,28 @@ def test_best_effort_journal_stores_jobs_while_they_fit_and_shrinks_without_a_fr
         node.kill()
         assert site.start(CURRENT, "optional")("await backlog()") == 0
         assert site.runs() == [*range(400)]
+
+
+@pytest.mark.release
+def test_best_effort_journal_without_space_for_its_last_changes_holds_its_jobs(tmp_path: Path) -> None:
+    (tmp_path / "zhero.toml").touch()
+    with site_with(tmp_path, [".zhero"], 24) as site:
+        node = site.start(CURRENT, "optional")
+        node("await hub.pause('mail')")
+        assert node("await enqueue(0, 10, 10)") is None
+        node.stop()
+        node = site.start(CURRENT, "optional")
+        for reserve in (site.volumes / ".zhero").glob("*/*/reserve"):
+            reserve.unlink()
+        other = site.fill_with_other_file(".zhero")
+        assert not any(node("[await enqueue(first, 100, 8_000) for first in range(10, 1_010, 100)]"))
+        assert node("await hub.cancel_waiting('mail')") == 1_010
+        node.stop()
+        other.unlink()
+        for _ in range(2):
+            node = site.start(CURRENT, "optional")
+            node("await hub.resume('mail')")
+            node.wait_until("(await hub.status()).held == 10")
+            node.stop()
+        assert not list((site.volumes / ".zhero").rglob("incomplete"))
+        assert not (tmp_path / "runs").exists()

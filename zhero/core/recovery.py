@@ -94,6 +94,7 @@ class Recovery:
             if segment.is_replica:
                 replica = Replica(shard, shard.last_index, segment.behind_ms, BackupRole.RECOVERED)
                 replica.is_outdated = segment.shard_id in contents.metadata.outdated
+                replica.is_incomplete = segment.shard_id in contents.metadata.incomplete
                 replica.journaled_index = shard.last_index
                 self._context.replicas.restore(segment.shard_id, replica)
                 if segment.is_damaged:
@@ -106,6 +107,7 @@ class Recovery:
             log = ShardLog(shard, segment.shard_id.term, Role.RECOVERED)
             log.primary = segment.shard_id.primary
             log.is_outdated = segment.shard_id in contents.metadata.outdated
+            log.is_incomplete = segment.shard_id in contents.metadata.incomplete
             self._shards.activate(log)
             self._context.journal.attach(log, segment)
             job_count += len(shard)

@@ -38,6 +38,7 @@ class Doubt(Enum):
 
     DAMAGED = "the journal is damaged"
     OUTDATED = "another node had their newest state when this node stopped"
+    INCOMPLETE = "the disk had no space for their last changes when this node stopped"
     UNCONFIRMED = "they were never confirmed to their callers, and the cluster no longer remembers their ids"
     FORGOTTEN = "the journal is older than the cluster's record of failovers"
     MAY_HAVE_STARTED = "another node may have started them"
@@ -60,10 +61,16 @@ class Hold:
     awaited_nodes: tuple[NodeId, ...] = ()
     held_by: NodeId | None = None
 
+    @property
+    def _lacks_progress(self) -> bool:
+        """Whether the shard is known to have been served after the last change that the copy has."""
+        return self.doubt in (Doubt.OUTDATED, Doubt.INCOMPLETE)
+
     def apply(self, chunk: Chunk, source: Shard, now_ms: int) -> Chunk:
         """Return a chunk of the shard `source` in which the doubtful jobs are held."""
-        is_outdated = self.doubt is Doubt.OUTDATED
-        return self._with_held_jobs(_without_past_runs(chunk, source, now_ms) if is_outdated else chunk, source)
+        if self._lacks_progress:
+            chunk = _without_past_runs(chunk, source, now_ms)
+        return self._with_held_jobs(chunk, source)
 
     def _with_held_jobs(self, chunk: Chunk, source: Shard) -> Chunk:
         def concerns(job: JobId, header: Header) -> bool:
@@ -80,7 +87,7 @@ class Hold:
         if self.doubt is Doubt.MAY_HAVE_STARTED:
             return header.once and header.scope == "any"
         # Versions decide between two copies of a dynamic schedule, but the newer one is absent if this one is outdated.
-        return header.task != RESTORE_TASK and (header.task != SCHEDULE_TASK or self.doubt is Doubt.OUTDATED)
+        return header.task != RESTORE_TASK and (header.task != SCHEDULE_TASK or self._lacks_progress)
 
     def _held(self, record: JobRecord) -> JobRecord:
         # Another node may have finished the steps for which an at-most-once step waits.
@@ -99,13 +106,13 @@ class Hold:
         # A job for one member is lost with that member, and a cancelled job does not start again.
         if not can_start or is_tombstone or is_pinned or record.cancel_requested:
             return record
-        if record.header.once and record.worker is not None and self.doubt is not Doubt.OUTDATED:
+        if record.header.once and record.worker is not None and not self._lacks_progress:
             return replace(record, target=held.target)  # It is held only if its worker returns it unstarted.
         return held
 
     def apply_to_shard(self, log: ShardLog, now_ms: int) -> int:
         """Hold the doubtful jobs of a local shard, and return their number."""
-        if self.doubt is Doubt.OUTDATED:
+        if self._lacks_progress:
             _skip_past_runs(log, now_ms)
         jobs = log.shard.jobs
         headers = [*jobs.headers.from_number(0), *[job.header for job in jobs.stored_records.values()]]

@@ -135,6 +135,11 @@ class Rejoin:
         return next((member for member in serving if member in self._members), None)
 
     def _hold_after_restart(self, log: ShardLog, query: RecoveryQuery, now_ms: int) -> None:
+        if log.is_incomplete:
+            hold, log.is_incomplete = Hold(Doubt.INCOMPLETE), False  # The held jobs record that from now on.
+            if (count := hold.apply_to_shard(log, now_ms)) and query.moved_into is None:
+                self._context.outbox.emit(hold.event(self._members.local.info.name, count))
+            return
         # Membership is not enough, because a member can stop before it has answered.
         absent = tuple(node for node in self._former_peers if node not in query.answered)
         hold, count = Hold(Doubt.FORGOTTEN if query.is_forgotten else Doubt.UNCONFIRMED), 0

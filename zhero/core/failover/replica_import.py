@@ -150,6 +150,8 @@ class ReplicaImports:
         primary = shard_id.primary
         if replica.is_damaged:
             return Hold(Doubt.DAMAGED)
+        if replica.is_incomplete:
+            return Hold(Doubt.INCOMPLETE)
         if query.is_forgotten:
             return Hold(Doubt.FORGOTTEN)
         has_continued = self._context.shards.handed_off.has_newer_than(Copy.of_replica(shard_id, replica).position)

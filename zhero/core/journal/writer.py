@@ -142,7 +142,15 @@ class JournalWriter:
     @property
     def is_current(self) -> bool:
         """Whether the node has a working journal that receives every entry."""
-        return self.is_enabled and not self.has_failed and (self._is_finishing or not self._is_late)
+        return self.is_enabled and not self.has_failed and (self._can_finish or not self._is_late)
+
+    @property
+    def _can_finish(self) -> bool:
+        return self._is_finishing and not self._is_disk_full
+
+    @property
+    def _skips_writes(self) -> bool:
+        return self._is_late and self._catch_up_ticket is None and not self._is_finishing
 
     @property
     def is_disk_full(self) -> bool:
@@ -198,7 +206,7 @@ class JournalWriter:
                 segment.name = name
                 ops.append(RenameSegment(segment.number, name, list(segment.imported)[-IMPORTED_MAX_COUNT:]))
             last_index: int | None = None
-            if self._is_late and self._catch_up_ticket is None:
+            if self._skips_writes:
                 self._track_only(segment, log)
             elif self._catch_up_ticket == NEXT_TICKET or (self._slack_bytes and self._can_free_space(segment, now_ms)):
                 last_index = self._write_state(segment, log, ops, now_ms)
@@ -211,7 +219,7 @@ class JournalWriter:
             if len(logs) < len(self._segments):
                 self._delete_segments(ops)
             self._write_metadata(delayed, ops)
-        if self._is_late and self._catch_up_ticket is None:
+        if self._skips_writes:
             self._deferred_ops += ops
         elif ops:
             self._ticket += 1
@@ -233,7 +241,7 @@ class JournalWriter:
             for chunk in export_all(shard):
                 segment.compaction.track_entry(Imported(segment.name, chunk), shard)
             self._deferred_ops.append(_creation_of(segment))
-        if not self._is_late or self._catch_up_ticket is not None:  # Otherwise `_catch_up` will schedule the write.
+        if not self._skips_writes:  # Otherwise `_catch_up` will schedule the write.
             self._catch_up_ticket = NEXT_TICKET
 
     def _all_logs(self) -> list[tuple[ShardLog | Replica, ShardId]]:
@@ -268,8 +276,9 @@ class JournalWriter:
         """Write the cluster metadata if it has changed."""
         pauses, handed_off, is_final = self._member_list.pauses.known, self._shards.handed_off.pairs, self._is_final
         outdated = [name for log, name in self._all_logs() if log.is_outdated]
+        incomplete = [name for log, name in self._all_logs() if log.is_incomplete]
         is_recovered = self.previous_metadata is None
-        known = (self._member_list.view_hash, delayed, is_recovered, pauses, outdated, is_final, handed_off)
+        known = (self._member_list.view_hash, delayed, is_recovered, pauses, outdated, incomplete, is_final, handed_off)
         if not self._member_list.local.join_number or self._written_metadata == known:
             return
         self._written_metadata = known
@@ -277,7 +286,8 @@ class JournalWriter:
         if self.previous_metadata is not None:
             nodes.update(dict.fromkeys(self.previous_metadata.nodes))
             delayed = delayed or self.previous_metadata.delayed
-        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, is_final, self.final_reports, handed_off))
+        reports = self.final_reports
+        ops.append(ClusterMetadata([*nodes], delayed, pauses, outdated, is_final, reports, handed_off, incomplete))
 
     def _write_entries(
         self, segment: _Segment, log: ShardLog | Replica, ops: list[JournalOp], now_ms: int
@@ -484,15 +494,15 @@ class JournalWriter:
         """Record how the node is leaving (see `ClusterMetadata`), and bring a late journal up to date.
 
         The runtime completes all writes before it exits. Without this one, the next node would run finished jobs again.
+        If it finds no space, the runtime marks the journal as incomplete, and the next node holds the jobs.
         """
         self._is_final = is_final
         if any(log.is_outdated for log in self._shards):  # A peer that leaves after this node may have newer state.
             self._awaited_peers = self._peer_nodes()
         self.set_final_reports(final_reports)
-        if self._is_late and not self._is_disk_full:
-            self._is_finishing = self._outbox.pending_work.journal = True
-            if self._catch_up_ticket is None:
-                self._catch_up_ticket = NEXT_TICKET
+        if self._skips_writes:
+            self._catch_up_ticket = NEXT_TICKET
+        self._is_finishing = self._outbox.pending_work.journal = True
 
     def _disable(self, reason: str) -> None:
         self.is_enabled = self._is_late = False

@@ -67,6 +67,7 @@ class Replica:
         is_spare: Whether the primary no longer needs this replica.
         may_be_outdated: Whether the primary may have continued without this backup, which was down or declared dead.
         is_outdated: Whether this node stopped gracefully while another node continued or kept the shard.
+        is_incomplete: See `ClusterMetadata.incomplete`.
         backups: The members that have an in-sync replica of the shard.
         journaled_index: The index of the last entry in this node's journal, or -1.
         unjournaled_chunks: The chunks that have not been passed to the journal yet.
@@ -81,6 +82,7 @@ class Replica:
     is_spare: bool = False
     may_be_outdated: bool = False
     is_outdated: bool = False
+    is_incomplete: bool = False
     backups: list[Incarnation] = field(default_factory=list[Incarnation])
     journaled_index: int = -1
     unjournaled_chunks: list[Chunk] = field(default_factory=list[Chunk])

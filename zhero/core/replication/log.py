@@ -88,6 +88,7 @@ class ShardLog:
             `partition="majority"` is set.
         is_gated: Whether the shard must start no job, because a member may have newer state (see `failover/gate.py`).
         is_outdated: Whether this node stopped gracefully while another node was about to continue the shard.
+        is_incomplete: See `ClusterMetadata.incomplete`.
         merged_index: The index of the last entry of the latest merge.
         arriving: The position of the shards that are being merged in parts, as a map from log id to index.
         on_append: A callback that receives each new log entry and its index.
@@ -104,6 +105,7 @@ class ShardLog:
         "has_chosen_backups",
         "id",
         "is_gated",
+        "is_incomplete",
         "is_outdated",
         "is_strict",
         "journal_is_late",
@@ -124,7 +126,7 @@ class ShardLog:
     def __init__(self, shard: Shard, term: int = 1, role: Role = Role.SERVING) -> None:
         self.shard = shard
         self.role = role
-        self.is_gated = self.is_outdated = False
+        self.is_gated = self.is_outdated = self.is_incomplete = False
         self.merged_index = 0
         self.arriving: dict[int, int] = {}
         self.name: ShardName = shard.name

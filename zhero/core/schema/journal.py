@@ -148,6 +148,7 @@ class ClusterMetadata:
         is_final: Whether this node stopped gracefully, and no member was left that could continue its other shards.
         final_reports: The reports of stopped workers, including this node, that their primaries may not have applied.
         handed_off: See `HandedOffLogs.pairs`.
+        incomplete: The shards and replicas whose last changes found no space when this node stopped gracefully.
     """
 
     nodes: list[NodeId]
@@ -157,6 +158,7 @@ class ClusterMetadata:
     is_final: bool = False
     final_reports: list[FinalReport] = field(default_factory=list[FinalReport])
     handed_off: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
+    incomplete: list[ShardId] = field(default_factory=list[ShardId])
 
 
 JournalOp = CreateSegment | RenameSegment | AppendToSegment | CompactSegment | DeleteSegment | ClusterMetadata
@@ -196,6 +198,10 @@ class JournalContents:
 
     segments: list[StoredSegment] = field(default_factory=list[StoredSegment])
     metadata: ClusterMetadata = field(default_factory=lambda: ClusterMetadata([], None))
+
+    def mark_incomplete(self) -> None:
+        """Record that the node had continued without its journal, and could not write its changes when it stopped."""
+        self.metadata.incomplete = [segment.shard_id for segment in self.segments]
 
 
 def merge_chunks(stored_chunks: Iterable[JournalChunk], dead: Iterable[JobId]) -> Chunk:

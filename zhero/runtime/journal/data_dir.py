@@ -39,6 +39,8 @@ SLOTS_MAX_COUNT = 1_000
 LOCK_FILE, LOCATION_FILE, DATABASE_FILE = "lock", "place", "journal.sqlite"
 WAL_FILE, SHM_FILE = f"{DATABASE_FILE}-wal", f"{DATABASE_FILE}-shm"
 PAYLOADS_DIR = "payloads"
+INCOMPLETE_FILE = "incomplete"
+"""An empty file, which needs no disk space. It marks a journal that lacks the last changes of a stopped node."""
 RENAMED_DATABASE_FILE = f"{DATABASE_FILE}.away"
 """The temporary name of the database file while `orphans.close_unchanged` closes the database."""
 

@@ -21,6 +21,7 @@ from ...errors import DataDirInvalid
 from ..payload_registry import PayloadRegistry
 from .data_dir import (
     DATABASE_FILE,
+    INCOMPLETE_FILE,
     PAYLOADS_DIR,
     RENAMED_DATABASE_FILE,
     SHM_FILE,
@@ -262,6 +263,8 @@ class JournalDatabase:
         if version != VERSION and version not in MIGRATIONS:
             self.damage.append(f"{self._file.name}: unknown format version {version}")
         self.contents = self._tables.read(self._db, meta, version)
+        if (self.folder / INCOMPLETE_FILE).exists():
+            self.contents.mark_incomplete()
         if "node" not in meta or "boot" not in meta or "cluster" not in meta:
             self.damage.append("the node's identity (id, start time or cluster name) is missing from the journal")
             return b"", 0

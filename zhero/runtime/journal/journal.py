@@ -25,7 +25,9 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from ...core.schema.effects import Persist
-from ...core.schema.journal import AppendToSegment, DiskFault, DiskUsage
+from ...core.schema.journal import AppendToSegment, ClusterMetadata, DiskFault, DiskUsage
+from ...errors import DataDirInvalid
+from .data_dir import INCOMPLETE_FILE, make_private, sync_directory
 from .database import JournalDatabase, meta_op
 from .location import JournalFiles, JournalLocation
 from .orphans import remove_journal
@@ -208,6 +210,11 @@ class Journal(JournalDatabase):
                 self._tables.files.spool.sync()
                 self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
                 self._execute(*meta_op({"unsynced": b""}))
+        # A node with a required journal has done nothing that depends on the missing writes.
+        if self._is_optional and not self.is_idle and self.files.are_in_place():
+            with contextlib.suppress(DataDirInvalid, OSError):
+                make_private(self.folder / INCOMPLETE_FILE)
+                sync_directory(self.folder)
         with contextlib.suppress(sqlite3.Error):
             self._db.close()
         self.files.close()
@@ -276,6 +283,9 @@ class Journal(JournalDatabase):
                 return self._fail(error)
             self._on_written(batch[-1].ticket)  # Other writes to the deleted files succeed, and are no safer.
             return True
+        if any(type(step) is ClusterMetadata for write in batch if type(write) is Persist for step in write.ops):
+            with contextlib.suppress(OSError):  # The metadata now lists the incomplete shards.
+                (self.folder / INCOMPLETE_FILE).unlink()
         if rewrites:
             self._on_rewritten()
         self._on_written(batch[-1].ticket)

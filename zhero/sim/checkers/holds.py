@@ -39,6 +39,7 @@ class HoldChecker:
         disks = [node.disk for node in live_nodes]
         have_returned = all(process.disk in disks for process in self._fault_history.processes)
         are_intact = disk_history.all_have_journals and not disk_history.lost_since(0)
+        are_intact = are_intact and not any(item.has_left_incomplete_journal for item in self._fault_history.processes)
         if not (have_returned and are_intact) or any(shard.lineage.is_full for shard in shards):
             return None
         for shard in shards:

@@ -79,6 +79,7 @@ class SimDisk:
         node: The id of the node that owns the disk.
         boot: The boot number of the last process that used the disk.
         is_damaged: Whether the next start will find the journal damaged.
+        is_incomplete: Whether the journal is marked as lacking the last changes of a stopped node.
         is_slow: Whether writes are currently slow.
         fails: Whether the next write fails permanently.
         reserve: The number of transactions that still fit when the disk is full.
@@ -88,7 +89,7 @@ class SimDisk:
         self.node = node
         self.level: DurabilityLevel = level
         self.boot = 0
-        self.is_damaged = self.is_full = self.is_slow = self.fails = False
+        self.is_damaged = self.is_incomplete = self.is_full = self.is_slow = self.fails = False
         self.reserve = RESERVE_COUNT
         self.slowdown = _SLOWDOWNS[node[0] % len(_SLOWDOWNS)]
         self._segments: dict[int, _SyncedSegment] = {}
@@ -137,7 +138,10 @@ class SimDisk:
         """Sync the disk and return the contents that a journal would read from it."""
         self.sync()
         segments = [_read_segment(segment) for segment in self._segments.values() if segment.head.last_index >= 0]
-        return JournalContents(segments, self._metadata)
+        contents = JournalContents(segments, self._metadata)
+        if self.is_incomplete:
+            contents.mark_incomplete()
+        return contents
 
     def corrupt(self, rng: Random, node: NodeId) -> None:
         """Make a random part of the journal unreadable. The next process that uses the disk gets the node id `node`."""
@@ -170,7 +174,7 @@ class SimDisk:
         if step is None:
             self._segments, self._metadata = {}, ClusterMetadata([], None)
         elif isinstance(step, ClusterMetadata):
-            self._metadata = step
+            self._metadata, self.is_incomplete = step, False
         elif isinstance(step, CreateSegment):
             number = -1 if step.is_replica else 0
             head = StoredSegment(

@@ -216,6 +216,7 @@ class SimNode:
         limits = replace(options.limits, join_timeout_ms=options.limits.solo_after_ms) if has_join else options.limits
         if is_recovery_node:
             limits = replace(limits, journal_wait_ms=0)
+        self._is_journal_optional = limits.journal_wait_ms > 0
         if "batching" in simulation.features:
             limits = replace(limits, warm_up_count=0, repeated_params_bytes=0)
         self.engine = Engine(
@@ -461,6 +462,8 @@ class SimNode:
             self.loop.close()
             if self._journal_thread is not None and self._journal_thread.close(killed=killed):
                 self._simulation.coverage["torn journal write"] += 1
+            if self.disk is not None and self.has_left_incomplete_journal:
+                self.disk.is_incomplete = True
             self._sockets.close(killed=killed)
             self._simulation.observer.on_exit(self)
 
@@ -468,6 +471,11 @@ class SimNode:
     def has_exited_with_full_disk(self) -> bool:
         """Whether the process has exited, and a full disk has refused its last writes."""
         return self._journal_thread is not None and self._journal_thread.has_refused_writes
+
+    @property
+    def has_left_incomplete_journal(self) -> bool:
+        """Whether the process has stopped gracefully, and its best-effort journal lacks its last changes."""
+        return self.has_exited_with_full_disk and self._is_journal_optional and not self.was_killed
 
     @property
     def is_paused(self) -> bool:
