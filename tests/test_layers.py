@@ -53,6 +53,7 @@ testing hosting.serving hosting.worker_boot web
 celery
 django fastapi flask opentelemetry pytest_plugin sentry sqlalchemy
 cli
+_deferred
 __init__ __main__
 demo
 sim.coverage sim.tasks sim.bounds

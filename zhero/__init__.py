@@ -14,10 +14,10 @@ Example:
     ```
 """
 
-# Nothing is imported lazily. A deploy may replace these files while a process is running, and a module imported after
-# that would belong to another version.
+from typing import TYPE_CHECKING
+
+from . import _deferred
 from ._version import __version__
-from .client import Client
 from .core.schema.values import Progress, Queue
 from .errors import (
     AlreadyQueued,
@@ -58,38 +58,40 @@ from .errors import (
     TooMany,
     ZheroError,
 )
-from .history.views import DeployView, HistoryPage, LastRuns, Timeline, TimelinePoint
-from .hosting.serving import run, serve
-from .hub import Hub
-from .node import Node
-from .producer.default import enqueue_sync, get_hub
-from .queries.failures import FailureGroup, FailureGroups
-from .queries.workflows import WorkflowStep, WorkflowView
 from .runtime.execution.backoff import Backoff
 from .runtime.execution.children.hooks import on_child_start
 from .runtime.execution.context import Context, current
-from .tasks.draft import Draft
-from .tasks.flow import Flow, FlowStep
+from .tasks.decorator import task, task_from
 from .tasks.flow_values import StepFailure
 from .tasks.job import Job
 from .tasks.job_filter import JobFilter
 from .tasks.limits import Limit
 from .tasks.middleware import Carry, EnqueueContext, Middleware
-from .tasks.schedules import Plan
 from .tasks.task import Task
 from .tasks.unique import Unique
-from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
-from .views.exports import ExportSummary, ImportSummary
-from .views.limits import LimitView
-from .views.models import AttemptView, ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView, StepView
 from .views.outcomes import MemberOutcome, Outcomes
-from .views.problems import Problem
-from .views.queues import QueueView
-from .views.reasons import WaitReason
 
-# isort: split
-# Imported last, because a module of this package is also called `task`.
-from .tasks.decorator import task, task_from
+if TYPE_CHECKING:  # `_deferred.MODULES` lists the same modules.
+    from .client import Client
+    from .history.views import DeployView, HistoryPage, LastRuns, Timeline, TimelinePoint
+    from .hosting.serving import run, serve
+    from .hub import Hub
+    from .node import Node
+    from .producer.default import enqueue_sync, get_hub
+    from .queries.failures import FailureGroup, FailureGroups
+    from .queries.workflows import WorkflowStep, WorkflowView
+    from .tasks.draft import Draft
+    from .tasks.flow import Flow, FlowStep
+    from .tasks.schedules import Plan
+    from .views.events import Event, Events, EventsDropped, JobEvent, MemberEvent, NodeEvent, TaskEvent
+    from .views.exports import ExportSummary, ImportSummary
+    from .views.limits import LimitView
+    from .views.models import AttemptView, ClusterView, JobView, JobViews, MemberView, QueueLength, StatsView, StepView
+    from .views.problems import Problem
+    from .views.queues import QueueView
+    from .views.reasons import WaitReason
+else:
+    __getattr__, __dir__ = _deferred.get_name, _deferred.list_names
 
 __all__ = [
     "AttemptView",

@@ -13,13 +13,13 @@ import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext, suppress
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 
 from .concurrency.blocking import result_of, run_without_loop, running_loop, wait_for_thread
 from .concurrency.notebooks import current_cell_line
 from .core.schema.ids import IdSource, JobId
-from .core.schema.requests import Answer, Call, Enqueue, Refused
+from .core.schema.requests import Answer, Call, ClusterStatus, Enqueue, GetStatus, Refusal, Refused
 from .errors import Bug, NotRunning, ZheroError
 from .views.refusals import error_from_refusal
 
@@ -177,3 +177,17 @@ def parent_node() -> HasChannel[Channel] | None:
 def set_parent_node(node: HasChannel[Channel] | None) -> None:
     global _parent_node
     _parent_node = node
+
+
+async def explain(channel: Channel, answer: Answer, jobs: Sequence[JobId] = ()) -> ZheroError:
+    """Return `error_for` a refusal. For an unknown task, it suggests the name of a task that a member has."""
+    is_unknown = isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK
+    return error_for(answer, jobs, await task_names(channel) if is_unknown else ())
+
+
+async def task_names(channel: Channel) -> list[str]:
+    """Return the names of the members' tasks, or none if the cluster does not reply."""
+    with suppress(ZheroError):  # The names only improve a message.
+        members = (await channel.request(GetStatus(), ClusterStatus)).members
+        return sorted({task for member in members for task in member.tasks})
+    return []

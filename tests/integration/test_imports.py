@@ -1,13 +1,17 @@
-"""The list of modules that a plain node imports. Each one slows down every start, so an addition must be deliberate."""
+"""The modules that a task definition and a node import. Each one slows down every start."""
 
 from __future__ import annotations
 
+import ast
 import json
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+import zhero
 
 NEEDED = """
 asyncio zmq zmq.utils.z85 msgpack
@@ -17,8 +21,8 @@ random resource unicodedata urllib.parse uuid
 """The external modules that a node may import, together with their own imports."""
 NEEDED_BY_JOURNAL = "sqlite3 zlib"
 OWN = """
-_version channel client cluster codec concurrency core cron diagnostics errors history hosting hub node producer queries
-runtime settings tasks views
+_deferred _version channel client cluster codec concurrency core cron diagnostics errors history hosting hub node
+producer queries runtime settings tasks views
 """
 
 PROGRAM = """
@@ -27,12 +31,13 @@ for name in sys.argv[2:]:
     __import__(name)
 before = set(sys.modules)
 import asyncio, zhero
+from zhero.node import Node
 
 @zhero.task
 async def hello(to: str) -> None: ...
 
 async def main():
-    async with zhero.Node([hello], data_dir=sys.argv[1]):
+    async with Node([hello], data_dir=sys.argv[1]):
         started = set(sys.modules)
         await (await hello.enqueue(to="ann")).result()
         for name in zhero.__all__:
@@ -69,3 +74,55 @@ print(answer.enqueue_sync().result_sync())
 node.stop()
 """
     assert subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout == "42\n"
+
+
+DEFINITIONS = """
+import atexit, os, sys, zhero
+
+@zhero.task(retries=3, backoff=zhero.Backoff(), unique=zhero.Unique(), limits=[zhero.Limit("all", running=2)])
+def double(number: int) -> int:
+    return 2 * number
+
+@zhero.task(cron="0 3 * * *")
+async def clean() -> None: ...
+"""
+
+
+def run_after_definitions(code: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    (folder / "app.py").write_text(DEFINITIONS + code)
+    return subprocess.run([sys.executable, "app.py"], cwd=folder, capture_output=True, text=True, timeout=60)
+
+
+def test_defining_tasks_does_not_load_the_engine(tmp_path: Path) -> None:
+    done = run_after_definitions("assert double(2) == 4; print(*sys.modules)", tmp_path)
+    assert (done.returncode, done.stderr) == (0, "")
+    packages = {".".join(name.split(".")[:2]) for name in done.stdout.split()}
+    assert not packages & {"zmq", "sqlite3", "zhero.hub", "zhero.history", "zhero.queries", "zhero.producer"}
+    core = {name.split(".")[2] for name in done.stdout.split() if name.startswith("zhero.core.")}
+    assert core == {"lazy_dataclass", "limits", "schema"}
+
+
+def test_public_names_are_those_that_type_checkers_see() -> None:
+    public = {name: getattr(zhero, name) for name in zhero.__all__}
+    tree = ast.parse(Path(zhero.__file__).read_text())
+    imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom) and node.level and node.module]
+    declared = {
+        item.name: getattr(sys.modules[f"zhero.{node.module}"], item.name) for node in imports for item in node.names
+    }
+    assert public == declared
+    assert set(zhero.__all__) <= set(dir(zhero))
+    with pytest.raises(AttributeError, match="no attribute 'Nod'"):
+        _ = zhero.Nod
+
+
+def test_first_enqueue_can_happen_while_the_program_exits(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZHERO_DATA_DIR", "auto")
+    run_after_definitions("node = zhero.Node([double]); node.start(); node.stop()", tmp_path)  # creates the inbox
+    done = run_after_definitions("atexit.register(lambda: print(double.enqueue_sync(1).task))", tmp_path)
+    assert done.stdout == "double\n", done.stderr
+
+
+def test_engine_of_another_version_is_not_loaded(tmp_path: Path) -> None:
+    shutil.copytree(Path(zhero.__file__).parent, tmp_path / "zhero")
+    deploy = """open("zhero/_version.py", "w").write('__version__ = "99"'); zhero.Node"""
+    assert "was replaced with another version" in run_after_definitions(deploy, tmp_path).stderr

@@ -9,7 +9,8 @@ from dataclasses import field
 
 from ..codec.records import packer
 from ..core.lazy_dataclass import dataclass
-from ..core.schema.payloads import NO_PARAMS, CarriedHeaders
+from ..core.schema.payloads import CarriedHeaders
+from ..core.schema.search import Selection
 from ..core.schema.values import Failure, Scope
 from ..core.schema.workflows import StepSpec
 
@@ -155,22 +156,6 @@ class Search:
     optional: dict[str, list[bytes]] = field(default_factory=dict[str, list[bytes]])
     is_brief: bool = False
     retried: list[tuple[bytes, tuple[str, ...]]] = field(default_factory=list[tuple[bytes, tuple[str, ...]]])
-
-
-@dataclass(slots=True)
-class Selection:
-    """A filter on the arguments of a task's jobs.
-
-    Attributes:
-        where: The encoded values.
-        defaults: The names in `where` that have their parameter's default value. A job that omits them matches too.
-        problem: Why a job that follows the task's signature cannot match, or an empty string.
-    """
-
-    task: str
-    where: bytes = NO_PARAMS
-    defaults: tuple[str, ...] = ()
-    problem: str = ""
 
 
 @dataclass(slots=True)

@@ -21,6 +21,7 @@ from ..core.engine import Engine
 from ..core.limits import MIB
 from ..core.schema.history import HistoryHooks
 from ..core.schema.requests import Answer, Call
+from ..core.schema.search import Selection
 from ..runtime.clock import Clock
 from ..runtime.execution.attempt_notes import observe_log_records
 from ..runtime.execution.context import current_notes
@@ -32,7 +33,7 @@ from .archive import Archive, ArchiveUnavailable, MinuteCells
 from .buffer import Buffer
 from .handover import Handover
 from .recorder import Recorder
-from .records import Reply, Request, Selection, pack_reply, unpack_request
+from .records import Reply, Request, pack_reply, unpack_request
 
 T = TypeVar("T")
 

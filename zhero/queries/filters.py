@@ -2,36 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
-
-from ..channel import Channel, error_for
-from ..core.schema.ids import JobId
+from ..channel import Channel, explain, task_names
 from ..core.schema.requests import (
     ActionResult,
-    Answer,
-    ClusterStatus,
     CountJobs,
-    GetStatus,
     JobCounts,
     ListJobs,
     PauseJobs,
-    Refusal,
-    Refused,
     StartTask,
     StopTask,
 )
 from ..core.schema.values import Queue
 from ..diagnostics.logger import LOG
 from ..diagnostics.spelling import did_you_mean
-from ..errors import ZheroError
 from ..views.models import QueueLength
 from .jobs import check_text, parse_stage
 
 
 async def warn_if_unknown(channel: Channel, task: str) -> None:
     """Warn if no member has the task. This is no error, because jobs can outlive their task."""
-    known = await _task_names(channel)
+    known = await task_names(channel)
     if known and task not in known:
         LOG.warning("! nothing matches task=%r: no member has this task%s", task, did_you_mean(task, known))
 
@@ -75,16 +65,3 @@ async def change_task(channel: Channel, call: PauseJobs | StartTask | StopTask) 
     if isinstance(answer := await channel.ask(call), ActionResult):
         return answer
     raise await explain(channel, answer)
-
-
-async def explain(channel: Channel, answer: Answer, jobs: Sequence[JobId] = ()) -> ZheroError:
-    """Return `error_for` a refusal. For an unknown task, it suggests the name of a task that a member has."""
-    is_unknown = isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK
-    return error_for(answer, jobs, await _task_names(channel) if is_unknown else ())
-
-
-async def _task_names(channel: Channel) -> list[str]:
-    with suppress(ZheroError):  # The names only improve a message.
-        members = (await channel.request(GetStatus(), ClusterStatus)).members
-        return sorted({task for member in members for task in member.tasks})
-    return []

@@ -19,6 +19,8 @@ RELOADER_WAIT_S = 60.0
 POLL_INTERVAL_S = 0.1
 DJANGO_PROGRAMS = ("manage.py", "django-admin", "django")
 DJANGO_SERVERS = ("runserver", "runserver_plus")
+PREFIX = "ZHERO_"
+"""The start of the names of the environment variables that hold settings."""
 RUN_VARIABLE = "_ZHERO_TEST_RUN"
 """The environment variable that passes the id of a test run to subprocesses.
 

@@ -53,11 +53,10 @@ from ..errors import ConfigError
 from ..views.redaction import redact_keys
 from . import fields
 from .fields import JOURNAL_ROOT, InvalidSetting, Kind
-from .process_kind import id_of_test_run, is_development_server, is_gunicorn, is_reloader, is_test
+from .process_kind import PREFIX, id_of_test_run, is_development_server, is_gunicorn, is_reloader, is_test
 from .queues import WORKERS_MAX
 from .size_defaults import HISTORY_BYTES, default_history_bytes, default_max_bytes
 
-PREFIX = "ZHERO_"
 SECURITY_SETTINGS = ("secret", "secret_file", "insecure", "key_file")
 WEB_VARIABLES = ("ZHERO_DASHBOARD_TOKEN", "ZHERO_METRICS_TOKEN")
 """Environment variables that `zhero.web` reads. They are not settings of a node."""

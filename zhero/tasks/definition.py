@@ -12,11 +12,11 @@ from ..codec.matching import is_same
 from ..codec.values import decode_dict, encode
 from ..core.schema.constraints import UniqueRule
 from ..core.schema.definitions import Definition as Code
+from ..core.schema.search import Selection
 from ..core.schema.values import TaskSpec
 from ..cron.expressions import split_zone
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid, TaskInvalid
-from ..history.records import Selection
 from ..runtime.execution.handlers import Handler, TaskSource
 from ..views.redaction import HIDDEN
 from .failures import retries_timeouts, with_retry_policy

@@ -20,7 +20,7 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any, NamedTuple
 
-from ..channel import Channel
+from ..channel import Channel, explain
 from ..codec.sizes import any_larger_than
 from ..codec.values import encode_all
 from ..core.lazy_dataclass import dataclass
@@ -32,7 +32,6 @@ from ..core.schema.schedules import check_periodic_enqueue
 from ..core.schema.workflows import StepSpec
 from ..diagnostics.logger import LOG
 from ..errors import NoMajority, ParamsInvalid, QueueFull, TaskNotFound
-from ..queries.filters import explain
 from ..views.redaction import Redactor
 from .job import Job, ResultLoader
 from .job_context import StoredContext, sets_context

@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import closing, suppress
 from datetime import timedelta
-from typing import Any, Generic, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
 from ..channel import Channel, blocking, error_for, require_no_event_loop
 from ..codec.values import decode
@@ -18,12 +18,15 @@ from ..core.schema.requests import Accepted, Answer, AwaitResult, CancelJob, Job
 from ..core.schema.values import Outcome, Status
 from ..diagnostics.logger import LOG
 from ..errors import JobNotFound, NotAccepted, NotReached, TaskInvalid
-from ..queries.jobs import queued_view, request_action, view_of
 from ..runtime.execution.context import RUNNING
-from ..views.models import JobView, as_finished
 from ..views.outcomes import Outcomes, error_from_outcome, to_outcomes
 from ..views.refusals import error_from_refusal
 from .times import timeout_s
+
+# The queries and views are imported where they are used, so that a module that only defines tasks does not load them.
+# A process that has a handle has loaded them already.
+if TYPE_CHECKING:
+    from ..views.models import JobView
 
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -142,13 +145,17 @@ class Job(Generic[R_co]):
             JobNotFound: The job finished, and its result has expired (`result_ttl`).
             NotReached: The node that has the job's newest state is absent, or did not reply.
         """
-        await self._wait_submitted()
-        return await request_action(self._channel, CancelJob(self._id))
+        return await self._request_action(CancelJob)
 
     async def wake(self) -> bool:
         """Run the job now if it is delayed or waits for a retry, and return whether it was. See `Hub.wake`."""
+        return await self._request_action(WakeJob)
+
+    async def _request_action(self, action: type[CancelJob | WakeJob]) -> bool:
+        from ..queries.jobs import request_action
+
         await self._wait_submitted()
-        return await request_action(self._channel, WakeJob(self._id))
+        return await request_action(self._channel, action(self._id))
 
     async def view(self) -> JobView:
         """Return a snapshot of the job's current state, with its attempts. A finished job comes from the history.
@@ -157,10 +164,15 @@ class Job(Generic[R_co]):
             JobNotFound: The job has finished, is no longer in the history, and its result has expired (`result_ttl`).
             NotReached: A member that may have the job did not reply, or a failover is in progress.
         """
+        from ..queries.jobs import view_of
+        from ..views.models import JobView
+
         await self._wait_submitted()
         return await view_of(self._channel, self._id, JobView(self.id, self.task))
 
     async def _queued_view(self, names: dict[Incarnation, str] | None = None) -> JobView:
+        from ..queries.jobs import queued_view
+
         await self._wait_submitted()
         return await queued_view(self._channel, self._id, names)
 
@@ -221,6 +233,8 @@ class Job(Generic[R_co]):
                 loop.run_until_complete(views.aclose())
 
     async def _final_view(self, previous: JobView | None, outcome: Outcome) -> JobView:
+        from ..views.models import JobView, as_finished
+
         if outcome.status is not Status.SUCCEEDED:
             with suppress(JobNotFound, NotReached):
                 if (view := await self._queued_view()).state == "dead":

@@ -9,9 +9,7 @@ from ..channel import Channel
 from ..core.schema.ids import JobId, keyed_id, parse_job_id
 from ..core.schema.requests import FindJob
 from ..errors import JobNotFound, ParamsInvalid
-from ..queries import jobs
 from ..runtime.execution.failures import escape_surrogates
-from ..views.models import JobView
 from .definition import TaskDefinition
 from .job import Job
 
@@ -40,5 +38,8 @@ def _candidates(tasks: tuple[str, ...], job_id: str) -> list[tuple[JobId, str]]:
 
 
 async def _task_of(channel: Channel, job: JobId, job_id: str) -> str:
+    from ..queries import jobs  # A module that only defines tasks does not load the queries.
+    from ..views.models import JobView
+
     found = await jobs.find(channel, FindJob(job))  # This is cheaper than a view, which also reads the history.
     return found[0].task if found else (await jobs.view_of(channel, job, JobView(job_id, ""))).name

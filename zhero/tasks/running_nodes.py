@@ -9,7 +9,7 @@ from typing import Any, cast
 
 from ..errors import NotBound, ParamsInvalid
 from ..runtime.execution.context import RUNNING
-from ..settings.resolve import PREFIX
+from ..settings.process_kind import PREFIX
 from .template import HubBase, JobTemplate
 
 THREAD_HINT = "use `await task.enqueue(...)` here, or `asyncio.to_thread` in a process without a node"
@@ -22,10 +22,12 @@ running_nodes: list[HubBase] = []
 _created_nodes: weakref.WeakKeyDictionary[HubBase, dict[str, str]] = weakref.WeakKeyDictionary()
 """Each node of this process, with the environment variables from which it read its settings."""
 _fallback: Callable[[str, Any], HubBase]
+_import_engine: Callable[[], None]
 
 
 def add_created_node(node: HubBase) -> None:
     """Record a new node. Its settings apply to `enqueue_sync` even while it is not running."""
+    _import_engine()  # A running node must need no further import, even if this one was imported from its own module.
     _created_nodes[node] = setting_variables()
 
 
@@ -38,6 +40,12 @@ def created_nodes(variables: dict[str, str]) -> list[HubBase]:
 def setting_variables() -> dict[str, str]:
     """Return the environment variables that hold settings."""
     return {name: os.environ.get(name, "") for name in os.environ if name.startswith(PREFIX)}
+
+
+def set_engine_importer(import_engine: Callable[[], None]) -> None:
+    """Set the function that imports the rest of the package, which includes the module that calls `set_fallback`."""
+    global _import_engine
+    _import_engine = import_engine
 
 
 def set_fallback(producer_for: Callable[[str, Any], HubBase]) -> None:
@@ -96,7 +104,10 @@ def any_hub(name: str, task: object) -> HubBase:
     nodes = [node for node in (*running_nodes,) if _is_usable(node)]
     if len(nodes) > 1:
         raise _several_nodes_error(f"task {name}", len(nodes), "task.on(node).enqueue_sync(...)")
-    return nodes[0] if nodes else _fallback(name, task)
+    if nodes:
+        return nodes[0]
+    _import_engine()
+    return _fallback(name, task)
 
 
 def _is_usable(node: object) -> bool:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from functools import reduce
 
-from ..channel import Channel, error_for
+from ..channel import Channel, error_for, explain
 from ..codec.schedules import decode_request, request_call
 from ..core.jobs import schedule_rules as rules
 from ..core.schema.ids import NO_JOB
@@ -16,7 +16,6 @@ from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import JobInfo, JobState
 from ..cron.expressions import next_occurrence_ms
 from ..errors import NotAccepted, NotReached
-from ..queries.filters import explain
 from ..queries.jobs import LOOKUP_WAIT_S, find
 
 RETRY_S = 0.05

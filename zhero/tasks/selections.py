@@ -14,11 +14,12 @@ from ..channel import Channel, channel_of
 from ..codec.values import decode_dict, encode
 from ..core.schema.queues import QUEUE_PAUSE_PREFIX
 from ..core.schema.requests import ActionResult, PauseJobs
+from ..core.schema.search import Selection
 from ..diagnostics.logger import LOG
 from ..errors import ParamsInvalid
 from ..history import queries as history_queries
 from ..history.arguments import equal_fields
-from ..history.records import Request, Search, Selection
+from ..history.records import Request, Search
 from ..history.transport import ask_members
 from ..history.views import HistoryPage
 from ..queries.filters import change_task

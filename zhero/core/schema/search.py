@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Literal, Protocol
 
+from ..lazy_dataclass import dataclass
 from .constraints import TAKE_TASK_PREFIX
 from .exports import RESTORE_TASK
 from .ids import JobId, format_job_id
+from .payloads import NO_PARAMS
 from .requests import ListJobs
 from .schedules import SCHEDULE_TASK
 from .values import Failure, JobInfo, JobState
@@ -126,3 +128,19 @@ class TextSearch:
     def is_in_error(self, failure: Failure | None) -> bool:
         """Return whether the text is in the type and the message of an error."""
         return failure is not None and self.text in fold(f"{failure.kind}: {failure.message}")
+
+
+@dataclass(slots=True)
+class Selection:
+    """A filter on the arguments of a task's jobs.
+
+    Attributes:
+        where: The encoded values.
+        defaults: The names in `where` that have their parameter's default value. A job that omits them matches too.
+        problem: Why a job that follows the task's signature cannot match, or an empty string.
+    """
+
+    task: str
+    where: bytes = NO_PARAMS
+    defaults: tuple[str, ...] = ()
+    problem: str = ""
