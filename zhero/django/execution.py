@@ -1,12 +1,11 @@
-"""Run one attempt of a Django task, with the signals and the connection handling that Django expects."""
+"""Run one attempt of a Django task, with the signals that Django expects."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
 import traceback
-from collections.abc import Generator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -28,7 +27,6 @@ from .contract import (
     TaskContext,
     TaskError,
     async_to_sync,
-    connections,
     normalize_json,
     task_finished,
     task_started,
@@ -58,34 +56,33 @@ def run_task(
         worker_ids=[node.name] * job.attempt,
         errors=_earlier_errors(job, node),
     )
-    with _fresh_connections():
-        # send_robust: a failing receiver is logged, and must not make a task that succeeded run again.
-        task_started.send_robust(sender, task_result=result)
-        try:
-            value = normalize_json(_call(task, call, result, options))
-            # After a timeout or an interruption the return value does not count.
-            if running.stop is RunStatus.TIMED_OUT or (running.interrupted and running.stop is not None):
-                raise _stop_error(options)
-        except BaseException as error:
-            if running.interrupted:  # the task has not failed: the node is stopping, and requeues the job
-                raise
-            error.__traceback__ = application_frames(error)  # Django logs and stores the exception itself.
-            note_class(error)
-            signal = find_signal(error)
-            if isinstance(signal, Snooze) or (isinstance(signal, Retry) and job.tries <= options.retries):
-                raise
-            _fail(result, error, Redactor(params, sensitive), options)
-            if not sensitive:
-                task_finished.send_robust(sender, task_result=result)
-                raise
-            failed = error
-        else:
-            update(result, status=Status.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=record_result(value))
+    # send_robust: a failing receiver is logged, and must not make a task that succeeded run again.
+    task_started.send_robust(sender, task_result=result)
+    try:
+        value = normalize_json(_call(task, call, result, options))
+        # After a timeout or an interruption the return value does not count.
+        if running.stop is RunStatus.TIMED_OUT or (running.interrupted and running.stop is not None):
+            raise _stop_error(options)
+    except BaseException as error:
+        if running.interrupted:  # the task has not failed: the node is stopping, and requeues the job
+            raise
+        error.__traceback__ = application_frames(error)  # Django logs and stores the exception itself.
+        note_class(error)
+        signal = find_signal(error)
+        if isinstance(signal, Snooze) or (isinstance(signal, Retry) and job.tries <= options.retries):
+            raise
+        _fail(result, error, Redactor(params, sensitive), options)
+        if not sensitive:
             task_finished.send_robust(sender, task_result=result)
-            return to_record(result, redacted_call, node._payload_max_bytes)
-        # Outside the except block, because Django's own receiver logs the current exception with its raw text.
-        _send_redacted_failure(sender, result)
-        raise failed
+            raise
+        failed = error
+    else:
+        update(result, status=Status.SUCCESSFUL, finished_at=datetime.now(UTC), _return_value=record_result(value))
+        task_finished.send_robust(sender, task_result=result)
+        return to_record(result, redacted_call, node._payload_max_bytes)
+    # Outside the except block, because Django's own receiver logs the current exception with its raw text.
+    _send_redacted_failure(sender, result)
+    raise failed
 
 
 class RedactedError(Exception):
@@ -156,29 +153,3 @@ def _earlier_errors(job: Context, node: Any) -> list[Any]:
         with suppress(ZheroError):  # A failed lookup of earlier errors must not fail this attempt.
             return errors_of(node.queued_job_sync(job.job_id))
     return []
-
-
-@contextmanager
-def _fresh_connections() -> Generator[None]:
-    """Close unusable and obsolete database connections before and after a task, as Django does for a request."""
-    # A test runs tasks in the main thread or inside a transaction, and still needs its connections. A child process
-    # also runs them in the main thread, and closes the connections itself.
-    if threading.current_thread() is threading.main_thread() or any(
-        connection.in_atomic_block for connection in _open_connections()
-    ):
-        yield
-        return
-    _close_old_connections()
-    try:
-        yield
-    finally:
-        _close_old_connections()
-
-
-def _open_connections() -> list[Any]:
-    return list(connections.all(initialized_only=True))
-
-
-def _close_old_connections() -> None:
-    for connection in _open_connections():
-        connection.close_if_unusable_or_obsolete()

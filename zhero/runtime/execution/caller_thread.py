@@ -18,6 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import TypeVar
 
 from ...concurrency.background import call_on_loop
+from .django_connections import TestConnections
 from .results import ResultOrAwaitable, result_from_exception
 from .threads import JobThreadPool
 
@@ -31,6 +32,7 @@ class CallerThread:
 
     def __init__(self) -> None:
         self._thread_id = threading.get_ident()
+        self.connections = TestConnections()
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()  # None makes `wait` check its future
         self._pool: JobThreadPool | None = None
 

@@ -96,6 +96,7 @@ class Executor:
         assert isinstance(self.runner.threads, JobThreadPool)
         caller.set_fallback(self.runner.threads)
         self.runner.threads = caller
+        self.runner.test_connections = caller.connections
 
     async def close(self) -> None:
         """Cancel coroutines, kill child processes and abandon busy threads. Their jobs are not reported as finished."""

@@ -37,10 +37,12 @@ from ...cron.expressions import format_timestamp
 from ...diagnostics.logger import printable
 from ...views.failure_reports import report_run
 from .caller_thread import CallerThread
+from .children import hooks
 from .children.connection import WITHDRAWN
 from .children.pool import ProcessPool
 from .context import RUNNING, RunningJob
 from .coroutines import CoroutineRunner, Suspended
+from .django_connections import TestConnections, with_connections
 from .handlers import Handler
 from .reports import Reports
 from .results import CallResult, Raised, ResultOrAwaitable, call_task, result_from_exception
@@ -58,6 +60,7 @@ class Runner:
 
     Attributes:
         context: The `contextvars` context. Each job runs in a new copy of it.
+        test_connections: In a synchronous test, the database connections of the test.
         run_times: The run time histogram of each task, as in `MemberStats` but in seconds.
         record_attempt: Receives each run that has started and finished, with its report, end time and duration.
     """
@@ -78,6 +81,7 @@ class Runner:
         self._tokens = {variable: self.context.run(variable.set, value) for variable, value in copy_context().items()}
         self.coroutines = CoroutineRunner(self.context, result_max_bytes)
         self.threads: JobThreadPool | CallerThread = JobThreadPool(loop)
+        self.test_connections: TestConnections | None = None
         self.processes = ProcessPool(loop, handlers, node, self.context, result_max_bytes)
         self.stopper = Stopper(active, self.coroutines, self.processes, logger)
         self.run_times: dict[str, list[float]] = {}
@@ -113,6 +117,8 @@ class Runner:
             return None
         if run.header.carried and self._skip_if_late(run):
             return None
+        if handler.mode == "process" and self.test_connections and self.test_connections.is_hidden_from_children():
+            handler = replace(handler, mode="thread", call=partial(hooks.call_after_hooks, handler.call))
         active = self._active[run.job] = ActiveRun(run, self._node, handler, worker, slots, start_by)
         slots.active_count += 1
         if handler.is_exclusive or run.header.once or run.header.limits:
@@ -151,7 +157,7 @@ class Runner:
         try:
             if active.handler.mode != "async":
                 return await self._call_off_loop(active)
-            first_step = self.coroutines.start(active, active.handler.call)
+            first_step = self.coroutines.start(active, with_connections(active.handler.call, self.test_connections))
             if not isinstance(first_step, Suspended):
                 return first_step
             active.code = first_step.coroutine
@@ -189,7 +195,8 @@ class Runner:
         self._on_started(active)
         context = self.context.copy()
         context.run(RUNNING.set, active)
-        result = await self.threads.run(partial(_in_thread, active, self._result_max_bytes), context)
+        call = with_connections(active.handler.call, self.test_connections)
+        result = await self.threads.run(partial(_in_thread, active, call, self._result_max_bytes), context)
         if isinstance(result, CallResult):
             return result
         # The function has returned an awaitable, so the job continues on the loop, where it can be cancelled.
@@ -294,9 +301,9 @@ def cancelled_report(run: Run) -> RunReport:
     return RunReport(run.job, run.attempt, Disposition.CANCELLED, Outcome(Status.CANCELLED))
 
 
-def _in_thread(active: ActiveRun, result_max_bytes: int) -> ResultOrAwaitable:
+def _in_thread(active: ActiveRun, call: Callable[[dict[str, Any]], Any], result_max_bytes: int) -> ResultOrAwaitable:
     active.code = threading.get_ident()
     try:
-        return call_task(active.handler.call, active.run.params, result_max_bytes)
+        return call_task(call, active.run.params, result_max_bytes)
     finally:
         active.code = None

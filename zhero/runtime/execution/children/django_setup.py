@@ -1,17 +1,16 @@
 """Set up Django in a child process, if the node's process has set it up.
 
-This module is not part of `zhero.django`, because a project with native tasks never imports that package.
+This module is not part of `zhero.django`, because a project that starts its own node never imports that package.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Generator
-from contextlib import contextmanager
 from importlib import import_module
 from typing import Any
 
+from ..django_connections import job_connections
 from .frameworks import Framework
 
 
@@ -36,21 +35,18 @@ def set_up(settings_module: str, database_names: dict[str, str]) -> None:
     # A test runner replaces the names, and a job of a test must not use the real database.
     for alias in databases.keys() & database_names.keys():
         databases[alias]["NAME"] = database_names[alias]
+    for options in (database.get("OPTIONS", {}) for database in databases.values()):
+        if options.get("pool") is True:  # By default, each child would keep four connections open for its one job.
+            options["pool"] = {"min_size": 1, "max_size": 4}
     import_module("django").setup()
 
 
 def before_fork() -> None:
-    """Close the database connections that imports have opened. Django opens new ones on demand."""
-    import_module("django.db").connections.close_all()
+    """Close the database connections and pools that imports have opened. Django opens new ones on demand."""
+    for connection in import_module("django.db").connections.all():
+        connection.close()
+        if connection.alias in getattr(connection, "_connection_pools", ()):
+            connection.close_pool()
 
 
-@contextmanager
-def around_job() -> Generator[None]:
-    """Close unusable and obsolete database connections before and after a job, as Django does for a request."""
-    db = import_module("django.db")
-    db.reset_queries()
-    db.close_old_connections()
-    try:
-        yield
-    finally:
-        db.close_old_connections()
+around_job = job_connections

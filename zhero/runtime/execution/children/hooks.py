@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from ....errors import ConfigError
 from ..handlers import TaskSource
@@ -14,6 +14,7 @@ F = TypeVar("F", bound=Callable[[], object])
 
 registered: dict[TaskSource, Callable[[], object]] = {}
 """The hooks of this process, in order of registration."""
+_finished_in_test: set[Callable[[], object]] = set()
 
 
 def on_child_start(function: F) -> F:
@@ -46,6 +47,15 @@ def on_child_start(function: F) -> F:
         )
     registered[source_of(function.__module__, function.__name__)] = function
     return function
+
+
+def call_after_hooks(call: Callable[[dict[str, Any]], Any], params: dict[str, Any]) -> Any:
+    """Run a job in a test's process instead of a child process. The task may need what the hooks open."""
+    for function in [*registered.values()]:
+        if function not in _finished_in_test:
+            function()
+            _finished_in_test.add(function)
+    return call(params)
 
 
 def _is_valid(function: object) -> bool:

@@ -1,0 +1,180 @@
+"""Django's database connections around a job, for every kind of task and every node.
+
+Django keeps one connection per thread, and closes unusable and obsolete ones before and after each request. A job gets
+the same treatment in the two threads where it can use the ORM: its own, and the one that runs `sync_to_async` calls.
+
+This module is not part of `zhero.django`, because a project that starts its own node never imports that package.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Generator
+from concurrent.futures import Executor, Future
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from typing import Any
+
+from ...concurrency.blocking import running_loop
+from ...diagnostics.logger import LOG
+
+Call = Callable[[dict[str, Any]], Any]
+
+TURN_WAIT_S = 2.0
+"""How long a job waits for another job to finish with a test's connection. That job may be waiting for this one."""
+
+_async_users: set[object] = set()
+"""The unfinished jobs that have made a `sync_to_async` call. Only the thread that runs these calls uses this set."""
+
+
+def _uses_django() -> bool:
+    """Return whether this process has loaded Django's ORM and its settings."""
+    if "django.db" not in sys.modules or not hasattr(sys.modules["django.db"], "close_old_connections"):
+        return False
+    return bool(sys.modules["django.conf"].settings.configured) and "asgiref.sync" in sys.modules
+
+
+class TestConnections:
+    """The connections of the test that runs in the calling thread. Jobs borrow them to see its uncommitted rows."""
+
+    def __init__(self) -> None:
+        self.thread_id = threading.get_ident()
+        self._connections: list[Any] = sys.modules["django.db"].connections.all() if _uses_django() else []
+        self._turn = threading.RLock()
+
+    def is_hidden_from_children(self) -> bool:
+        """Return whether another process could not see the test's rows."""
+        return any(
+            item.in_atomic_block or (item.vendor == "sqlite" and item.connection and item.is_in_memory_db())
+            for item in self._connections
+        )
+
+    @contextmanager
+    def borrowed(self) -> Generator[None]:
+        """Make the calling thread use each connection that is inside the test's transaction."""
+        connections = sys.modules["django.db"].connections
+        shared = [item for item in self._connections if item.in_atomic_block]
+        with ExitStack() as stack:
+            # The savepoints of two jobs must not interleave on one connection.
+            if shared and self._turn.acquire(timeout=TURN_WAIT_S):
+                stack.callback(self._turn.release)
+            for item in shared:
+                stack.callback(connections.__setitem__, item.alias, connections[item.alias])
+                connections[item.alias] = item
+                item.inc_thread_sharing()
+                stack.callback(item.dec_thread_sharing)
+                # Tasks often call `close_old_connections` themselves, which would end the test's transaction.
+                attributes: dict[str, Any] = item.__dict__
+                for name in {"close", "close_if_unusable_or_obsolete"} - attributes.keys():
+                    attributes[name] = lambda: None
+                    stack.callback(attributes.pop, name, None)
+            yield
+
+
+def with_connections(call: Call, test: TestConnections | None) -> Call:
+    """Return a function that runs one job inside `job_connections`, or `call` itself in a process without Django."""
+    if not _uses_django():
+        return call
+
+    def run(params: dict[str, Any]) -> Any:
+        with ExitStack() as stack:
+            stack.enter_context(_async_calls(test))
+            with nullcontext() if running_loop() else _own_thread(test):
+                result = call(params)
+            return _await_inside(result, stack.pop_all()) if inspect.isawaitable(result) else result
+
+    return run
+
+
+@contextmanager
+def job_connections() -> Generator[None]:
+    """Manage the connections of a job that occupies the calling thread until it ends. The job needs its own context."""
+    with _async_calls(None), _own_thread(None):
+        yield
+
+
+async def _await_inside(result: Awaitable[Any], stack: ExitStack) -> Any:
+    with stack:
+        return await result
+
+
+@contextmanager
+def _own_thread(test: TestConnections | None) -> Generator[None]:
+    with ExitStack() as stack:
+        if test is None or test.thread_id != threading.get_ident():  # A test still needs its thread's connections.
+            _refresh()
+            stack.callback(_refresh)
+        stack.enter_context(_borrowed(test))
+        yield
+
+
+def _borrowed(test: TestConnections | None) -> AbstractContextManager[None]:
+    return nullcontext() if test is None else test.borrowed()
+
+
+def _refresh(*, is_in_use: bool = False) -> None:
+    """Close the calling thread's unusable and obsolete connections, which returns pooled ones to their pool."""
+    db = sys.modules["django.db"]
+    try:
+        if not is_in_use:
+            db.reset_queries()
+            db.close_old_connections()
+            return
+        # Another job may be reading from an open cursor, as in `aiterator()`.
+        for item in db.connections.all():
+            if item.connection is not None and item.errors_occurred and not item.is_usable():
+                item.close()
+    except Exception as error:  # A job that has done its work must not run again because of this.
+        LOG.warning("! cannot close a database connection error=%r", error)
+
+
+@contextmanager
+def _async_calls(test: TestConnections | None) -> Generator[None]:
+    """Send the current context's `sync_to_async` calls, such as those of the async ORM, through `_AsyncCalls`."""
+    asgiref = sys.modules["asgiref.sync"]
+    key, calls = asgiref.ThreadSensitiveContext(), _AsyncCalls(asgiref.SyncToAsync.single_thread_executor, test)
+    asgiref.SyncToAsync.context_to_thread_executor[key] = calls  # The entry lives as long as the job's context.
+    asgiref.SyncToAsync.thread_sensitive_context.set(key)
+    try:
+        yield
+    finally:
+        calls.end_job()
+
+
+class _AsyncCalls(Executor):
+    """The `sync_to_async` calls of one job.
+
+    The calls of all jobs run in asgiref's one thread and share its connection. With a connection each, coroutines that
+    spend their time waiting for something else would exhaust a pool.
+    """
+
+    def __init__(self, thread: Executor, test: TestConnections | None) -> None:
+        self._thread = thread
+        self._test = test
+        self._is_used = self._has_ended = False
+
+    def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        def run() -> Any:
+            if self not in _async_users:
+                _refresh(is_in_use=bool(_async_users))
+                _async_users.add(self)
+            with _borrowed(self._test):
+                return fn(*args, **kwargs)
+
+        self._is_used = True
+        future = self._thread.submit(run)
+        if self._has_ended:  # An asyncio task that the job created has outlived it.
+            self.end_job()
+        return future
+
+    def end_job(self) -> None:
+        """Release the connection after the calls that are still running, without waiting for that."""
+        self._has_ended = True
+        if self._is_used:
+            with suppress(RuntimeError):  # The interpreter is exiting.
+                self._thread.submit(self._release)
+
+    def _release(self) -> None:
+        _async_users.discard(self)
+        _refresh(is_in_use=bool(_async_users))
