@@ -62,7 +62,8 @@ def _run_test_node(
     request: pytest.FixtureRequest, workers: int | None = None, *, inline: bool = False
 ) -> Generator[TestNode]:
     node = TestNode(_tasks(request), workers=workers, inline=inline)
-    if inspect.iscoroutinefunction(request.function):
+    # Django's `TestCase` runs an async test on a loop in another thread, and its queries in this one.
+    if inspect.iscoroutinefunction(request.function) and not hasattr(request.instance, "databases"):
         Node.start(node)  # run plain functions in worker threads, because the test's thread runs an event loop
     else:
         node.start()
@@ -97,11 +98,4 @@ def zhero_enqueued(request: pytest.FixtureRequest) -> Iterator[Enqueued]:
     Pass a task or its name to the function to list only the jobs of that task.
     """
     with _run_test_node(request, 0) as node:
-
-        def enqueued(name: Any = None) -> list[dict[str, Any]]:
-            if hasattr(name, "module_path"):  # a Django task
-                name.get_backend()._process.hub()  # The test's node adopts the tasks, even before the first enqueue.
-                name = name.module_path
-            return node.enqueued(name)
-
-        yield enqueued
+        yield node.enqueued

@@ -93,7 +93,7 @@ def enqueue_after_commit(
     if not isinstance(task, Task):  # pyright: ignore[reportUnnecessaryIsInstance]  # Callers may be untyped.
         raise TaskInvalid(f"enqueue_after_commit needs a task, not {task!r}: decorate the function with @zhero.task")
     # Without a node, one may still start before the commit. It then checks the size of the arguments.
-    hub = task.__zhero__.hub or find_default_node()
+    hub = task.__zhero__.hub or find_default_node(task.name)
     job = prepare(hub, task.__zhero__, [definition_of(task).bind(args, kwargs)]).deferred(hub)
     current = session() if callable(session) else session  # Calling a scoped session returns the current one.
     sync = cast("Session", getattr(current, "sync_session", current))

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import itertools
+import sys
 import threading
 import time
 from collections import Counter
@@ -21,7 +22,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from .cluster.identity import new_id
 from .cluster.secrets import generate
@@ -38,12 +39,15 @@ from .runtime.execution.caller_thread import CallerThread
 from .runtime.execution.context import RUNNING
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
+from .tasks.django_backend import django_project
 from .tasks.middleware import MiddlewareLike, enqueue_middleware
+from .tasks.running_nodes import application_nodes, test_nodes
 from .tasks.task import Task
+from .tasks.template import JobTemplate, definition_of, template_for
 from .tasks.times import duration_ms, timeout_s, timestamp_ms
 from .views.events import JobEvent
 
-__all__ = ["TestNode"]
+__all__ = ["TestNode", "override_node"]
 
 T = TypeVar("T")
 FINAL_EVENT_KINDS = frozenset(
@@ -100,6 +104,8 @@ class TestNode(Node):
     ) -> None:
         self._start_at_ms = None if now is None else timestamp_ms(now)
         self._inline = inline
+        self._adopted: set[Node] = set()
+        self._has_project = False
         super().__init__(
             tasks,
             name=name,
@@ -117,13 +123,17 @@ class TestNode(Node):
             middleware=middleware,
         )
         self.settings = replace(self.settings, queues={})  # A test runs the jobs of all queues.
+        self._builtin_names = {
+            name for name, task in self.tasks.items() if definition_of(task).code.function.startswith("zhero.")
+        }
+        self._has_given_tasks = len(self.tasks) > len(self._builtin_names)
 
     def start(self) -> None:
         """Start the node for a synchronous test.
 
         Synchronous task functions run in the test's own thread, whenever the test waits for a job or advances the
         clock. Because they run in that thread, they use the test's database connection and can see its uncommitted
-        data.
+        data. With Django, all other tasks see that data too.
         """
         test_thread = CallerThread()
         super().start()
@@ -139,11 +149,50 @@ class TestNode(Node):
         return self._test_channel
 
     def _adopt(self, other: Node) -> None:
-        """Add the tasks and middleware of another node to this one. Tasks that this node already has are kept."""
-        self._middleware = (*self._middleware, *other._middleware)
-        self._enqueue_middleware = enqueue_middleware(self._middleware)
+        """Add the tasks and middleware of another node to this one, unless that has been done."""
+        if other not in self._adopted:
+            self._adopted.add(other)
+            self._middleware = (*self._middleware, *other._middleware)
+            self._enqueue_middleware = enqueue_middleware(self._middleware)
+            self._add_tasks(other.tasks.values())
+
+    def _add_tasks(self, tasks: Iterable[Task]) -> None:
+        """Add tasks. Those that this node already has are kept."""
         own = self.tasks
-        self.set_tasks([*own.values(), *[task for name, task in other.tasks.items() if name not in own]])
+        self.set_tasks([*own.values(), *[task for task in tasks if task.name not in own]])
+
+    def _adopt_django_project(self) -> bool:
+        """Adopt the node and the native tasks of Django's backend. Return whether the application has that backend."""
+        if not self._has_project and (project := django_project()) is not None:
+            self._has_project = True
+            self._adopt(project.node())
+            self._add_tasks(project.native_tasks())
+        return self._has_project
+
+    def _find_in_application(self, template: JobTemplate) -> None:
+        """Adopt the part of the application that has a task, when a test first uses that task.
+
+        Adopting every node at the start would mix in the applications that earlier tests have created.
+        """
+        if template.task in self._tasks:
+            return
+        nodes = _application_nodes()
+        owner = next((node for node in reversed(nodes) if template.task in node.tasks), None)
+        if owner is not None:
+            self._adopt(owner)
+        elif not (self._adopt_django_project() or nodes or self._has_given_tasks) and template.definition is not None:
+            # The application creates its node only when it starts, so its list of tasks is unknown.
+            module = sys.modules.get(template.definition.declaration.__module__)
+            values: list[Any] = [*vars(module).values()] if module else []
+            tasks = [value for value in values if issubclass(type(value), Task)]
+            self._add_tasks([task for task in tasks if definition_of(task) is template.definition][:1])
+
+    def _find_schedules(self) -> None:
+        """Adopt the application before the clock moves, because a test need not enqueue a periodic task."""
+        if self in test_nodes and not self._has_given_tasks:
+            has_project = self._adopt_django_project()
+            if (has_project or self._tasks.keys() <= self._builtin_names) and (nodes := _application_nodes()):
+                self._adopt(nodes[-1])
 
     def _clock(self) -> Clock:
         return Clock(start_at_ms=self._start_at_ms)
@@ -178,6 +227,7 @@ class TestNode(Node):
         """
         driver = self._running()
         if not driver.is_on_loop:
+            self._find_schedules()
             return await asyncio.wrap_future(self._advance_on_node_loop(driver, seconds, timeout))
         until_ms = deadline_after(driver.clock.now_ms(), duration_ms(seconds))
         events = self.events(EVENTS_MAX_COUNT)
@@ -197,6 +247,7 @@ class TestNode(Node):
             raise RuntimeError(
                 "advance_sync() would block the event loop of this node: use `await node.advance()` here"
             )
+        self._find_schedules()
         return self._channel.wait(self._advance_on_node_loop(driver, seconds, timeout), None)
 
     def enqueued(self, name: str | Task | None = None) -> list[dict[str, Any]]:
@@ -215,6 +266,11 @@ class TestNode(Node):
         driver = self._running()
         if driver.is_on_loop:
             raise RuntimeError("enqueued() would block the event loop of this node: use `await node.all_jobs()` here")
+        if hasattr(name, "module_path"):  # a Django task
+            cast("Any", name).get_backend().__zhero_hub__()  # This node adopts the backend's tasks.
+            name = cast("Any", name).module_path
+        if name is not None and self in test_nodes:
+            self._find_in_application(template_for(name, None))
         name = name.name if isinstance(name, Task) else name
         if name is not None and name not in self.tasks:
             raise TaskNotFound(f"no task is named {name!r}; this node has: {', '.join(sorted(self.tasks)) or 'none'}")
@@ -323,26 +379,57 @@ class _TestChannel(NodeChannel):
                 del self.pending_calls[job_id]
 
 
+def _application_nodes() -> list[Node]:
+    return [node for node in application_nodes() if isinstance(node, Node) and not isinstance(node, TestNode)]
+
+
+@contextmanager
+def override_node(
+    tasks: Iterable[Any] = (), *, inline: bool = False, workers: int | None = None, now: datetime | None = None
+) -> Generator[TestNode]:
+    """Run a `TestNode` in place of the application's node, with its tasks and middleware, as the pytest fixtures do.
+
+    Example:
+        ```python
+        class OrderTest(TestCase):
+            def setUp(self):
+                self.node = self.enterContext(override_node(inline=True))
+        ```
+
+    Args:
+        tasks: Tasks to run in addition to those of the application.
+        inline: Whether an enqueue call waits until its job has finished, as with the fixture `zhero_inline`.
+        workers: With 0, no job runs, and `TestNode.enqueued` lists the jobs, as with the fixture `zhero_enqueued`.
+        now: The initial time of the node's clock, as for `TestNode`.
+    """
+    node = TestNode(tasks, workers=workers, now=now, inline=inline)
+    node.start()
+    with redirect_nodes_to(node):
+        try:
+            yield node
+        finally:
+            node.stop(0)
+
+
 @contextmanager
 def redirect_nodes_to(test_node: TestNode) -> Generator[None]:
     """Make `test_node` work in place of the application's nodes, with their tasks and middleware.
 
     The application's own node would join a cluster, and its jobs would run outside the test's database transaction.
     """
-    adopted: set[Node] = set()
 
     def substitute(node: Node) -> Node | None:
         if isinstance(node, TestNode):
             return None
-        if node not in adopted:
-            adopted.add(node)
-            test_node._adopt(node)  # pyright: ignore[reportPrivateUsage]
+        test_node._adopt(node)  # pyright: ignore[reportPrivateUsage]
         return test_node
 
     substitutes.append(substitute)
+    test_nodes.append(test_node)
     try:
         yield
     finally:
+        test_nodes.remove(test_node)
         substitutes.remove(substitute)
 
 

@@ -211,6 +211,53 @@ def test_fixtures_load_tasks_from_the_pytest_configuration(tmp_path: Path) -> No
     assert "4 passed" in run_pytest(tmp_path)
 
 
+UNCONFIGURED = """
+import asyncio, pytest, zhero
+from shop.tasks import plain, waits
+ran = []
+
+@zhero.task(cron="@daily")
+def nightly():
+    ran.append(zhero.current().task)
+
+def test_task_is_found_before_the_application_has_a_node(zhero_inline):
+    assert plain.enqueue_sync(1).result_sync(10) == 2
+
+@pytest.mark.parametrize("call", [plain.enqueue_sync, plain.enqueue_soon, lambda n: asyncio.run(waits.enqueue(n))])
+def test_error_names_the_fixture(call):
+    with pytest.raises((zhero.NotReached, zhero.NotBound), match="zhero_inline"):
+        call(1)
+
+class TestWithNode:
+    @pytest.fixture(autouse=True, scope="class")
+    @staticmethod
+    def node():
+        return zhero.Node([plain, nightly])
+
+    def test_error_of_the_unstarted_node_names_the_fixture(self, node):
+        with pytest.raises(zhero.NotRunning, match="zhero_inline"):
+            node.enqueue_sync("plain", {"number": 1})
+
+    def test_schedule_is_found(self, zhero_node):
+        zhero_node.advance_sync(86_400)
+        assert ran == ["nightly"]
+
+    def test_task_that_the_node_lacks_is_refused_as_in_production(self, zhero_enqueued):
+        assert zhero_enqueued("plain") == []
+        with pytest.raises(zhero.TaskNotFound):
+            waits.enqueue_sync(1)
+"""
+
+
+@pytest.mark.slow
+def test_fixtures_find_tasks_without_configuration(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["zhero.pytest_plugin"]\n')
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/tasks.py").write_text(TASKS)
+    (tmp_path / "test_shop.py").write_text(UNCONFIGURED)
+    assert "7 passed" in run_pytest(tmp_path)
+
+
 def run_pytest(folder: Path) -> str:
     """Run pytest in the folder, and return its output."""
     done = subprocess.run(

@@ -1,11 +1,14 @@
 """A backend for Django's tasks: `TASKS = {"default": {"BACKEND": "zhero.django.Backend"}}`.
 
+The backend also runs the native tasks (`@zhero.task`) in the `tasks.py` of each installed application.
+
 Each process that serves requests runs one node; `wsgi()` and `asgi()` start it when the worker boots. Management
 commands are clients of those nodes. With `"zhero.django"` in `INSTALLED_APPS`, the command `manage.py zhero` starts a
 process that runs tasks but serves no requests.
 """
 
 from .backend import Backend, ImmediateBackend, get_hub
+from .commit import enqueue_on_commit
 from .servers import asgi, wsgi
 
-__all__ = ["Backend", "ImmediateBackend", "asgi", "get_hub", "wsgi"]
+__all__ = ["Backend", "ImmediateBackend", "asgi", "enqueue_on_commit", "get_hub", "wsgi"]

@@ -15,7 +15,6 @@ from ..concurrency.blocking import running_loop
 from ..core.schema.ids import format_job_id, parse_job_id
 from ..core.schema.queues import DEFAULT_QUEUE
 from ..core.schema.requests import FindJob
-from ..diagnostics.logger import LOG
 from ..errors import (
     ConfigError,
     JobExpired,
@@ -28,9 +27,9 @@ from ..errors import (
     TaskNotFound,
 )
 from ..hub import Hub
-from ..producer.producer import Producer
 from ..queries.jobs import find
 from ..settings.process_kind import is_test
+from ..tasks.django_backend import main_alias
 from ..tasks.enqueue import prepare, submit
 from ..tasks.options import OPTIONS
 from ..tasks.template import definition_of
@@ -38,6 +37,7 @@ from ..views.models import JobView
 from ..views.outcomes import Outcomes
 from .announcement import Announcement
 from .calls import Call, CallHeader, is_wrapped
+from .commit import send_after_commit
 from .contract import (
     HAS_TASK_FRAMEWORK,
     BaseTaskBackend,
@@ -128,10 +128,11 @@ class ImmediateBackend(DjangoImmediateBackend):  # type: ignore[misc]  # pyright
 class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportUntypedBaseClass]
     """A backend for Django's task framework that runs tasks on a zhero cluster.
 
-    `OPTIONS` accepts the arguments of `zhero.Node`, and two more keys:
+    `OPTIONS` accepts the arguments of `zhero.Node`, and three more keys:
 
     - `enqueue_on_commit`: Enqueue when the current transaction commits. The value is True or a database alias.
     - `TASKS`: A dict from the dotted path of a task to its options, as `zhero.task` accepts them.
+    - `native_tasks`: With False, the node does not run the native tasks in the applications' `tasks.py`.
 
     Example:
         ```python
@@ -156,11 +157,19 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
                 f'TASKS["{alias}"]["OPTIONS"]["TASKS"] must map task paths to options, '
                 'as in {"shop.tasks.send_receipt": {"retries": 5}}'
             )
+        native_tasks = options.pop("native_tasks", None)
+        if native_tasks is not None and (not isinstance(native_tasks, bool) or alias != main_alias()):
+            raise ImproperlyConfigured(
+                f'TASKS["{alias}"]["OPTIONS"]["native_tasks"] must be True or False, and belongs to the backend that '
+                f'runs native tasks, TASKS["{main_alias()}"]'
+            )
         try:
             self._process = process_of(options)
         except (TypeError, ConfigError) as error:
             text = str(error).replace("Node.__init__()", "the backend")
             raise ImproperlyConfigured(f'TASKS["{alias}"]["OPTIONS"]: {text}') from error
+        if alias == main_alias():
+            self._process.runs_native_tasks = native_tasks is not False
         self._process.expect(self._task_options)
         request_started.connect(start_at_request, dispatch_uid="zhero")
 
@@ -221,6 +230,16 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             warnings.append(checks.Warning(problem, id="zhero.W002"))
         return warnings
 
+    def commit_database(self) -> str | None:
+        """Return the database alias in the option `enqueue_on_commit`, or None if the option is not set.
+
+        Raises:
+            ImproperlyConfigured: The database does not exist.
+        """
+        if problem := self._database_problem():
+            raise ImproperlyConfigured(problem)
+        return self._database
+
     def _database_problem(self) -> str | None:
         if self._database is None or self._database in list(connections):
             return None
@@ -252,9 +271,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             ImproperlyConfigured: The database alias in `enqueue_on_commit` does not exist.
         """
         require_no_event_loop("enqueue()", "`await task.aenqueue(...)` here")
-        if problem := self._database_problem():
-            raise ImproperlyConfigured(problem)
-        is_deferred = self._database is not None and connections[self._database].in_atomic_block
+        database = self.commit_database()
+        is_deferred = database is not None and connections[database].in_atomic_block
         result, announcement, send = self._prepare(task, args, kwargs, is_deferred=is_deferred)
 
         def send_and_announce() -> None:
@@ -262,16 +280,12 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
                 self._wait(send)
                 announcement.send()
 
-        def send_after_commit() -> None:
-            try:
-                send_and_announce()
-            except Exception:  # if this raised, Django would drop the transaction's remaining tasks and hooks
-                LOG.exception("! enqueue after commit failed task=%s id=%s", task.module_path, result.id)
-
-        if self._database is None:
-            send_and_announce()
+        if database is not None and is_deferred:
+            send_after_commit(database, self._process.hub(), send_and_announce, task.module_path, result.id)
+        elif database is not None:
+            transaction.on_commit(send_and_announce, using=database)
         else:
-            transaction.on_commit(send_after_commit if is_deferred else send_and_announce, using=self._database)
+            send_and_announce()
         return result
 
     async def aenqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
@@ -301,8 +315,6 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         )
         params = backend_task.params_for(call)
         hub = self._process.hub()
-        if is_deferred and isinstance(hub, Producer):
-            channel_of(hub).check_way()
         # Without `using(priority=...)`, the job follows the priority that its task has after a deploy.
         priority = None if task.priority == backend_task.origin.priority else int(task.priority)
         # Likewise, the job follows the queue of its task unless `using(queue_name=...)` has chosen another.

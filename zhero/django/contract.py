@@ -54,6 +54,7 @@ AppConfig: Any = _import("django.apps").AppConfig
 BaseCommand: Any = _import("django.core.management.base").BaseCommand
 CommandError: Any = _import("django.core.management.base").CommandError
 ImproperlyConfigured: Any = _import("django.core.exceptions").ImproperlyConfigured
+apps: Any = _import("django.apps").apps
 async_to_sync: Any = _import("asgiref.sync").async_to_sync
 autodiscover_modules: Any = _import("django.utils.module_loading").autodiscover_modules
 checks: Any = _import("django.core.checks")

@@ -14,23 +14,31 @@ from typing import Any, cast
 
 from ..channel import channel_of, parent_node
 from ..diagnostics.logger import LOG
+from ..errors import TaskError
 from ..hub import Hub
 from ..node import Node
 from ..producer.default import producer_of
 from ..runtime.execution.forks import is_child_of_job
-from ..settings.process_kind import django_command, is_reloader, is_test
+from ..settings.process_kind import django_command, fixture_hint, is_reloader, is_test, is_test_runner
+from ..tasks.running_nodes import application_nodes, on_node_created, test_nodes
+from ..tasks.task import Task
 from ..tasks.template import definition_of
 from .contract import autodiscover_modules, settings
 from .definition import BackendTask
 from .duplicates import redirect
+from .native import find_native_tasks
 
 SERVING_COMMANDS = ("runserver", "runserver_plus", "zhero")
 """The management commands whose process runs a node, and therefore runs tasks."""
 START_HINT = 'your web server or `manage.py zhero` (which needs "zhero.django" in INSTALLED_APPS)'
 
 
+class _BackendNode(Node):
+    _is_backend = True
+
+
 class Process:
-    """The Django tasks of this process, together with the node or producer that connects the process to the cluster.
+    """The tasks of this process, together with the node or producer that connects the process to the cluster.
 
     Raises:
         TypeError, ConfigError: The options are not valid for a node.
@@ -38,14 +46,18 @@ class Process:
 
     def __init__(self, options: Mapping[str, Any]) -> None:
         # This node never starts. It reports invalid options now, and gives its settings to `enqueue_sync`.
-        self._unstarted_node = Node(**options)
+        self._unstarted_node = _BackendNode(**options)
         self._producer = producer_of(self._unstarted_node, START_HINT)
         self._options = options
         self.celery_app: Any = None  # the Celery application whose tasks the node also runs
+        self.runs_native_tasks = False
         self._tasks: dict[str, BackendTask] = {}
+        self._native: dict[str, Task] | None = None  # None until the task modules have been imported
+        self._loaded_native: list[Task] = []
         self._configured: set[str] = set()
         self._warnings: set[str] = set()
         self._reset()
+        on_node_created.append(self._give_up_native_tasks)
 
     def _reset(self) -> None:
         self._pid = os.getpid()
@@ -72,7 +84,35 @@ class Process:
             self._tasks[task.name] = task
             channel_of(self._producer).tasks[task.name] = task
             if isinstance(self._hub, Node):
-                self._hub.set_tasks(self._node_tasks())
+                self._hub.set_tasks([*self._node_tasks(), *self._loaded_native])
+
+    def native_tasks(self) -> list[Task]:
+        """Return the native tasks of the installed applications, except those that another node of the program has."""
+        if not self.runs_native_tasks:
+            return []
+        if self._native is None:
+            self.discover()
+            self._native = find_native_tasks(self.warn_once)
+        # The other node may have its own middleware or cluster. Two clusters would each run a periodic task.
+        nodes: list[Any] = application_nodes()
+        taken = {name for node in nodes if node not in test_nodes for name in node.tasks}
+        return [task for name, task in self._native.items() if name not in taken and name not in self._tasks]
+
+    def _load_native_tasks(self, node: Node, tasks: list[Task]) -> None:
+        try:
+            node.set_tasks([*self._node_tasks(), *tasks])
+        except TaskError as error:  # A project that starts without its native tasks must keep starting.
+            LOG.error("! the native tasks of the installed applications are not loaded: %s", error)
+        else:
+            self._loaded_native = tasks
+
+    def _give_up_native_tasks(self) -> None:
+        """Remove the tasks of a node that the application has created after the backend's node."""
+        with self._locked():
+            if isinstance(self._hub, Node) and self._loaded_native:
+                tasks = self.native_tasks()
+                if len(tasks) < len(self._loaded_native):
+                    self._load_native_tasks(self._hub, tasks)
 
     def _node_tasks(self) -> list[Any]:
         tasks = list(self._tasks.values())
@@ -106,19 +146,26 @@ class Process:
         hub = self._hub
         if not isinstance(hub, Node) or self._pid != os.getpid():
             self.discover()  # without the lock: another thread may be importing a module that defines a task
+            self.native_tasks()
         with self._locked():
             hub = self._hub
             # A draining node still serves its jobs, and a stopped one means that the process is about to exit.
             if not isinstance(hub, Node) or (hub.state == "closed" and (renew or hub.failure is not None)):
+                self._loaded_native = []
                 hub = self._hub = self._create_node()
+                # This node outlives a test, and does not see its rows. Only a fixture's node runs native tasks there.
+                if not is_test_runner() and (tasks := self.native_tasks()):
+                    self._load_native_tasks(hub, tasks)
             return hub
 
     def _create_node(self) -> Node:
         if self.celery_app is None:
-            return Node(tasks=self._node_tasks(), **self._options)
+            return _BackendNode(tasks=self._node_tasks(), **self._options)
         from ..celery.nodes import CeleryNode  # Imported late: Celery is optional.
 
-        return CeleryNode(self.celery_app, self._node_tasks(), **self._options)
+        node = CeleryNode(self.celery_app, self._node_tasks(), **self._options)
+        node._is_backend = True  # pyright: ignore[reportPrivateUsage]
+        return node
 
     def hub(self) -> Hub:
         """Return the node of this process, and start it if necessary. In a short-lived process, return a producer."""
@@ -131,8 +178,24 @@ class Process:
                 return self._producer
         node = self.node(renew=is_test())
         if node.state in ("new", "starting"):
+            if hint := fixture_hint():
+                self.warn_once(f"a test has no zhero fixture, so its tasks do not see its uncommitted rows{hint}")
             node.start()
         return node
+
+    def native_hub(self, name: str, task: Task | None) -> Hub | None:
+        """Return the running node of this process, or else the producer. Return None with `native_tasks=False`."""
+        if not self.runs_native_tasks:
+            return None
+        if is_test() and not is_test_runner():  # A program that a test has started gets a node on demand.
+            return self.hub()
+        # Do not start the node here: the caller may be an import, in a server that has not forked its workers yet.
+        hub = self._hub
+        if isinstance(hub, Node) and hub.state in ("running", "draining") and not is_test_runner():
+            return hub
+        if task is not None:
+            channel_of(self._producer).tasks[name] = task
+        return self._producer
 
     async def stop(self) -> None:
         """Shut this process's node down gracefully, if the process has a node."""

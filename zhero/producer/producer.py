@@ -14,14 +14,15 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
-from ..channel import Channel
+from ..channel import Channel, error_for
 from ..cluster.cluster import is_gone
 from ..core.schema.ids import IdSource, JobId, display_id
 from ..core.schema.requests import Accepted, Answer, AwaitResult, Call, Enqueue, Refusal, Refused
-from ..errors import NotReached
+from ..errors import NotReached, TaskNotFound
 from ..hub import Hub
 from ..runtime.client_channel import NotSent
 from ..runtime.inbox.files import InboxEntry
+from ..settings.process_kind import fixture_hint
 from ..settings.resolve import Settings
 from ..tasks.middleware import Middleware
 from ..tasks.task import Task
@@ -146,6 +147,9 @@ class ProducerChannel(Channel):
                 f"{error}, so it is unknown whether job {display_id(call.jobs[0][0], call.key)} of task {call.task} "
                 "was enqueued. To repeat an enqueue call safely, give the job an id with options(id=...)"
             ) from None
+        # An earlier test may have left a node running that does not have the task.
+        if isinstance(answer, Refused) and answer.reason is Refusal.UNKNOWN_TASK and (hint := fixture_hint()):
+            raise TaskNotFound(f"{error_for(answer)}{hint}")
         is_stopping = isinstance(answer, Refused) and answer.reason is Refusal.LEAVING
         return self._write(call, called_at_ns) if is_stopping and client.has_fallback else answer
 
@@ -172,7 +176,9 @@ class ProducerChannel(Channel):
                 return client
             problem = f"node {client.welcome.member.name} is stopping or gone, and no other node replies"
         if refusal := self._writer.refusal():
-            raise NotReached(f"{problem}. Nothing was enqueued, and the job cannot wait in the journal: {refusal}")
+            raise NotReached(
+                f"{problem}. Nothing was enqueued, and the job cannot wait in the journal: {refusal}{fixture_hint()}"
+            )
         return None
 
     async def _has_local_node(self) -> bool:
@@ -199,7 +205,7 @@ class ProducerChannel(Channel):
         try:
             client = await session.client()
         except NotReached as error:
-            note = ". The job waits in the journal until a node starts" if entries else ""
+            note = ". The job waits in the journal until a node starts" if entries else fixture_hint()
             raise NotReached(f"{self._explain(error)}{note}") from None
         if not await self._wait_for_pickup(entries, TIMEOUT_S):
             raise NotReached(f"the job waits in {self._writer.folder}, and no node has accepted it yet")

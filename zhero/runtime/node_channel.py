@@ -10,6 +10,8 @@ from typing import Any
 from ..channel import Channel, error_for
 from ..concurrency.blocking import result_of, running_loop
 from ..core.schema.requests import Answer, Call, Enqueue, Refusal
+from ..errors import NotRunning
+from ..settings.process_kind import fixture_hint
 from .driver import Driver
 from .execution.context import current_notes
 from .lifecycle import Lifecycle
@@ -32,7 +34,7 @@ class NodeChannel(Channel):
     def running(self) -> Driver:
         """Return the driver, or raise `NotRunning` if the node has not been started in this process."""
         if self.driver is None or self._lifecycle.is_forked:
-            raise self._lifecycle.state_error()
+            raise NotRunning(f"{self._lifecycle.state_error()}{fixture_hint()}")
         return self.driver
 
     def ask(self, call: Call) -> Coroutine[Any, Any, Answer]:

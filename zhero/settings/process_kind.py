@@ -33,6 +33,22 @@ def is_test() -> bool:
     return "PYTEST_VERSION" in os.environ or RUN_VARIABLE in os.environ or _is_unittest()
 
 
+def is_test_runner() -> bool:
+    """Return whether tests run in this very process, so that it can use zhero's fixtures."""
+    return ("PYTEST_VERSION" in os.environ and "_pytest.main" in sys.modules) or _is_unittest()
+
+
+def fixture_hint() -> str:
+    """Return a sentence to append to an error about a missing node, or "" outside a test."""
+    if not is_test_runner():
+        return ""
+    return (
+        '. In a test, use the pytest fixture `zhero_inline` (with pytest_plugins = ["zhero.pytest_plugin"] in '
+        "conftest.py). With unittest or `manage.py test`, call "
+        "`self.enterContext(zhero.testing.override_node(inline=True))` in `setUp`"
+    )
+
+
 def is_gunicorn() -> bool:
     """Return whether this process belongs to a gunicorn server."""
     return "gunicorn.arbiter" in sys.modules and os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn/")

@@ -37,6 +37,7 @@ from .job import Job, ResultLoader
 from .job_context import StoredContext, sets_context
 from .job_options import NO_OPTIONS
 from .middleware import Carry, Middleware, run_enqueue_hooks, with_carried
+from .running_nodes import test_nodes
 from .shell_values import guess_values
 from .template import HubBase, JobTemplate
 
@@ -105,6 +106,8 @@ def prepare(
         ParamsInvalid: The arguments do not match the task, cannot be encoded or are too large, or the options do not
             fit the batch or the current time.
     """
+    if test_nodes:
+        test_nodes[-1]._find_in_application(template)
     task, options = template.task, template.options
     max_bytes = PAYLOAD_MAX_BYTES if hub is None else hub._payload_max_bytes
     if type(batch) is list:

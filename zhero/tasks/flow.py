@@ -389,7 +389,7 @@ class Flow:
     def enqueue_sync(self) -> Job[Any]:
         """Enqueue the workflow like `enqueue`, from synchronous code in any process like `Task.enqueue_sync`."""
         require_no_event_loop("enqueue_sync()", "use `await flow.enqueue()` here")
-        hub = self._hub or any_hub(self._steps[0].prepared.template.task if self._steps else WORKFLOW_TASK, None)
+        hub = self._any_hub()
         return self._labelled(*submit_sync(hub, self._prepare(hub)))
 
     def enqueue_soon(self) -> Job[Any]:
@@ -403,7 +403,13 @@ class Flow:
         return self._labelled(submit_soon(hub, self._prepare(hub)))
 
     def _default_node(self) -> HubBase:
-        return self._hub or default_node(repr(self), "flow.on(node).enqueue()")
+        return self._hub or default_node(repr(self), "flow.on(node).enqueue()", self._first_task())
+
+    def _any_hub(self) -> HubBase:
+        return self._hub or any_hub(self._first_task(), None)
+
+    def _first_task(self) -> str:
+        return self._steps[0].prepared.template.task if self._steps else WORKFLOW_TASK
 
     def _labelled(self, job: Job[Any]) -> Job[Any]:
         job.label = f"workflow {self.name!r}"

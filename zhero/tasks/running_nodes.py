@@ -1,23 +1,40 @@
 """The nodes of this process, and the choice of the node or producer through which jobs are enqueued."""
 
+# pyright: reportPrivateUsage=false
+# The members of `HubBase` are private only to keep them out of the public API of nodes and clients.
+
 from __future__ import annotations
 
 import os
 import weakref
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from ..errors import NotBound, ParamsInvalid
 from ..runtime.execution.context import RUNNING
-from ..settings.process_kind import PREFIX
+from ..settings.process_kind import PREFIX, fixture_hint
+from .django_backend import django_project
 from .template import HubBase, JobTemplate
 
 THREAD_HINT = "use `await task.enqueue(...)` here, or `asyncio.to_thread` in a process without a node"
 """Advice for a caller of `enqueue_sync` in async code."""
 _ENDED_STATES = ("forked", "closing", "closed")
 
+
+class TestHub(Protocol):
+    """The part of a `TestNode` that an enqueue uses."""
+
+    def _find_in_application(self, template: JobTemplate) -> None: ...
+
+
 running_nodes: list[HubBase] = []
 """The nodes that are running in this process. A node adds itself when it starts and removes itself when it stops."""
+
+test_nodes: list[TestHub] = []
+"""During a test with a fixture, the node that replaces all others."""
+
+on_node_created: list[Callable[[], None]] = []
+"""Functions to call when the program has created a node."""
 
 _created_nodes: weakref.WeakKeyDictionary[HubBase, dict[str, str]] = weakref.WeakKeyDictionary()
 """Each node of this process, with the environment variables from which it read its settings."""
@@ -29,6 +46,18 @@ def add_created_node(node: HubBase) -> None:
     """Record a new node. Its settings apply to `enqueue_sync` even while it is not running."""
     _import_engine()  # A running node must need no further import, even if this one was imported from its own module.
     _created_nodes[node] = setting_variables()
+    for function in on_node_created:
+        function()
+
+
+def application_nodes() -> list[HubBase]:
+    """Return the nodes that the application itself has created and has not stopped, oldest first."""
+    nodes = [reference() for reference in _created_nodes.keyrefs()]
+    return [node for node in nodes if node is not None and not node._is_backend and _is_unstopped(node)]
+
+
+def _is_unstopped(node: Any) -> bool:
+    return bool(node._lifecycle.state.value != "closed")  # Reading `state` would make a test node adopt the node.
 
 
 def created_nodes(variables: dict[str, str]) -> list[HubBase]:
@@ -54,23 +83,39 @@ def set_fallback(producer_for: Callable[[str, Any], HubBase]) -> None:
     _fallback = producer_for
 
 
-def find_default_node() -> HubBase | None:
-    """Return the node that runs the current job, or else the only node that is running in this process, or None."""
+def find_default_node(name: str = "") -> HubBase | None:
+    """Return the node that runs the current job, or else the one that `_choose` finds for the task `name`, or None."""
     running = RUNNING.get(None)
     if running is not None and running.node is not None:
         return cast("HubBase", running.node)
-    return running_nodes[0] if len(running_nodes) == 1 else None
+    return _choose(running_nodes, name, None)
 
 
-def default_node(subject: str, hint: str) -> HubBase:
+def _choose(nodes: list[HubBase], name: str, task: object) -> HubBase | None:
+    """Return the only running node, or in a Django project the hub that is responsible for a task, or None."""
+    if test_nodes:
+        return cast("HubBase", test_nodes[-1])
+    if len(nodes) == 1 and not getattr(nodes[0], "_is_backend", False):
+        return nodes[0]
+    own = [node for node in nodes if not getattr(node, "_is_backend", False)]
+    if len(own) > 1:
+        return None
+    # A project may have both the backend and its own node. That node keeps its tasks, with its cluster and middleware.
+    project = None if any(node._find_task(name) is not None for node in application_nodes()) else django_project()
+    if project is not None and (hub := project.native_hub(name, task)) is not None:
+        return hub
+    return own[0] if own else nodes[0] if len(nodes) == 1 else None
+
+
+def default_node(subject: str, hint: str, name: str = "") -> HubBase:
     """Return the default node, or raise `NotBound` about `subject`. `hint` is code that chooses a node explicitly."""
-    if (node := find_default_node()) is not None:
+    if (node := find_default_node(name)) is not None:
         return node
     if running_nodes:
         raise _several_nodes_error(subject, len(running_nodes), hint)
     raise NotBound(
         f"{subject}: no node is running in this process; start one (`async with zhero.Node(tasks=...)`), call "
-        f"`task.enqueue_sync`, which needs none, or use a client: {hint}"
+        f"`task.enqueue_sync`, which needs none, or use a client: {hint}{fixture_hint()}"
     )
 
 
@@ -86,7 +131,7 @@ def require_hub(node: object) -> HubBase | None:
 
 def node_for(template: JobTemplate) -> HubBase:
     """Return the node or client that `Task.on` has chosen, or else the default node."""
-    return template.hub or default_node(f"task {template.task}", "task.on(node).enqueue(...)")
+    return template.hub or default_node(f"task {template.task}", "task.on(node).enqueue(...)", template.task)
 
 
 def any_hub(name: str, task: object) -> HubBase:
@@ -102,10 +147,10 @@ def any_hub(name: str, task: object) -> HubBase:
     if running is not None and _is_usable(running.node):
         return cast("HubBase", running.node)
     nodes = [node for node in (*running_nodes,) if _is_usable(node)]
-    if len(nodes) > 1:
-        raise _several_nodes_error(f"task {name}", len(nodes), "task.on(node).enqueue_sync(...)")
+    if (chosen := _choose(nodes, name, task)) is not None:
+        return chosen
     if nodes:
-        return nodes[0]
+        raise _several_nodes_error(f"task {name}", len(nodes), "task.on(node).enqueue_sync(...)")
     _import_engine()
     return _fallback(name, task)
 

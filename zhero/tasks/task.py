@@ -6,7 +6,7 @@ parsed options.
 
 Defining a task does not register it anywhere: you pass each node its tasks explicitly. A task enqueues its jobs through
 the node that was chosen with `Task.on`. If no node was chosen, it uses the node that `default_node` returns.
-Only `enqueue_sync` and `get_job` also work without a node.
+Only `enqueue_sync` and `get_job` also work without a node, except in a project with the Django backend.
 
 Type checkers derive the parameter types and the result type of `enqueue` from the task's `run` method. The tests in
 `tests/typing` verify these types with mypy and pyright.
@@ -336,7 +336,7 @@ class Task(TaskBase):
             NotAccepted: The job was stored but not replicated within `accept_timeout`. It may still run.
         """
         template = self.__zhero__
-        hub = template.hub or find_default_node()  # Invalid arguments are reported before a missing node.
+        hub = template.hub or find_default_node(template.task)  # Invalid arguments are reported before a missing node.
         prepared = prepare(hub, template, [definition_of(self).bind(args, kwargs)])
         (job,) = await submit(hub or node_for(template), prepared)
         return job
@@ -355,7 +355,7 @@ class Task(TaskBase):
             ZheroError: Any other error that `enqueue` raises.
         """
         template = self.__zhero__
-        prepared = prepare(template.hub or find_default_node(), template, batch)
+        prepared = prepare(template.hub or find_default_node(template.task), template, batch)
         return await submit(node_for(template), prepared)
 
     def enqueue_many_sync(self, batch: Iterable[Mapping[str, Any]]) -> list[Job[Any]]:
@@ -444,7 +444,7 @@ class Task(TaskBase):
             TaskNotFound, QueueFull, NoMajority: The node of this process would refuse the job.
         """
         template, definition = self.__zhero__, definition_of(self)
-        prepared = prepare(template.hub or find_default_node(), template, [definition.bind(args, kwargs)])
+        prepared = prepare(template.hub or find_default_node(template.task), template, [definition.bind(args, kwargs)])
         hub = node_for(template)
         if not definition.options.spec.is_periodic or template.options.is_extra:
             return submit_soon(hub, prepared)
