@@ -39,6 +39,8 @@ SERVER = re.compile(
 )
 DJANGO_FILES = ("shop/wsgi.py", "shop/tasks.py")
 """A section with one of these files runs in a project created by `django-admin startproject`."""
+GENERATORS = ("django-admin startproject ", "python manage.py startapp ")
+"""Commands with these prefixes run first, because the section's files replace some of those that they create."""
 INSTALL_PREFIX = "pip install "
 """Commands with this prefix are skipped, because the test environment already has the packages."""
 DEFAULT_PORT = "8000"
@@ -122,9 +124,11 @@ def test_shell_commands_work_as_documented(name: str, tmp_path: Path) -> None:
     section = SESSIONS[name]
     port = str(free_port())
     shell = Shell(tmp_path, port)
-    if not section.files.keys().isdisjoint(DJANGO_FILES):
-        shell.run("django-admin startproject shop .", "")
-        shell.write("conftest.py", "import django\n\ndjango.setup()\n")  # in place of pytest-django
+    generators = [command for command, _ in section.steps if command.startswith(GENERATORS)]
+    if not generators and not section.files.keys().isdisjoint(DJANGO_FILES):
+        generators = ["django-admin startproject shop ."]
+    for command in generators:
+        shell.run(command, "")
     for file, text in section.files.items():
         shell.write(file, text)
     with ExitStack() as nodes, ExitStack() as web_server:
@@ -134,7 +138,9 @@ def test_shell_commands_work_as_documented(name: str, tmp_path: Path) -> None:
                 if server[1]:
                     web_server.close()
                 (web_server if server[1] else nodes).enter_context(shell.serving(command))
-            elif command and not command.startswith(INSTALL_PREFIX):
+            elif command and not command.startswith((INSTALL_PREFIX, *GENERATORS)):
+                if " --ds " in command:
+                    pytest.importorskip("pytest_django")
                 shell.run(command, expected)
 
 

@@ -1,9 +1,12 @@
-"""The shop's background tasks."""
+"""The shop's background tasks: one of Django's, and a native one."""
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import Any
+
+import zhero
 
 try:
     from django.tasks import TaskContext, task
@@ -16,3 +19,9 @@ def send_receipt(context: TaskContext, order: dict[str, Any]) -> dict[str, int]:
     time.sleep(1)  # simulates sending an email
     cents = sum(item["cents"] for item in order["items"])
     return {"order": order["number"], "cents": cents, "attempt": context.attempt}
+
+
+@zhero.task(retries=5)
+async def reserve_items(names: list[str]) -> int:
+    await asyncio.sleep(0.01)  # simulates calling the warehouse
+    return len(names)

@@ -8,11 +8,13 @@ import os
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
-from .tasks import send_receipt
+from .tasks import reserve_items, send_receipt
 
 
 def pay(request: HttpRequest) -> JsonResponse:
-    result = send_receipt.enqueue(json.loads(request.body))
+    order = json.loads(request.body)
+    reserve_items.enqueue_sync([item["name"] for item in order["items"]])
+    result = send_receipt.enqueue(order)
     return JsonResponse({"id": result.id, "worker": os.getpid()}, status=202)
 
 
