@@ -118,7 +118,7 @@ PUBLIC = [
 
 def test_package_exports_exactly_the_expected_public_names() -> None:
     assert sorted(zhero.__all__) == sorted(PUBLIC)
-    assert testing.__all__ == ["TestNode"]
+    assert testing.__all__ == ["TestNode", "override_node"]
 
 
 def test_every_public_name_exists() -> None:
