@@ -27,6 +27,7 @@ from .channel import Channel, channel_of, parent_node
 from .cluster.secrets import permissions_warning
 from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
+from .core.membership.renames import under_old_name
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
 from .core.schema.releases import UNSUPPORTED_RELEASE
 from .core.schema.schedules import SCHEDULE_TASK
@@ -66,7 +67,7 @@ from .tasks.draft import Draft
 from .tasks.from_clients import validate_client_call
 from .tasks.job_context import context_for_children, missing_in_child
 from .tasks.limits import check_shared_limits, with_cluster_limit
-from .tasks.loader import is_collection, load
+from .tasks.loader import by_any_name, is_collection, load
 from .tasks.middleware import MiddlewareLike, enqueue_middleware, parse_hub_middleware
 from .tasks.permits import bind_limits, permit_tasks_for
 from .tasks.repeated_cells import note_starting_line, replace_earlier_nodes
@@ -237,6 +238,7 @@ class Node(Hub):
         self._payload_max_bytes = self.settings.max_payload
         self._actions: dict[str, Task] = {}
         self._tasks: dict[str, Task] = {}
+        self._by_any_name: dict[str, Task] = {}  # also has the earlier names of renamed tasks
         self._handlers: dict[str, Handler] = {}  # once the node has started, only its event loop may use this
         self._tasks_lock = threading.RLock()
         self._checked_for_children: set[str] = set()
@@ -269,14 +271,16 @@ class Node(Hub):
         loaded_tasks = load([run_action, run_flow, run_plan, *_with_failure_tasks(load([*tasks]))])
         by_name = {loaded.name: loaded for loaded in loaded_tasks}
         by_name.update(permit_tasks_for([*by_name.values()]))
+        named = by_any_name(by_name.values())
         handlers = {
-            name: definition_of(loaded).handler(loaded, self, self._middleware) for name, loaded in by_name.items()
+            name: definition_of(loaded).handler(loaded, self, self._middleware) for name, loaded in named.items()
         }
         if self.settings.max_running:
             handlers = {name: replace(handler, is_exclusive=True) for name, handler in handlers.items()}
         with self._tasks_lock:
             check_shared_limits(definition_of(loaded).spec for loaded in by_name.values())
-            self._tasks = self._own_channel.tasks = by_name
+            self._tasks = by_name
+            self._by_any_name = self._own_channel.tasks = named
             bind_limits(self, by_name.values())
             driver, specs = self._driver, self._specs()
             if driver is None or driver.is_on_loop:
@@ -308,8 +312,10 @@ class Node(Hub):
 
     def _specs(self) -> list[TaskSpec]:
         """Return the task descriptions that are sent to the other members."""
-        definitions = map(definition_of, self._tasks.values())
-        specs = [replace(own.spec, function=own.code.function, definition=own.code.text) for own in definitions]
+        specs: list[TaskSpec] = []
+        for own in map(definition_of, self._tasks.values()):
+            spec = replace(own.spec, function=own.code.function, definition=own.code.text)
+            specs += [spec, *[under_old_name(spec, name) for name in own.options.renamed_from]]
         return [with_cluster_limit(spec, self.settings.max_running) for spec in specs]
 
     def task(self, fields: Mapping[str, object]) -> Draft:
@@ -431,7 +437,7 @@ class Node(Hub):
             profile=PROFILES[config.profile],
             stuck_after_ms=round(config.stuck_after * 1000),
             node=self,
-            validate_client_call=lambda call: validate_client_call(call, self._tasks),
+            validate_client_call=lambda call: validate_client_call(call, self._by_any_name),
             on_event=self._handle_event,
             on_failure=self._lifecycle.on_heartbeat_failure,
             has_job_listeners=lambda: bool(self._events),
@@ -447,7 +453,7 @@ class Node(Hub):
             open_history=partial(
                 HistoryService,
                 history if config.history else HistoryConfig(),
-                lambda given: convert_for_caller(given, self._tasks),
+                lambda given: convert_for_caller(given, self._by_any_name),
             ),
         )
         driver = Driver(setup, self._handlers, LOG)
@@ -749,7 +755,7 @@ class Node(Hub):
         return NodeChannel(self._lifecycle)
 
     def _find_task(self, name: str) -> Task | None:
-        return self._tasks.get(name)
+        return self._by_any_name.get(name)
 
     def _task_names(self) -> list[str]:
         return [*self._tasks]

@@ -84,3 +84,18 @@ except Exception as error:
     assert "FAILED zhero.errors.JobExpired" in output
     assert "it is only a placeholder" in output
     assert "queue paused queue=mail " in output
+
+
+def test_moved_task_runs_the_jobs_of_its_old_path(project: Path) -> None:
+    program = """
+@task(renamed_from="shop.old.double")
+def double(number):
+    return 2 * number
+
+hub = zhero.django.get_hub()
+with zhero.Client(cluster=hub.settings.cluster) as client:
+    job = client.enqueue_sync("shop.old.double", {"number": 4}, run_in=3600)
+result = double.get_result(job.id)
+print(hub.job_sync(job.id).name, hub.wake_sync(job.id), ended(result).return_value)
+"""
+    assert "shop.old.double True 8" in run(project, PRELUDE + program)

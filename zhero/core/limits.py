@@ -227,6 +227,8 @@ NUMBER_MAX = 2**48 - 1
 """The highest count or timestamp (in ms) that a node accepts from a peer."""
 NAME_MAX_LENGTH = 200
 """The maximum length of the name of a task, a node or a cluster."""
+EARLIER_NAMES_MAX_COUNT = 10
+"""The maximum number of names in the task option `renamed_from`."""
 KEY_MAX_LENGTH = 200
 """The maximum length of a custom job id that is stored as text for display. Longer ids work, but are not displayed."""
 STEPS_MAX_COUNT = 10_000

@@ -119,8 +119,9 @@ class Process:
         return [*tasks, redirect] if any(definition_of(task).spec.unique for task in tasks) else tasks
 
     def find(self, path: str) -> BackendTask | None:
-        """Return the task with this path, if its module has been imported."""
-        return self._tasks.get(path)
+        """Return the task with this current or earlier path, if its module has been imported."""
+        tasks = self._tasks
+        return tasks.get(path) or next((task for task in [*tasks.values()] if path in definition_of(task).names), None)
 
     def expect(self, paths: Mapping[str, object]) -> None:
         """Remember the task paths that appear in the Django settings, so that `discover` imports their modules."""

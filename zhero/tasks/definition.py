@@ -38,6 +38,7 @@ class TaskDefinition:
         label: How error messages refer to the task.
 
     Attributes:
+        names: The task's name, followed by its earlier names.
         code: The identity of the function and its parameters, by which a job finds a node that can run it.
 
     Raises:
@@ -46,6 +47,7 @@ class TaskDefinition:
 
     def __init__(self, options: ParsedOptions, function: Callable[..., Any], declaration: Any, label: str) -> None:
         self.name = options.spec.name
+        self.names = (self.name, *options.renamed_from)
         self.description = options.description or summary_of(declaration)
         self.options = options
         self.function = function

@@ -256,7 +256,7 @@ async def submit(hub: HubBase, prepared: Prepared) -> list[Job[Any]]:
     for index, job in enumerate(answer.jobs):
         # The cluster chooses another id for a duplicate of a unique job, and for a run of a periodic task.
         has_own_id = job == call.jobs[index][0]
-        handle: Job[Any] = Job(channel, call.task, job, call.key if has_own_id else "", load)
+        handle: Job[Any] = Job(channel, call.task, job, call.key if has_own_id or answer.existed else "", load)
         if answer.existed:
             handle.existed = len(call.jobs) == 1 or not has_own_id
         handles.append(handle)

@@ -339,7 +339,7 @@ class Job(Generic[R_co]):
             raise error_for(answer, [self._id])
         (job,) = answer.jobs
         if job != self._id:  # the node chose the id, as it does for a run of a periodic task
-            self._id, self._key = job, ""
+            self._id, self._key = job, self._key if answer.existed else ""
         self.existed = answer.existed
         self._pending = None
 

@@ -16,7 +16,7 @@ import inspect
 import linecache
 import os
 import sys
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from hashlib import blake2b
 from importlib.machinery import SourceFileLoader
@@ -92,7 +92,22 @@ def _deduplicate(found: Iterable[_FoundTask]) -> list[Task]:
         known = first.setdefault(entry.task.name, entry)
         if known.source is not entry.source and not definition_of(known.task).is_same(definition_of(entry.task)):
             raise TaskDuplicate(f"two tasks are named {entry.task.name!r}: in {known.location} and in {entry.location}")
-    return [entry.task for entry in first.values()]
+    tasks = [entry.task for entry in first.values()]
+    by_any_name(tasks)  # This checks the earlier names.
+    return tasks
+
+
+def by_any_name(tasks: Collection[Task]) -> dict[str, Task]:
+    """Return the tasks by their current and their earlier names, or raise `TaskDuplicate` if a name is ambiguous."""
+    found = {task.name: task for task in tasks}
+    for task in tasks:
+        for name in definition_of(task).options.renamed_from:
+            if (other := found.setdefault(name, task)) is not task:
+                raise TaskDuplicate(
+                    f"task {task.name}: renamed_from has {name!r}, which is also a name of the task {other.name}, so "
+                    "both would run its jobs: remove the name from one of them"
+                )
+    return found
 
 
 # --- files --------------------------------------------------------------------------------------------------------

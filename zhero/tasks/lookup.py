@@ -20,11 +20,11 @@ async def find_job(channel: Channel, definition: TaskDefinition, job_id: object)
     if not isinstance(job_id, str):
         raise ParamsInvalid(f"task {task}: a job id must be a string, such as `job.id`, not {type(job_id).__name__}")
     problem = "the id is wrong, or the job has finished and is no longer stored"
-    for job, key in _candidates((task,), job_id):
+    for job, key in _candidates(definition.names, job_id):
         with suppress(JobNotFound):
             # Without a history, only the outcome of a finished job is stored, and not the name of its task.
             name = await _task_of(channel, job, job_id) or task
-            if name == task:
+            if name in definition.names:
                 return Job(channel, task, job, key, definition.result_loader())
             problem = f"that job belongs to the task {name}"
     raise JobNotFound(f"task {task} has no job {job_id[:200]!r}: {problem}")

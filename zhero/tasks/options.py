@@ -49,6 +49,8 @@ _PREFERRED_SUGGESTIONS = {
     "countdown": "run_in",
     "eta": "run_at",
     "task_id": "id",
+    "alias": "renamed_from",
+    "aliases": "renamed_from",
 }
 """The option that an error message suggests for a common misspelling, or for the name that Celery uses."""
 
@@ -66,6 +68,7 @@ class ParsedOptions:
         discard_on: The exceptions that discard the job.
         on_failure: The task that handles this task's failures, or None.
         factory: How a child process creates the task, as in `TaskSource.finder`.
+        renamed_from: The task's earlier names.
     """
 
     spec: TaskSpec
@@ -80,6 +83,7 @@ class ParsedOptions:
     child: ChildOptions = dataclass_field(default_factory=ChildOptions)
     on_failure: Any = None
     factory: str | None = None
+    renamed_from: tuple[str, ...] = ()
 
 
 class Option(NamedTuple):
@@ -137,6 +141,7 @@ OPTIONS = {
     "queue": Option(parsers.queue, TaskSpec, "queue"),
     "expires": Option(parsers.expires_ms, TaskSpec, "expires_ms"),
     "on_failure": Option(parsers.failure_task, ParsedOptions, "on_failure"),
+    "renamed_from": Option(parsers.earlier_names, ParsedOptions, "renamed_from"),
 }
 """All task options. `task.py` has their documentation and their types."""
 
@@ -285,6 +290,8 @@ def _cron_with_zone(values: Mapping[str, Any], label: str) -> str:
 
 
 def _check_conflicts(values: Mapping[str, Any], label: str) -> None:
+    if values["name"] in values.get("renamed_from", ()):
+        raise TaskInvalid(f"{label}: renamed_from has the task's current name {values['name']!r}: remove that name")
     given = next((name for name in _CHILD_NAMES if values.get(name) is not None), None)
     if given is not None and values.get("executor") != "process":
         raise TaskInvalid(f"{label}: {given} applies only to child processes: add executor='process', or remove it")

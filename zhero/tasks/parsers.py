@@ -16,6 +16,7 @@ from typing import Any, cast
 from ..core.limits import (
     BACKUPS_MAX,
     DURATION_MAX_MS,
+    EARLIER_NAMES_MAX_COUNT,
     MIB,
     NAME_MAX_LENGTH,
     PRIORITY_MAX,
@@ -43,6 +44,13 @@ def name(value: object) -> str:
             f"a name must be printable, have no surrounding spaces, and have at most {NAME_MAX_LENGTH} characters"
         )
     return value
+
+
+def earlier_names(value: object) -> tuple[str, ...]:
+    names: Any = [value] if isinstance(value, str) else value
+    if not isinstance(value, str | tuple | list | set | frozenset) or len(names) > EARLIER_NAMES_MAX_COUNT:
+        raise ValueError(f"expected the task's earlier name, or a list of at most {EARLIER_NAMES_MAX_COUNT} names")
+    return tuple(sorted({*map(name, names)}))
 
 
 def flag(value: object) -> bool:

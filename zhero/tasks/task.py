@@ -105,6 +105,7 @@ class TaskOptions(TypedDict, total=False):
     expires: float | timedelta | None
     on_failure: Task | None
     unique: bool | str | Collection[str] | Unique | None
+    renamed_from: str | Collection[str]
 
 
 class Task(TaskBase):
@@ -178,6 +179,7 @@ class Task(TaskBase):
             means no limit.
         on_failure: A task that is enqueued whenever a job of this task has failed for good. It can have the parameters
             `job_id`, `task`, `arguments`, `error` and `traceback`.
+        renamed_from: The task's earlier name, or a list of them. The task also runs the jobs that have these names.
         function_name: The module and qualified name of the function or class. zhero sets this attribute.
     """
 
@@ -219,6 +221,7 @@ class Task(TaskBase):
     expires: float | timedelta | None = None
     on_failure: Task | None = None
     unique: bool | str | Collection[str] | Unique | None = None
+    renamed_from: str | Collection[str] = ()
     function_name: str
 
     def __init_subclass__(cls, **kwargs: Any) -> None:

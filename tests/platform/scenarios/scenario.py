@@ -9,7 +9,7 @@ from ..rig.waiting import wait_for
 
 SCENARIOS = {}
 NEW_LIMITS = {"SHOP_LIMITS": "changed"}
-"""The variables of an instance whose release adds one limit and raises another."""
+"""The variables of an instance whose release adds one limit, raises another and renames two tasks."""
 
 
 @dataclass(frozen=True)

@@ -262,6 +262,7 @@ def test_periodic_task_can_use_at_most_once_delivery() -> None:
         ("queue", ["", " video", "*", 7, None, "a\nb"]),
         ("expires", [0, -1, "soon", True]),
         ("on_failure", ["notify", print, 7]),
+        ("renamed_from", [7, "", [None]]),
         ("version", [-1, 1.0, True, "2", None, 2**31]),
         (
             "unique",

@@ -27,7 +27,7 @@ from ..schema.constraints import UniqueRule
 from ..schema.definitions import parse_definition
 from ..schema.entries import FailedJobRemoved, Put
 from ..schema.events import JobMerged, JobQueued
-from ..schema.ids import NO_JOB, JobId
+from ..schema.ids import NO_JOB, JobId, keyed_id
 from ..schema.payloads import carried_size, params_bytes
 from ..schema.requests import Accepted, Enqueue, Refusal, Refused
 from ..schema.timestamps import deadline_after
@@ -141,6 +141,8 @@ class Admission:
         spec = self._specs.get(call.task)
         if spec is None or (spec.is_periodic and not call.is_extra) or call.task == WORKFLOW_TASK:
             return False
+        if call.keyed and self._context.members.renames.other_names(call.task):
+            return False
         rule = call.unique or spec.unique
         # A job that replaces another one of the same call must observe that job's `max_wait`.
         if rule is not None and rule.replaces and not call.keyed:
@@ -171,6 +173,9 @@ class Admission:
         new = self._new_jobs(call.jobs)
         if not new:
             return Accepted([*map(_ID, call.jobs)], call.keyed), 0
+        names = self._context.members.renames.other_names(call.task) if call.key else ()
+        if names and (existing := self._known_ids({keyed_id(name, call.key): b"" for name in names})):
+            return Accepted(existing[:1], True), 0
         if call.steps:
             return self._put_flow(log, call, now_ms)
         rule = call.unique or self._specs[call.task].unique

@@ -140,6 +140,8 @@ class Calls:
         """Handle an API call from this process or a client. If the node is not ready yet, store the call for later."""
         # `Leave` calls never arrive here, because the engine handles them itself.
         call, pending_work = received_call(call), self._outbox.pending_work
+        if self._context.members.renames.current_names:
+            call = self._for_current_schedule(call)
         if type(call) not in _FAST_PATH_CALLS:
             pending_work.cluster = True
         if pending_work.cluster and self._must_defer(call):
@@ -147,6 +149,14 @@ class Calls:
             self._defer(caller, call)
         else:
             self._entry_handlers[type(call)](caller, call, now_ms)
+
+    def _for_current_schedule(self, call: Call) -> Call:
+        """Redirect a call that starts or stops a periodic task by an earlier name, which has no runs of its own."""
+        if not isinstance(call, StartTask | StopTask | Enqueue) or (isinstance(call, Enqueue) and call.is_extra):
+            return call
+        members = self._context.members
+        name = members.renames.current_name(call.task)
+        return replace(call, task=name) if name != call.task and members.specs[name].is_periodic else call
 
     def foresee_refusal(self, call: Enqueue) -> Refused | None:
         """Return the refusal that an enqueue call would get now, if it is certain. Any thread may call this method."""

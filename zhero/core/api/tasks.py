@@ -63,6 +63,8 @@ class TaskTables:
         self._update_policies()
         self._apply_specs(old_specs, now_ms)
         self._report_mixed()
+        if self._member_list.renames.current_names and self._member_list.pauses.has_changed:
+            self._apply_pauses(now_ms)
         self._announce()
 
     def set_pauses(self, updates: list[Pause], now_ms: int) -> None:
@@ -146,6 +148,8 @@ class TaskTables:
 
     def _apply_specs(self, old_specs: dict[str, TaskSpec], now_ms: int) -> None:
         self._admission.clear_header_cache()
+        if self._member_list.renames.current_names:  # This copies the rules to the new names.
+            self._member_list.pauses.merge(self._member_list.pauses.known, now_ms)
         if self._context.ownership.is_local:
             self._context.scheduler.handle_tasks_changed(old_specs, now_ms)
         self._missing.clear()
@@ -179,7 +183,8 @@ def current_policies(member_list: MemberList, previous: Policies) -> dict[str, T
     shared: dict[str, LimitSpec] = {}
     for spec in sorted(member_list.specs.values(), key=lambda spec: spec.version):
         others = [table[spec.name] for table in tables if spec.name in table]
-        policy = policies[spec.name] = _combine([spec, *[other for other in others if other.version == spec.version]])
+        policy = _combine([spec, *[other for other in others if other.version == spec.version]])
+        policies[spec.name] = policy._replace(other_names=member_list.renames.other_names(spec.name))
         shared.update({limit.name: limit for limit in policy.limits})
     for name in {policy.on_failure.task for policy in policies.values() if policy.on_failure}:
         if name in member_list.specs:

@@ -223,7 +223,10 @@ def _superseded_now(shard: Shard, key: bytes, new: JobRecord, now_ms: int) -> It
 
 def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, codec: Codec, now_ms: int) -> bytes:
     """Return the deduplication key of a new job, or the earlier form of that key that an existing job still has."""
-    key = codec.key_of(call.task, params, rule)
+    key, policy = codec.key_of(call.task, params, rule), shard.queue.policies.get(call.task)
+    if policy is not None and policy.other_names:  # A duplicate may have been enqueued under another name.
+        keys = [key, *[codec.key_of(name, params, rule) for name in policy.other_names]]
+        key = max(keys, key=lambda key: _uses_of(shard, key, now_ms))
     # The keys of other jobs follow the task's definition. Those of finished jobs and of a caller's own rule cannot.
     if not rule.per_ms and call.unique is None:
         return key
@@ -235,6 +238,12 @@ def _choose_key(shard: Shard, call: Enqueue, rule: UniqueRule, params: bytes, co
     if is_used(key) or shard.unique.has_key(key):
         return key
     return next(filter(is_used, codec.earlier_keys_of(call.task, params, rule)), key)
+
+
+def _uses_of(shard: Shard, key: bytes, now_ms: int) -> tuple[bool, ...]:
+    """Return whether a live job, a `per` window, a failed job and a finished call have this key."""
+    index, has_window = shard.unique, shard.results.find_duplicate(key, now_ms) is not None
+    return bool(index.live_with(key)), has_window, index.has_key(key), key in index.finished_calls
 
 
 def _find_existing(shard: Shard, rule: UniqueRule, key: bytes, now_ms: int, *, is_expired: bool) -> JobId | None:

@@ -38,6 +38,7 @@ from ..schema.values import JobInfo, JobState, Status, TaskSpec
 from .cron_scheduler import CronScheduler
 from .dynamic_scheduler import SCHEDULES_PER_ITERATION, DynamicScheduler
 from .occurrences import give_up_retries, is_failing_for_long
+from .renamed_schedules import adopt_furthest, share_change
 
 DUE_MAX_COUNT = 1_000
 """Maximum number of jobs per shard that become ready in one loop iteration. The next iteration follows immediately."""
@@ -67,6 +68,7 @@ class Scheduler:
         self._paused = members.pauses.tasks
         self._shards = shards
         self._specs = members.specs
+        self._renames = members.renames
         self._outbox = outbox
         self._last_occurrences = last_occurrences
         self.skipped: list[JobId] = []
@@ -104,6 +106,9 @@ class Scheduler:
     def _append(self, entry: Entry) -> None:
         assert self._log.role is Role.SERVING
         self._log.append(entry)
+        if isinstance(entry, ScheduleSet | ScheduleStopped | ScheduleAdvanced):
+            task = entry.header.task if isinstance(entry, ScheduleAdvanced) else entry.task
+            share_change(self._log, task, self._renames.other_names(task))
 
     # --- periodic tasks -------------------------------------------------------------------------------------------
 
@@ -117,6 +122,8 @@ class Scheduler:
         self._log.shard.schedule_table.has_imports = False
         self._log.shard.dynamic_schedules.recheck_blocked()
         for spec in self._specs.values():
+            if spec.is_periodic and (earlier := self._renames.other_names(spec.name)):
+                adopt_furthest(self._log, spec.name, earlier)
             schedule = schedules.get(spec.name)
             old = old_specs.get(spec.name)
             if not spec.is_periodic or (schedule is not None and schedule.stopped):
@@ -146,7 +153,7 @@ class Scheduler:
             elif schedule.is_waiting and (old is None or not old.is_periodic):
                 self._emit_scheduled(spec.name, now_ms)
         for old in old_specs.values():
-            schedule = schedules.get(old.name)
+            schedule = schedules.get(self._renames.current_name(old.name))
             if schedule is not None and old.is_periodic and not self._is_periodic(old.name) and not schedule.stopped:
                 is_removed = old.name not in self._specs
                 reason = "no member defines the task any more" if is_removed else "the task is no longer periodic"
@@ -162,8 +169,12 @@ class Scheduler:
         self.dynamic.check_rows(log, now_ms)
 
     def _is_periodic(self, task: str) -> bool:
-        spec = self._specs.get(task)
+        spec = self._spec_of(task)
         return spec is not None and spec.is_periodic
+
+    def _spec_of(self, task: str) -> TaskSpec | None:
+        """Return the definition of a task by its current name or an earlier one."""
+        return self._specs.get(self._renames.current_name(task))
 
     def start(self, spec: TaskSpec, delay_ms: int, now_ms: int) -> JobId | None:
         """Restart the stopped schedule of a periodic task.
@@ -231,11 +242,12 @@ class Scheduler:
         The schedule is stopped if the run failed and the task has `reenqueue_on_error=False`.
         """
         task, status = finished_job.record.header.task, finished_job.outcome.status
-        spec = self._specs.get(task)
-        if not finished_job.number or spec is None:
+        if not finished_job.number or (spec := self._spec_of(task)) is None:
             return
+        if spec.frequency_ms and task in self._schedules:  # The end of the run has set the next due time.
+            share_change(self._log, task, self._renames.other_names(task))
         if status in _FAILURE_STATUSES and not spec.reenqueue_on_error:
-            self.stop(task, f"a scheduled run ended with status {status.value} and reenqueue_on_error is off")
+            self.stop(spec.name, f"a scheduled run ended with status {status.value} and reenqueue_on_error is off")
         if spec.cron:
             self._cron.handle_occurrence_finished(spec, finished_job.number, status, now_ms)
 
@@ -280,7 +292,7 @@ class Scheduler:
             return []
         shard, failing = log.shard, list[tuple[int, TaskSpec, JobId]]()
         for run, (task, number) in shard.occurrences.items():
-            spec, schedule = self._specs.get(task), shard.schedules[task]
+            spec, schedule = self._spec_of(task), shard.schedules[task]
             if spec is None or not (spec.cron and scheduled_at_ms(number) and scheduled_at_ms(schedule.number)):
                 continue
             # With `reenqueue_on_error=False`, no later run may start until this run has succeeded.
@@ -340,9 +352,13 @@ class Scheduler:
         schedules = [
             schedule
             for schedule in self._schedules.values()
-            if schedule.is_waiting and schedule.task not in self._paused
+            if schedule.is_waiting and schedule.task not in self._paused and not self._runs_under_other_name(schedule)
         ]
         return [schedule for schedule in schedules if self._next_number(schedule)]
+
+    def _runs_under_other_name(self, schedule: ScheduleState) -> bool:
+        names = self._renames.other_names(schedule.task)
+        return bool(names) and any(self._schedules[name].running for name in names if name in self._schedules)
 
     def handle_resumed(self, resumed: Container[str], now_ms: int) -> None:
         """Skip the runs of the `resumed` tasks that became due while these tasks were paused.
@@ -392,6 +408,7 @@ class Scheduler:
                 self._next_number(schedule) if schedule.is_waiting and schedule.is_cron else 0,
             )
             for schedule in schedules
+            if schedule.task not in self._renames.current_names
         ]
 
     def next_occurrences(self) -> list[JobInfo]:

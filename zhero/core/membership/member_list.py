@@ -27,6 +27,7 @@ from ..schema.values import Pause, TaskSpec, WorkKey
 from .lifecycle import Lifecycle
 from .losses import LossList
 from .pauses import Pauses
+from .renames import Renames, under_old_name
 
 LARGE_CLUSTER_COUNT = 16
 """The number of members above which a cluster counts as large.
@@ -237,7 +238,8 @@ class MemberList:
     def __init__(
         self, local_info: MemberInfo, matches: ParamsMatcher = NO_CODEC.matches, pools: Sequence[str] = (ANY_QUEUE,)
     ) -> None:
-        self.pauses = Pauses(matches)
+        self.renames = Renames()
+        self.pauses = Pauses(matches, self.renames)
         self.losses = LossList()
         self.lifecycle = Lifecycle()
         # The local entry is complete from the start: it does not wait for a heartbeat or a task table.
@@ -374,7 +376,7 @@ class MemberList:
         """Rebuild `specs`, the tasks of the whole cluster, from the tasks that each member defines.
 
         If members define a task differently, the highest version wins. Among equal versions this node's definition
-        wins, and then that of the oldest member.
+        wins, and then that of the oldest member. The earlier name of a renamed task follows the current name.
 
         Returns:
             The previous contents of `specs`.
@@ -390,8 +392,12 @@ class MemberList:
             tables.setdefault(member.tasks_hash, member.specs)
         for specs in tables.values():
             for spec in specs.values():
-                if spec.version > self.specs.setdefault(spec.name, spec).version:
+                known = self.specs.setdefault(spec.name, spec)
+                if (not spec.renamed_to, spec.version) > (not known.renamed_to, known.version):
                     self.specs[spec.name] = spec
+        self.renames.rebuild(tables.values())
+        for old, new in self.renames.current_names.items():
+            self.specs[old] = under_old_name(self.specs[new], old)
         mismatch_counts: Counter[str] = Counter()
         for table_hash, specs in tables.items():
             mismatch_counts.update(
@@ -600,9 +606,9 @@ def _specs_conflict(first: TaskSpec, second: TaskSpec) -> bool:
     """Return whether two definitions of a task conflict.
 
     They conflict if their options differ, or if they are unrelated functions that share a task name. Two versions of
-    the same function are normal during a deploy, and do not conflict.
+    the same function are normal during a deploy, and do not conflict. Neither does a rename.
     """
-    if first == second:
+    if first == second or first.renamed_to or second.renamed_to:
         return False
     same_options = first == replace(second, function=first.function, definition=first.definition, version=first.version)
     return not (same_options and definition_of(first).is_same_program(definition_of(second)))

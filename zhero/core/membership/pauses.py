@@ -14,6 +14,7 @@ table drops tombstones, starting with the oldest.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from heapq import nsmallest
 
 from ..limits import PAUSES_MAX_COUNT
@@ -21,6 +22,7 @@ from ..schema.codec import NO_CODEC, ParamsMatcher
 from ..schema.payloads import NO_PARAMS
 from ..schema.queues import QUEUE_PAUSE_PREFIX
 from ..schema.values import Pause, WorkKey
+from .renames import Renames
 
 
 def _rank(pause: Pause) -> tuple[int, bool, bool, int]:
@@ -39,7 +41,8 @@ class Pauses:
         has_changed: Whether the active rules have changed. The caller resets this flag after handling the change.
     """
 
-    def __init__(self, matches: ParamsMatcher = NO_CODEC.matches) -> None:
+    def __init__(self, matches: ParamsMatcher = NO_CODEC.matches, renames: Renames | None = None) -> None:
+        self._renames = renames or Renames()
         self._matches = matches
         self._active: dict[tuple[str, bytes], Pause] = {}
         self._tombstones: dict[tuple[str, bytes], Pause] = {}
@@ -79,9 +82,14 @@ class Pauses:
         return Pause(task, where, at_ms, wall_ms + duration_ms if duration_ms else 0, lifted)
 
     def merge(self, updates: Iterable[Pause], now_ms: int) -> None:
-        """Store pause rules. Of two rules for the same task and filter, the rule with the later timestamp is kept."""
+        """Store pause rules. Of two rules for the same task and filter, the rule with the later timestamp is kept.
+
+        A rule for a renamed task is stored under each of its names, so it outlasts both the rename and a rollback.
+        """
         wall_ms, is_stored, affects_jobs = self.wall_clock_ms(now_ms), False, False
-        for pause in updates:
+        rules = [*updates]
+        rules += [replace(rule, task=name) for rule in rules for name in self._renames.other_names(rule.task)]
+        for pause in rules:
             key = (pause.task, pause.where)
             previous = self._latest(key)
             if self.lacks_capacity_for(pause) or (previous is not None and _rank(previous) >= _rank(pause)):

@@ -20,6 +20,7 @@ class TaskPolicy(NamedTuple):
     Attributes:
         queue: `ANY_QUEUE` for broadcast tasks and for zhero's own tasks, which run on every member with workers.
         header: For a task that is the failure handler of another task, the header of its jobs. Otherwise None.
+        other_names: The other names of a renamed task.
     """
 
     priority: int = 0
@@ -29,6 +30,7 @@ class TaskPolicy(NamedTuple):
     queue: str = DEFAULT_QUEUE
     on_failure: FailureHandler | None = None
     header: Header | None = None
+    other_names: tuple[str, ...] = ()
 
     @property
     def needs_owner(self) -> bool:

@@ -247,6 +247,7 @@ def is_valid_spec(spec: TaskSpec) -> bool:
         and 0 <= spec.jitter_ms <= DURATION_MAX_MS
         and 0 <= spec.max_late_ms <= DURATION_MAX_MS
         and 0 <= spec.version <= VERSION_MAX
+        and len(spec.renamed_to) <= NAME_MAX_LENGTH
     )
 
 

@@ -155,6 +155,7 @@ class TaskSpec:
         expires_ms: How long after its due time a job may still start; 0 means no limit.
         on_failure: The task that is enqueued when a job has failed for good, or None.
         history: Whether finished jobs are written to the history file.
+        renamed_to: The task's current name if `name` is an earlier one, and otherwise empty.
     """
 
     # Do not rename the fields: members compare their task definitions by a hash that includes the field names.
@@ -184,6 +185,7 @@ class TaskSpec:
     expires_ms: int = 0
     on_failure: FailureHandler | None = None
     history: bool = True
+    renamed_to: str = ""
 
     @property
     def is_periodic(self) -> bool:

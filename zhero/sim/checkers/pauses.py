@@ -63,6 +63,10 @@ class PauseChecker:
         self._staleness = staleness
         self._coverage = coverage
         self._calls: dict[str, dict[bytes, list[_PauseCall]]] = {}  # task -> argument filter -> calls, oldest first
+        self._first_names: dict[str, str] = {}  # The calls for a renamed task are filed under its first name.
+
+    def _first_name(self, task: str) -> str:
+        return self._first_names.get(task, task)
 
     @property
     def filters(self) -> list[tuple[str, bytes]]:
@@ -73,12 +77,12 @@ class PauseChecker:
         """Record a call that pauses or resumes jobs."""
         members = {status.member.incarnation for status in node.engine.members(node.clock.now_ms())}
         informed = [process for process in self._fault_history.processes if process.incarnation in members]
-        calls = self._calls.setdefault(call.task, {}).setdefault(call.where, [])
+        calls = self._calls.setdefault(self._first_name(call.task), {}).setdefault(call.where, [])
         calls.append(_PauseCall(call, node, caller, at_us, informed, may_be_deferred=not node.engine.is_stable))
 
     def on_answer(self, node: SimNode, caller: Caller, call: PauseJobs, answer: Answer, at_us: int) -> None:
         """Record which members have confirmed a call, or forget the call if it had no effect."""
-        calls = self._calls[call.task][call.where]
+        calls = self._calls[self._first_name(call.task)][call.where]
         pending = [item for item in calls if (item.node, item.caller, item.confirmed_us) == (node, caller, 0)]
         if pending and isinstance(answer, ActionResult) and answer.done:
             pending[0].confirmed_us = at_us
@@ -93,11 +97,15 @@ class PauseChecker:
         Raises:
             InvariantViolation: The node assigned a paused job.
         """
+        if step.method == "define":
+            renamed = [spec for spec in step.argument if spec.renamed_to]
+            self._first_names.update({spec.renamed_to: self._first_name(spec.name) for spec in renamed})
         for _, entry in step.entries if self._calls else ():
             for job in entry.jobs if isinstance(entry, Assigned) else ():
                 log = node.engine.shards.find_job(job)
                 info = None if log is None else log.shard.info(job)
-                for where, calls in self._calls.get(info.task, {}).items() if info is not None else ():
+                by_filter = {} if info is None else self._calls.get(self._first_name(info.task), {})
+                for where, calls in by_filter.items():
                     last = _last_call(calls)
                     if last is None or not _is_paused(last, step.at_us) or info is None:
                         continue

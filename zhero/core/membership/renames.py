@@ -1,0 +1,62 @@
+"""The earlier names of renamed tasks (the task option `renamed_from`).
+
+A job keeps the name under which it was enqueued, so a rename changes nothing that is stored, and members with the old
+code can still run their jobs. A member announces each earlier name as a task of its own: a copy of the renamed task,
+with its queue, limits and other options. Whatever else is stored by name applies to all names of the task:
+
+- pause rules, in `Pauses.merge`
+- custom ids, in `Admission.put`, and deduplication keys, in `api/unique.py`
+- the schedule of a periodic task, in `dispatch/renamed_schedules.py`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+
+from ..schema.definitions import parse_definition
+from ..schema.values import TaskSpec
+
+
+def under_old_name(spec: TaskSpec, name: str) -> TaskSpec:
+    """Return the description of a task for one of its earlier names. Only the current name has scheduled runs."""
+    # The function may have moved and changed with the rename, and must still count as the one that old jobs require.
+    code = parse_definition(spec.definition)._replace(function="", file="", digest="")
+    return replace(spec, name=name, renamed_to=spec.name, frequency_ms=0, cron="", function="", definition=code.text)
+
+
+class Renames:
+    """The renames that the members have announced.
+
+    Attributes:
+        current_names: The current name for each earlier name.
+    """
+
+    def __init__(self) -> None:
+        self.current_names: dict[str, str] = {}
+        self._other_names: dict[str, tuple[str, ...]] = {}
+
+    def current_name(self, task: str) -> str:
+        return self.current_names.get(task, task)
+
+    def other_names(self, task: str) -> tuple[str, ...]:
+        """Return the names of a task other than `task`, which can be its current name or an earlier one."""
+        return self._other_names.get(task, ())
+
+    def rebuild(self, tables: Iterable[Mapping[str, TaskSpec]]) -> None:
+        """Collect the renames in the members' task tables. If they contradict each other, the first one wins."""
+        current: dict[str, str] = {}
+        for table in tables:
+            for old, spec in table.items():
+                # A deploy can rename a task for the second time, or back, while members with the first rename run.
+                new = current.get(spec.renamed_to, spec.renamed_to)
+                if spec.renamed_to and spec.renamed_to in table and old not in current and new != old:
+                    current = {name: new if target == old else target for name, target in current.items()}
+                    current[old] = new
+        groups: dict[str, list[str]] = {}
+        for old, new in current.items():
+            groups.setdefault(new, [new]).append(old)
+        self.current_names = current
+        self._other_names = {
+            name: tuple([other for other in names if other != name]) for names in groups.values() for name in names
+        }
