@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -111,7 +112,7 @@ def drain(node: Program) -> None:
 
 @pytest.mark.slow
 def test_node_fills_its_disk_restarts_and_recovers(tmp_path: Path) -> None:
-    with site_with(tmp_path, ["a"], 24) as site:
+    with site_with(tmp_path, ["a"], 30) as site:
         node = site.start(CURRENT, "a")
         node("await hub.pause('mail')")
         assert "has room for only" in node("await enqueue(0, 300, 100_000)")
@@ -162,6 +163,30 @@ def test_two_nodes_fill_and_drain_their_volumes_three_times(tmp_path: Path, stop
             drain(nodes["a"])
             assert site.runs() == [*range(end)]
             until_sync(lambda: max(map(site.journal_bytes, "ab")) < 30 * MIB)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(300)
+def test_full_nodes_have_room_to_merge_after_an_interrupted_handoff(tmp_path: Path) -> None:
+    with site_with(tmp_path, ["a", "b"], 120) as site, ThreadPoolExecutor() as threads:
+        a, b = site.start(CURRENT, "a"), site.start(CURRENT, "b")
+        a.wait_until("await has_peer()")
+        end = fill(a, 0, 25, 8_000)
+        stopping = threads.submit(a.stop)
+        # Both nodes then have the jobs twice, in their own shards and in their replicas.
+        until_sync(lambda: site.journal_bytes("a") > 1.9 * end * 8_000 or stopping.done())
+        a.kill()
+        b.stop()
+        b, a = site.start(CURRENT, "b"), site.start(CURRENT, "a")
+        merging = threads.submit(a.wait_until, f"await has_peer() and await backlog() == {end}")
+        free_bytes = []
+        until_sync(
+            lambda: free_bytes.extend(shutil.disk_usage(site.volumes / name).free for name in "ab") or merging.done()
+        )
+        merging.result()
+        assert min(free_bytes) > 8 * MIB
+        drain(a)
+        assert site.runs() == [*range(end)]
 
 
 @pytest.mark.release

@@ -141,10 +141,12 @@ PROFILES: dict[str, Profile] = {
     ),
 }
 
-DISK_USE_FACTOR = 3
+DISK_USE_FACTOR = 4
 """The disk space that a journal needs, as a multiple of its contents.
 
-A compaction, a handoff or a takeover writes the jobs again before it deletes them, and first to the write-ahead log.
+A node that restarts during a handoff can have three copies of a job: in its own shard, in its replica of the
+successor's shard, and in the new replica that will replace that one. The rest is for the write-ahead log and for the
+partly used pages of the database.
 """
 FULL_PERCENT = 95
 """The usage of a node's job storage, in percent, above which the node counts as full.

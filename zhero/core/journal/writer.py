@@ -446,7 +446,7 @@ class JournalWriter:
             return False
         state_bytes = sum(current_bytes(log.shard) + log.shard.results.bytes for log, _ in self._all_logs())
         # The node has no journal until the rewrite is complete, so it must be certain to fit in the old one's space.
-        is_outdated = usage.files_bytes > (DISK_USE_FACTOR + 1) * state_bytes + SLACK_BYTES
+        is_outdated = usage.files_bytes > DISK_USE_FACTOR * state_bytes + SLACK_BYTES
         return is_outdated and (bool(self._in_flight) or not self._has_room_for(self._segments.values()))
 
     # --- late journal -------------------------------------------------------------------------------------------------
