@@ -334,7 +334,7 @@ def slow():
         Order.objects.create()
     return Order.objects.count()
 
-@zhero.task(cron="0 3 * * *")
+@zhero.task(frequency=80_000_000)
 async def nightly():
     await Order.objects.all().adelete()
 """
