@@ -158,3 +158,15 @@ async def test_connection_error_is_shown_until_the_node_responds(cluster: Cluste
     os.kill(cluster.nodes[0].pid, signal.SIGCONT)
     await expect(tab.page.locator("#connection-error")).to_be_hidden()
     await expect(tab.page.locator("tbody tr")).to_have_count(3)
+
+
+@pytest.mark.release
+async def test_shortened_ids_differ_between_jobs_and_between_processes(cluster: Cluster, browser: Browser) -> None:
+    tab = await window(browser, cluster.urls[0])
+    await tab.go("jobs")
+    ids = [f"{origin:016x}{counter:016x}" for origin in (1 << 40, 2 << 40) for counter in (1, 2)]
+    shorten = """async (ids) => {
+        const { shortId } = await import(new URL("components.js", document.querySelector("script[type=module]").src));
+        return ids.map(shortId);
+    }"""
+    assert len(set(await tab.page.evaluate(shorten, ids))) == len(ids)
