@@ -11,7 +11,7 @@ import functools
 import sys
 from importlib import import_module
 
-from . import _version
+from ._version import __version__
 from .tasks import running_nodes
 
 MODULES = [
@@ -47,11 +47,12 @@ def import_engine() -> None:
 
 
 def _require_same_version() -> None:
+    path = sys.modules["zhero._version"].__file__ or ""
     # A frozen program has no source files, and no deploy replaces its modules.
-    with contextlib.suppress(OSError, UnicodeError), open(_version.__file__, encoding="utf-8") as file:
-        if file.name.endswith(".py") and f'"{_version.__version__}"' not in file.read():
+    with contextlib.suppress(OSError, UnicodeError), open(path, encoding="utf-8") as file:
+        if path.endswith(".py") and f'"{__version__}"' not in file.read():
             raise ImportError(
-                f"zhero {_version.__version__} was replaced with another version after this process had imported it: "
+                f"zhero {__version__} was replaced with another version after this process had imported it: "
                 "restart the process"
             )
 
