@@ -287,6 +287,32 @@ def test_running_node_with_another_secret_is_not_bypassed(project: Path, monkeyp
     assert not waiting(project / "inbox")
 
 
+def test_script_does_not_wait_for_the_only_node_while_it_stops(project: Path) -> None:
+    started, released = threading.Event(), threading.Event()
+
+    @zhero.task
+    def block() -> None:
+        started.set()
+        released.wait(2 * TIMEOUT_S)
+
+    code = """
+from zhero.producer import session
+session.TIMEOUT_S = 3600
+for _ in range(3):
+    zhero.enqueue_sync("where")
+"""
+    with running(block, where, drain_timeout=2 * TIMEOUT_S) as node, ThreadPoolExecutor() as threads:
+        block.enqueue_sync()
+        started.wait(TIMEOUT_S)
+        threads.submit(node.stop)
+        try:
+            until_sync(lambda: node.state == "draining")
+            output_of(start_script(code))
+        finally:
+            released.set()
+    assert len(RUNS) + len(waiting(project / "inbox")) == 3
+
+
 def test_forked_processes_get_their_own_connections_and_ids() -> None:
     code = """
 import os, sys

@@ -105,6 +105,7 @@ _LEAVING_MAX_COUNT = 64
 """The maximum number of stopping nodes that a client avoids. The oldest is forgotten first."""
 _SMALL_BYTES = 4_096
 """The maximum size of a job's arguments for which the enqueue call may share a network frame with other calls."""
+_NAMED_CLUSTERS_MAX_COUNT = 10
 _LINGER_MS = 200
 _CLOSE_POLL_S = 1.0
 """The interval at which a closing client checks for enqueues that are still in flight."""
@@ -326,7 +327,7 @@ class ClientChannel(Channel):
 
     async def _find_node(self, excluded: Collection[Incarnation | None] = ()) -> tuple[ClientConnection, Welcome]:
         """Connect to the first node that replies and is not in `excluded`. Raise `NotReached` if no node does."""
-        candidates = await self._list_candidates()
+        candidates = await self._list_candidates(excluded)
         until = self._loop.time() + self._timeout_s
         failures: list[str] = []
         for number, candidate in enumerate(candidates):
@@ -346,19 +347,22 @@ class ClientChannel(Channel):
         meeting = self.cluster.local_discovery()
         others = meeting.list_clusters()
         searched = ", ".join(str(path) for path in (*meeting.paths, self.cluster.data_dir) if path)
-        found = f"one of your other clusters ({', '.join(others)})" if others else "another cluster"
+        names = ", ".join(others[:_NAMED_CLUSTERS_MAX_COUNT]) + (", ..." if others[_NAMED_CLUSTERS_MAX_COUNT:] else "")
+        found = f"one of your other clusters ({names})" if others else "another cluster"
         return (
             f"no node of cluster {self.cluster.name} is running on this host (searched "
             f"{searched}): start one with `zhero run`, or specify {found} or a node to join"
         )
 
-    async def _list_candidates(self) -> list[_Candidate]:
+    async def _list_candidates(self, excluded: Collection[Incarnation | None] = ()) -> list[_Candidate]:
         """Return the addresses at which the client should look for a node.
 
         If the `join` setting is not empty, return its addresses. Otherwise return the addresses of the nodes that are
         registered on this host. Some of these nodes may have stopped.
         """
         found: list[_Candidate] = []
+        # A node does not reply on a second connection of the same client, so asking it would take the whole timeout.
+        skipped = {(peer.node, peer.boot) for peer in excluded if peer is not None}
         for cluster in self._settings.as_cluster().with_each_name():
             meeting = cluster.local_discovery()
             keyring = cluster.keyring(meeting)
@@ -377,6 +381,7 @@ class ClientChannel(Channel):
                     partial(meeting.remove_stale, entry),
                 )
                 for entry in (() if cluster.join else meeting.entries())
+                if (entry.node, entry.boot) not in skipped
             ]
         return found
 
