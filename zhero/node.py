@@ -579,6 +579,7 @@ class Node(Hub):
             LOG.log_task_message(
                 logging.INFO, f"· waiting up to {settings.DRAIN_S:g} s for an at-most-once job to finish task={task}"
             )
+            self._driver.after_at_most_once_jobs(lambda: self._lifecycle.stop_within(self.settings.drain_timeout))
             return settings.DRAIN_S
         return self.settings.drain_timeout
 

@@ -21,7 +21,7 @@ from tests.support.web_server import TIMEOUT_S, environment
 pytestmark = pytest.mark.slow
 
 JOBS = """
-import asyncio, os, time, zhero
+import asyncio, os, subprocess, time, zhero
 
 VERSION = 1
 SECONDS = float(os.environ.get("JOB_SECONDS", 20))  # The default `drain_timeout` would let such a job finish.
@@ -51,13 +51,24 @@ def process():
 def once():
     work("once")
 
+@zhero.task(delivery="at_most_once")
+def brief():
+    note("brief", "started")
+    time.sleep(3)
+    note("brief", "finished")
+
+@zhero.task
+def command():
+    script = f"echo command started version=1 tries={zhero.current().tries} >> events; exec sleep 20"
+    subprocess.run(["sh", "-c", script], check=True)
+
 @zhero.task
 def crash():
     note("crash", "started")
     time.sleep(0.2)
     os._exit(1)
 
-TASKS = [coroutine, thread, process, once, crash]
+TASKS = [coroutine, thread, process, once, brief, command, crash]
 
 def enqueue(tasks):
     if not os.path.exists("events"):
@@ -256,6 +267,25 @@ def test_ctrl_c_lets_jobs_finish_where_the_short_drain_does_not_apply(
         until_sync(lambda: project.have_started(1))
         press_ctrl_c(process)
     assert project.read("events").count("finished") == len(project.kinds)
+
+
+@pytest.mark.release
+def test_short_drain_follows_the_last_at_most_once_job(tmp_path: Path) -> None:
+    project = Project(tmp_path, "uvicorn --reload", KINDS="brief thread")
+    with project.serve() as process:
+        until_sync(lambda: project.have_started(1))
+        press_ctrl_c(process)
+    assert [line.split()[0] for line in project.read("events").splitlines() if "finished" in line] == ["brief"]
+
+
+@pytest.mark.release
+def test_job_whose_command_receives_ctrl_c_runs_again(tmp_path: Path) -> None:
+    project = Project(tmp_path, "uvicorn --reload", KINDS="command")
+    for times in (1, 2):
+        with project.serve() as process:
+            until_sync(lambda times=times: project.have_started(1, times))
+            press_ctrl_c(process)
+    assert "! " not in project.read("log")
 
 
 @pytest.mark.release

@@ -53,6 +53,8 @@ from .stepper import Stepper
 if TYPE_CHECKING:
     from .journal.journal import Journal
 
+_JOB_POLL_S = 0.1
+
 
 class Driver:
     """The runtime of one node. Call `open` and then `start` before you use it.
@@ -251,6 +253,17 @@ class Driver:
         """Return the task of an at-most-once job that is running here, or None. Any thread may call this method."""
         headers = [active.run.header for active in [*self._executor.active.values()]]
         return next((header.task for header in headers if header.once), None)
+
+    def after_at_most_once_jobs(self, callback: Callable[[], object]) -> None:
+        """Call `callback` on the node's loop once no at-most-once job runs here. Any thread may call this method."""
+
+        def check() -> None:
+            if self.running_at_most_once_task() is None:
+                callback()
+            else:
+                self.loop.call_later(_JOB_POLL_S, check)
+
+        call_on_loop(self.loop, check)
 
     def close_in_child(self) -> None:
         """Close the peer connections that a forked child has inherited."""

@@ -24,6 +24,9 @@ from .backoff import to_ms
 from .failures import MESSAGE_MAX_LENGTH, TRACEBACK_MAX_BYTES, failure_from_exception
 from .groups import find_signal, has_only_signals
 
+AFTER_CTRL_C_DELAY_S = 2
+"""The delay that keeps a job from starting again on a development server that is about to stop."""
+
 
 @dataclass(slots=True)
 class Raised:
@@ -150,6 +153,18 @@ def result_from_exception(error: BaseException) -> Raised:
     if isinstance(error, Discard):
         return Raised(failure_from_exception(error), "dead", Status.DISCARDED)
     return Raised(failure_from_exception(error))
+
+
+def postponed_after_ctrl_c(result: CallResult) -> CallResult:
+    """Turn the failure of a command that Ctrl-C has ended into a postponement, and return any other result unchanged.
+
+    The terminal sends the signal to the job's subprocesses too, so the job fails before its node begins to stop.
+    """
+    if not isinstance(result, Raised) or result.failure.kind != "CalledProcessError":
+        return result
+    if not result.failure.message.endswith(("died with <Signals.SIGINT: 2>.", "exit status 130.")):
+        return result
+    return result_from_exception(Snooze(AFTER_CTRL_C_DELAY_S))
 
 
 def delay_to_ms(run_in: float | timedelta) -> int:

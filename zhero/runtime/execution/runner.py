@@ -45,7 +45,7 @@ from .coroutines import CoroutineRunner, Suspended
 from .django_connections import TestConnections, with_connections
 from .handlers import Handler
 from .reports import Reports
-from .results import CallResult, Raised, ResultOrAwaitable, call_task, result_from_exception
+from .results import CallResult, Raised, ResultOrAwaitable, call_task, postponed_after_ctrl_c, result_from_exception
 from .slots import ActiveRun, Slots, describe_job
 from .stopping import Stopper
 from .threads import JobThreadPool
@@ -264,6 +264,8 @@ class Runner:
     def _decide_and_report(self, active: ActiveRun, result: CallResult) -> RunReport:
         """Decide what happens to a job whose run was not a plain success, and add and return its report."""
         run, stop = active.run, active.stop
+        if self.stopper.is_development and not run.header.once:
+            result = postponed_after_ctrl_c(result)
         if active.interrupted or (stop is None and self._is_cancelled_with_loop(result)):
             # Whatever it returned or raised, it was not allowed to finish.
             self._log.info("· %s was interrupted because the node is stopping", describe_job(run))
