@@ -88,6 +88,10 @@ class TestNode(Node):
         middleware: Middleware for enqueues and runs, as for `Node`.
         inline: If True, an enqueue call waits until its job has finished, together with any jobs that the job enqueues.
             The call does not wait for jobs that are due later. Rate limits do not apply.
+
+    Attributes:
+        inline_timeout: How long an inline enqueue call waits for the jobs before it raises `TimeoutError`, in seconds
+            or as a `timedelta`. The default is 10 seconds. A test with slower jobs can assign a higher value.
     """
 
     __test__ = False  # keeps pytest from collecting this class as a test
@@ -104,6 +108,7 @@ class TestNode(Node):
     ) -> None:
         self._start_at_ms = None if now is None else timestamp_ms(now)
         self._inline = inline
+        self.inline_timeout: float | timedelta = 10
         self._adopted: set[Node] = set()
         self._has_project = False
         super().__init__(
@@ -300,7 +305,10 @@ class TestNode(Node):
         # List the waiting jobs as well as the running jobs, because on a busy machine a job may not have started.
         jobs = (await self.all_jobs()).values()
         running = [f"{job.name} ({job.id})" for job in jobs if job.state not in ("delayed", "waiting")]
-        raise TimeoutError(f"these jobs are still running after {timeout} s: {', '.join(running)}")
+        raise TimeoutError(
+            f"these jobs are still running after {timeout} s: {', '.join(running)}. To wait longer, pass `timeout` to "
+            "`advance`, or for an inline enqueue set the test node's attribute, as in `node.inline_timeout = 60`"
+        )
 
     async def _has_runnable_job(self) -> bool:
         """Return whether any running job is doing work, as opposed to waiting for a reply from the node."""
@@ -340,7 +348,7 @@ class _TestChannel(NodeChannel):
             self._count_pending_calls(job_id, -1)
         # A call from inside a job need not wait, because the test's own enqueue call already waits for all jobs.
         if self._inline_node is not None and isinstance(call, Enqueue) and not job_id:
-            await self._inline_node.advance()
+            await self._inline_node.advance(timeout=self._inline_node.inline_timeout)
         return answer
 
     def ask_soon(self, call: Call) -> concurrent.futures.Future[Answer]:
@@ -348,7 +356,7 @@ class _TestChannel(NodeChannel):
         future = super().ask_soon(call)
         future.add_done_callback(lambda _: self._count_pending_calls(job_id, -1))
         if self._inline_node is not None and isinstance(call, Enqueue) and not (job_id or self.running().is_on_loop):
-            self._inline_node.advance_sync()
+            self._inline_node.advance_sync(timeout=self._inline_node.inline_timeout)
         return future
 
     def wait(self, future: concurrent.futures.Future[T], timeout: float | None) -> T:
@@ -398,7 +406,8 @@ def override_node(
 
     Args:
         tasks: Tasks to run in addition to those of the application.
-        inline: Whether an enqueue call waits until its job has finished, as with the fixture `zhero_inline`.
+        inline: Whether an enqueue call waits until its job has finished, as with the fixture `zhero_inline`. It waits
+            for at most `TestNode.inline_timeout`, which is 10 seconds unless the test assigns another value.
         workers: With 0, no job runs, and `TestNode.enqueued` lists the jobs, as with the fixture `zhero_enqueued`.
         now: The initial time of the node's clock, as for `TestNode`.
     """

@@ -312,10 +312,95 @@ def test_no_kind_of_job_keeps_a_connection_on_the_projects_own_node(tmp_path: Pa
     assert python(tmp_path, "-c", CONNECTIONS).stdout.splitlines() == ["{20}", "[]"]
 
 
+DISCONNECTS = """
+has_queried = threading.Event()
+
+@zhero.task
+async def holds():
+    await Order.objects.acount()
+    has_queried.set()
+    await asyncio.Event().wait()
+"""
+AFTER_DISCONNECT = """
+import wsgi
+from django.db import connection
+from shop import tasks
+with connection.schema_editor() as editor:
+    editor.create_model(tasks.Order)
+holder = tasks.holds.enqueue_sync()
+assert tasks.has_queried.wait(30)
+with connection.cursor() as cursor:
+    cursor.execute("SELECT pg_terminate_backend(pid, 20000) FROM pg_stat_activity WHERE datname = current_database()"
+        " AND pid != pg_backend_pid() AND backend_type = 'client backend'")
+    print(cursor.fetchall(), tasks.on_loop.enqueue_sync().result_sync(30))
+holder.cancel_sync()
+"""
+
+
+def test_health_check_replaces_the_connection_that_another_coroutine_holds(tmp_path: Path, postgres) -> None:
+    settings = on_postgres(postgres) + BACKEND + 'DATABASES["default"]["CONN_HEALTH_CHECKS"] = True'
+    write(tmp_path, settings=settings, shop__tasks=f"import threading{NATIVE}{DISCONNECTS}")
+    assert python(tmp_path, "-c", AFTER_DISCONNECT).stdout == "[(True,)] 0\n"
+
+
+POOL_CHECK = f"""{ENVIRONMENT}import django
+django.setup()
+from django.core.checks import run_checks
+from django.db import connection
+import {PACKAGE}.checks
+for pool in (True, {{"min_size": 8}}, {{"max_size": 9}}, False):
+    connection.settings_dict["OPTIONS"]["pool"] = pool
+    print([(warning.id, '"max_size": 12' in warning.hint) for warning in run_checks()])
+"""
+
+
+def test_system_check_warns_of_a_pool_that_jobs_can_exhaust(tmp_path: Path) -> None:
+    pytest.importorskip("psycopg")
+    settings = SETTINGS + BACKEND + 'DATABASES["default"]["ENGINE"] = "django.db.backends.postgresql"'
+    write(tmp_path, settings=settings)
+    assert python(tmp_path, "-c", POOL_CHECK).stdout.splitlines() == ["[('zhero.W003', True)]"] * 2 + ["[]"] * 2
+
+
+TIMES_OUT = """
+@task(timeout=0.5)
+async def sleeps():
+    await asyncio.sleep(600)
+"""
+AFTER_TIMEOUT = """
+import time, wsgi
+from django.db import transaction
+from shop import tasks
+with transaction.atomic():
+    result = tasks.sleeps.enqueue()
+    try:
+        result.refresh()
+    except Exception as error:
+        print(repr(error))
+while not result.is_finished:
+    time.sleep(0.02)
+    result.refresh()
+print(result.errors[0].exception_class_path, result.errors[0].traceback)
+"""
+
+
+def test_timeout_of_an_async_django_task_shows_where_it_waited(tmp_path: Path) -> None:
+    settings = SETTINGS + BACKEND + 'TASKS["default"]["OPTIONS"] = {"enqueue_on_commit": True}'
+    write(tmp_path, settings=settings, shop__tasks=NATIVE + DJANGO_TASK + TIMES_OUT)
+    done = python(tmp_path, "-c", AFTER_TIMEOUT)
+    assert "has not committed" in done.stdout
+    assert "zhero.errors.JobTimedOut Traceback" in done.stdout
+    assert "await asyncio.sleep(600)" in done.stdout
+    assert "await asyncio.sleep(600)" in done.stderr
+    assert "keeps running" not in done.stderr
+
+
 # --- the project's tests ----------------------------------------------------------------------------------------------
 
 MORE_TASKS = """
-from django.db import close_old_connections, transaction
+from contextlib import suppress
+from django.conf import settings
+from django.core import mail
+from django.db import DatabaseError, IntegrityError, close_old_connections, connection, transaction
 opened = []
 
 @zhero.on_child_start
@@ -334,12 +419,47 @@ def slow():
         Order.objects.create()
     return Order.objects.count()
 
+@zhero.task(executor="process")
+def send():
+    mail.send_mail("invoice", "text", None, ["customer@example.com"])
+    return [os.getpid(), settings.DEBUG, len(mail.outbox)]
+
+@zhero.task(retries=1, backoff=1)
+def collides(taken):
+    Order.objects.create()
+    if zhero.current().attempt == 1:
+        Order.objects.create(id=taken)
+    with suppress(DatabaseError), connection.cursor() as cursor:
+        cursor.execute("SELECT * FROM missing")
+    with suppress(IntegrityError):
+        Order.objects.create(id=taken)
+    with suppress(IntegrityError):  # a transaction, so its first batch is undone
+        Order.objects.bulk_create([Order(id=900), Order(id=taken)], batch_size=1)
+    with suppress(IntegrityError), transaction.atomic():
+        Order.objects.create()
+        Order.objects.create(id=taken)
+    return Order.objects.count()
+
+@zhero.task
+async def collides_on_loop(taken):
+    await Order.objects.acreate(id=taken)
+
+@zhero.task
+def writes():
+    Order.objects.bulk_create([Order(), Order()], batch_size=1)
+    Order.objects.create()
+
+@zhero.task
+async def hangs():
+    await asyncio.Event().wait()
+
 @zhero.task(frequency=80_000_000)
 async def nightly():
     await Order.objects.all().adelete()
 """
 TEST_CASES = """
-import os, zhero
+import os, zhero, zhero.django
+from django.core import mail
 from django.db import connection
 from django.test import TestCase, TransactionTestCase
 from shop import tasks
@@ -368,7 +488,37 @@ class Uncommitted(TestCase):
         self.node.advance_sync(86_400)
         assert not Order.objects.exists()
 
+    def test_database_error_undoes_only_its_statement_or_block(self):
+        taken = Order.objects.get().id
+        job = tasks.collides.enqueue_sync(taken)
+        assert Order.objects.count() == 2
+        self.node.advance_sync(60)
+        assert job.result_sync(30) == 3
+        with self.assertRaisesRegex(zhero.JobFailed, "IntegrityError"):
+            tasks.collides_on_loop.enqueue_sync(taken).result_sync(30)
+        with self.assertNumQueries(3):
+            tasks.writes.enqueue_sync()
+        assert Order.objects.count() == 6
+
+    def test_slow_job_fails_the_test_after_a_commit(self):
+        self.node.inline_timeout = 0.1
+        with self.assertRaisesRegex(TimeoutError, "after 0.1 s: hangs .*inline_timeout"):
+            with self.captureOnCommitCallbacks(execute=True):
+                zhero.django.enqueue_on_commit(tasks.hangs)
+
 class Committed(TransactionTestCase):
+    def test_inline_process_task_has_the_outbox_and_settings_of_the_test(self):
+        with override_node(inline=True), self.settings(DEFAULT_FROM_EMAIL="test@example.com"):
+            tasks.send.enqueue_sync()
+        assert [message.from_email for message in mail.outbox] == ["test@example.com"]
+
+    def test_child_without_a_fixture_sends_no_real_mail(self):
+        node = zhero.Node([tasks.send], cluster="own", durability="memory")
+        node.start()
+        self.addCleanup(node.stop)
+        pid, debug, sent = node.enqueue_sync("send").result_sync(30)
+        assert (pid == os.getpid(), debug, sent, os.path.exists("real_mail")) == (False, False, 1, False)
+
     def test_connection_stays_open_and_children_are_real(self):
         self.enterContext(override_node())
         Order.objects.create()
@@ -390,6 +540,9 @@ class WithoutFixture(TransactionTestCase):
             assert node.enqueued(tasks.of_django) == []
             tasks.add.enqueue_sync(1)
             assert node.enqueued(tasks.add) == [{"a": 1}]
+"""
+REAL_MAIL = """
+DEBUG, EMAIL_BACKEND, EMAIL_FILE_PATH = True, "django.core.mail.backends.filebased.EmailBackend", "real_mail"
 """
 PYTEST_FUNCTIONS = """
 import pytest
@@ -413,13 +566,14 @@ def test_fixture_before_the_database(zhero_node, db, task):
 )
 def test_tasks_see_the_rows_of_the_projects_tests(tmp_path: Path, request, runner: str, database: str) -> None:
     settings = SETTINGS if database == "sqlite" else on_postgres(request.getfixturevalue("postgres"))
+    settings += REAL_MAIL
     write(tmp_path, settings=settings + BACKEND, shop__tasks=NATIVE + DJANGO_TASK + MORE_TASKS, test_cases=TEST_CASES)
     if runner == "manage.py":
-        assert "Ran 6 tests" in python(tmp_path, "manage.py", "test", "--noinput").stderr
+        assert "Ran 10 tests" in python(tmp_path, "manage.py", "test", "--noinput").stderr
         return
     pytest.importorskip("pytest_django")
     (tmp_path / "test_functions.py").write_text(PYTEST_FUNCTIONS)
-    assert "10 passed" in python(tmp_path, "-m", "pytest", "-q", "--ds=settings", "-p", "zhero.pytest_plugin").stdout
+    assert "14 passed" in python(tmp_path, "-m", "pytest", "-q", "--ds=settings", "-p", "zhero.pytest_plugin").stdout
 
 
 @pytest.mark.release

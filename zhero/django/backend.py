@@ -218,7 +218,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         return backend_task
 
     def check(self, **kwargs: Any) -> Iterable[Any]:
-        """Return warnings for `manage.py check` about options that name a task or a database that does not exist."""
+        """Return warnings for `manage.py check` about unknown tasks and databases, and about small pools."""
         if self._task_options:
             self._process.discover()
         warnings = [
@@ -228,6 +228,18 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         ]
         if problem := self._database_problem():
             warnings.append(checks.Warning(problem, id="zhero.W002"))
+        slots = self._process.slot_count
+        warnings += [
+            checks.Warning(
+                f'DATABASES["{alias}"] has a pool of {size} connections, but TASKS["{self.alias}"] runs {slots} jobs '
+                "at once, so jobs can leave no connection for requests",
+                hint=f'Set "pool": {{"max_size": {slots + 4}}} (the jobs plus the request threads of one process) in '
+                "the database's OPTIONS, or lower `workers`.",
+                id="zhero.W003",
+            )
+            for alias, size in _pool_sizes().items()
+            if size <= slots
+        ]
         return warnings
 
     def commit_database(self) -> str | None:
@@ -396,7 +408,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
             fields: Any = {"backend": self.alias, "queue_name": "default", "priority": 0, "run_after": None}
             return from_unfinished(cast("Any", Task)(func=unknown_task, **fields), result_id, error)
         except (JobNotFound, JobFailed) as error:
-            raise TaskResultDoesNotExist(result_id) from error
+            raise TaskResultDoesNotExist(
+                f"job {result_id} has no result: the id is unknown, the result has expired, the job was cancelled, or "
+                "the transaction that enqueues it has not committed"
+            ) from error
         except TimeoutError as error:
             raise NotReached(
                 f"job {result_id} is being transferred to another node, so its result is not available now: try again"
@@ -418,6 +433,16 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # pyright: ignore[reportU
         if task is None:
             raise TaskResultDoesNotExist(f"this process has no Django task {path}: import the module that defines it")
         return task
+
+
+def _pool_sizes() -> dict[str, int]:
+    """Return the maximum size of each PostgreSQL connection pool, by database alias."""
+    sizes: dict[str, int] = {}
+    for alias, database in connections.settings.items():
+        if (pool := database["OPTIONS"].get("pool")) and connections[alias].vendor == "postgresql":
+            options: Any = {} if pool is True else pool
+            sizes[alias] = options.get("max_size") or options.get("min_size", 4)  # the defaults of psycopg
+    return sizes
 
 
 def _import_task(handler: Any, path: str) -> Any:

@@ -13,7 +13,7 @@ from ..producer.producer import Producer
 from ..tasks.django_backend import main_backend
 from ..tasks.enqueue import prepare, submit_sync
 from ..tasks.flow import Flow
-from ..tasks.running_nodes import any_hub
+from ..tasks.running_nodes import any_hub, test_nodes
 from ..tasks.task import Task
 from ..tasks.template import HubBase, definition_of
 from .contract import Task as DjangoTask
@@ -91,7 +91,9 @@ def send_after_commit(database: str, hub: HubBase, send: Callable[[], object], t
     def send_or_log() -> None:
         try:
             send()
-        except Exception:  # if this raised, Django would drop the transaction's remaining tasks and hooks
+        except Exception as error:  # if this raised, Django would drop the transaction's remaining tasks and hooks
+            if isinstance(error, TimeoutError) and hub in test_nodes:  # The job is enqueued, but too slow for the test.
+                raise
             LOG.exception("! enqueue after commit failed task=%s id=%s", task, job_id)
 
     transaction.on_commit(send_or_log, using=database)

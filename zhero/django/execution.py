@@ -121,10 +121,10 @@ def _call(task: Any, call: Call, result: Any, options: ParsedOptions) -> Any:
         watcher = asyncio.create_task(cancel_on_stop())
         try:
             return await task.func(*args, **kwargs)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancelled:
             if running.stop is None:
                 raise
-            raise _stop_error(options) from None
+            raise _stop_error(options).with_traceback(cancelled.__traceback__) from None
         finally:
             watcher.cancel()
 

@@ -71,6 +71,11 @@ class Process:
             self._reset()
         return self._lock
 
+    @property
+    def slot_count(self) -> int:
+        """The number of jobs that the node runs at once."""
+        return self._unstarted_node.settings.workers
+
     def warn_once(self, message: str) -> None:
         if message not in self._warnings:
             self._warnings.add(message)

@@ -14,10 +14,12 @@ import threading
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Executor, Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from typing import Any
 
 from ...concurrency.blocking import running_loop
 from ...diagnostics.logger import LOG
+from .django_autocommit import like_autocommit, release_savepoint
 
 Call = Callable[[dict[str, Any]], Any]
 
@@ -65,11 +67,25 @@ class TestConnections:
                 item.inc_thread_sharing()
                 stack.callback(item.dec_thread_sharing)
                 # Tasks often call `close_old_connections` themselves, which would end the test's transaction.
+                methods: dict[str, Any] = dict.fromkeys(("close", "close_if_unusable_or_obsolete"), lambda: None)
+                methods["savepoint_commit"] = partial(release_savepoint, item)
                 attributes: dict[str, Any] = item.__dict__
-                for name in {"close", "close_if_unusable_or_obsolete"} - attributes.keys():
-                    attributes[name] = lambda: None
+                for name in methods.keys() - attributes.keys():
+                    attributes[name] = methods[name]
                     stack.callback(attributes.pop, name, None)
+                stack.enter_context(like_autocommit(item))
             yield
+
+
+def has_test_environment() -> bool:
+    """Return whether a test runner has set up Django's test environment, which includes `mail.outbox`."""
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+
+
+def needs_test_process(test: TestConnections | None, *, is_inline: bool) -> bool:
+    """Return whether a process task must run in the process of a Django test instead of a child process."""
+    # An inline test checks a job's effects, and a child has neither its `mail.outbox` nor its `override_settings`.
+    return (is_inline and has_test_environment()) or (test is not None and test.is_hidden_from_children())
 
 
 def with_connections(call: Call, test: TestConnections | None) -> Call:
@@ -123,7 +139,8 @@ def _refresh(*, is_in_use: bool = False) -> None:
             return
         # Another job may be reading from an open cursor, as in `aiterator()`.
         for item in db.connections.all():
-            if item.connection is not None and item.errors_occurred and not item.is_usable():
+            is_doubtful = item.errors_occurred or item.health_check_enabled
+            if item.connection is not None and is_doubtful and not item.is_usable():
                 item.close()
     except Exception as error:  # A job that has done its work must not run again because of this.
         LOG.warning("! cannot close a database connection error=%r", error)

@@ -114,7 +114,12 @@ class Handler:
             result = replace(result, failure=redact_failure(result.failure, run.params, sensitive))
         # After a timeout, the job fails regardless of what it returned or raised.
         if stop is Status.TIMED_OUT:
-            trace = result.failure.traceback if isinstance(result, Raised) and self.mode != "thread" else ""
+            trace = ""
+            # The traceback shows where the job was interrupted, unless the node has only stopped waiting for a thread.
+            if isinstance(result, Raised) and (
+                self.mode != "thread" or (self.polls_stop and result.failure.kind != "CancelledError")
+            ):
+                trace = result.failure.traceback
             text = f"timed out after {(self.timeout_ms or 0) / 1000:g} s"
             result = Raised(Failure("JobTimedOut", text, trace), "retry" if self.retries_timeouts else "dead", stop)
         # A job that returned a value succeeds even if it was cancelled. If it raised instead, it counts as cancelled.

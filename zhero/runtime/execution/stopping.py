@@ -162,9 +162,12 @@ class Stopper:
         # Few runs are active, so a scan is cheap. A heap would keep entries for jobs that finished long ago.
         for active in self._active.values():
             if active.deadline is not None and active.deadline <= now:
-                if _can_time_out(active):
+                if is_timeout := _can_time_out(active):
                     active.stop = Status.TIMED_OUT
-                self._stop_overdue(active)
+                if is_timeout and active.handler.polls_stop:  # Its thread needs time to cancel the coroutine.
+                    active.deadline = now + CANCEL_RETRY_S
+                else:
+                    self._stop_overdue(active)
             if active.deadline is not None:
                 earliest = min(earliest, active.deadline)
         if earliest < math.inf:

@@ -10,7 +10,7 @@ import sys
 from importlib import import_module
 from typing import Any
 
-from ..django_connections import job_connections
+from ..django_connections import has_test_environment, job_connections
 from .frameworks import Framework
 
 
@@ -25,11 +25,11 @@ def describe() -> Framework | None:
     if not module:  # the program calls `settings.configure`, and so sets up Django itself
         return None
     names = {alias: str(options["NAME"]) for alias, options in settings.DATABASES.items() if options.get("NAME")}
-    return Framework("Django", __name__, [module, names])
+    return Framework("Django", __name__, [module, names, bool(settings.DEBUG) if has_test_environment() else None])
 
 
-def set_up(settings_module: str, database_names: dict[str, str]) -> None:
-    """Load the settings and the apps."""
+def set_up(settings_module: str, database_names: dict[str, str], test_debug: bool | None = None) -> None:
+    """Load the settings and the apps. `test_debug` is the setting `DEBUG` of a test, or None outside a test."""
     os.environ["DJANGO_SETTINGS_MODULE"] = settings_module
     databases = import_module("django.conf").settings.DATABASES
     # A test runner replaces the names, and a job of a test must not use the real database.
@@ -38,6 +38,8 @@ def set_up(settings_module: str, database_names: dict[str, str]) -> None:
     for options in (database.get("OPTIONS", {}) for database in databases.values()):
         if options.get("pool") is True:  # By default, each child would keep four connections open for its one job.
             options["pool"] = {"min_size": 1, "max_size": 4}
+    if test_debug is not None:  # This comes first, because jobs run and can send mail even if `setup` fails.
+        import_module("django.test.utils").setup_test_environment(debug=test_debug)
     import_module("django").setup()
 
 
