@@ -92,8 +92,8 @@ def send_after_commit(database: str, hub: HubBase, send: Callable[[], object], t
         try:
             send()
         except Exception as error:  # if this raised, Django would drop the transaction's remaining tasks and hooks
-            if isinstance(error, TimeoutError) and hub in test_nodes:  # The job is enqueued, but too slow for the test.
-                raise
+            if isinstance(error, TimeoutError) and id(hub) in map(id, test_nodes):
+                raise  # The job is enqueued, but too slow for an inline test.
             LOG.exception("! enqueue after commit failed task=%s id=%s", task, job_id)
 
     transaction.on_commit(send_or_log, using=database)

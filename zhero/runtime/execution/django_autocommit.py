@@ -10,7 +10,7 @@ import itertools
 import threading
 from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
-from typing import Any
+from typing import Any, cast
 
 PREFIX = "zhero_"
 """The start of the names of this module's savepoints."""
@@ -61,7 +61,7 @@ def release_savepoint(connection: Any, name: str) -> None:
     if name.startswith(PREFIX):
         _execute_unlogged(connection, connection.ops.savepoint_commit_sql(name))
     else:
-        type(connection).savepoint_commit(connection, name)
+        cast("Any", type(connection)).savepoint_commit(connection, name)
 
 
 def _create_savepoint(connection: Any) -> str:
