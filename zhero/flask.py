@@ -8,6 +8,7 @@ already running, and writes jobs to the journal if there are none.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import AbstractContextManager
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -24,6 +25,9 @@ from .node import Node
 from .producer.default import producer_of
 from .runtime.execution.children.flask_setup import note_application
 from .runtime.execution.children.frameworks import Describer
+from .runtime.execution.context import RUNNING
+from .runtime.lifecycle import NodeState
+from .tasks.running_nodes import setting_variables
 from .tasks.task import Task
 
 __all__ = ["Zhero"]
@@ -56,12 +60,15 @@ class Zhero:
     ) -> None:
         self._tasks = tasks
         self._options = options
-        self._node: Node | None = None
+        self._node: _FlaskNode | None = None
         if app is not None:
             self.init_app(app)
 
     def init_app(self, app: Flask) -> None:
         """Attach the extension to an application, for example in an application factory.
+
+        The extension runs one node, whose jobs get the context of the latest application. If that application has other
+        settings, a new node replaces the running one at the next request.
 
         Raises:
             ConfigError: A setting is invalid.
@@ -70,9 +77,12 @@ class Zhero:
         global _latest
         config: Any = app.config
         options: dict[str, Any] = {**config.get("ZHERO", {}), **self._options}
-        middleware = [app.app_context, *options.pop("middleware", ())]
-        self._node = node = _FlaskNode(self._tasks, middleware=middleware, **options)
-        node.describe_framework = note_application(app)
+        node = self._node
+        if node is None or not (node.is_started and node.has_options(options)):
+            node = self._node = _FlaskNode(self._tasks, app, options, earlier=node)
+        # A job that calls the factory must not change the application of other jobs.
+        if not node.is_started or RUNNING.get(None) is None:
+            node.application, node.describe_framework = app, note_application(app)
         app.extensions["zhero"] = _latest = self
         app.before_request(self._start)
         after_loading(self._start_at_boot)
@@ -108,11 +118,34 @@ class _FlaskNode(Node):
     uses the nodes that are already running, or the journal if there are none.
     """
 
-    def __init__(self, tasks: Any, **options: Any) -> None:
-        super().__init__(tasks, **options)
+    def __init__(self, tasks: Any, app: Flask, options: dict[str, Any], earlier: _FlaskNode | None) -> None:
+        others = {**options}
+        super().__init__(tasks, middleware=[self._app_context, *others.pop("middleware", ())], **others)
+        self.application = app
+        self._given = (options, setting_variables())
+        self._earlier: _FlaskNode | None = earlier if earlier is None or earlier.is_started else earlier._earlier
         self._producer = producer_of(self, "your web server or `zhero run app:node`")
         self._is_in_command = False
         self.describe_framework: Describer | None = None
+
+    @property
+    def is_started(self) -> bool:
+        """Whether this node itself is starting or running. In a test, `state` can be that of the test node."""
+        return self._lifecycle.state in (NodeState.STARTING, NodeState.RUNNING)
+
+    def has_options(self, options: dict[str, Any]) -> bool:
+        """Return whether a new node with these options would have the settings of this node."""
+        return self._given == (options, setting_variables())
+
+    def start(self) -> None:
+        """Stop the node that the extension has started for an earlier application, and start this node."""
+        if (earlier := self._earlier) is not None and self._substitute() is None:
+            earlier.stop()
+            self._earlier = None
+        super().start()
+
+    def _app_context(self) -> AbstractContextManager[Any]:
+        return self.application.app_context()
 
     def _is_client(self) -> bool:
         if self.state != "new" or parent_node() is not None:

@@ -53,3 +53,55 @@ def test_concurrent_first_requests_all_find_a_started_node() -> None:
 def test_using_the_node_before_init_app_raises_a_helpful_error() -> None:
     with pytest.raises(zhero.NotRunning, match="init_app"):
         _ = Zhero(tasks=[shop]).node
+
+
+def create_app(extension: Zhero, name: str, workers: int = 2) -> Flask:
+    app = Flask("shop")
+    app.config.update(SHOP=name, ZHERO={"workers": workers})
+    extension.init_app(app)
+    app.add_url_rule("/", "ask", lambda: shop.enqueue_sync().result_sync(10))
+    return app
+
+
+def test_factory_that_runs_again_keeps_one_node() -> None:
+    extension = Zhero(tasks=[shop])
+    nodes: list[zhero.Node] = []
+    try:
+        for name, workers in [("garden", 2), ("books", 2), ("toys", 3)]:
+            assert create_app(extension, name, workers).test_client().get("/").text == name
+            nodes.append(extension.node)
+        assert nodes[0] is nodes[1]
+        assert (nodes[0].state, nodes[2].settings.workers) == ("closed", 3)
+        extension.node.stop()
+        assert create_app(extension, "tools", 3).test_client().get("/").text == "tools"
+    finally:
+        for node in [*nodes, extension.node]:
+            node.stop()
+
+
+def test_job_that_calls_the_factory_changes_nothing() -> None:
+    @zhero.task
+    def call_factory() -> None:
+        create_app(extension, "other")
+
+    extension = Zhero(tasks=[shop, call_factory])
+    client = create_app(extension, "garden").test_client()
+    try:
+        client.get("/")
+        call_factory.enqueue_sync().result_sync(10)
+        assert client.get("/").text == "garden"
+    finally:
+        extension.node.stop()
+
+
+def test_error_about_several_nodes_names_the_fixture(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTEST_VERSION", pytest.__version__)
+    extensions = [make()[1], make()[1]]
+    try:
+        for extension in extensions:
+            extension.node.start()
+        with pytest.raises(zhero.NotBound, match=r"2 nodes are running.*zhero_inline"):
+            shop.enqueue_sync()
+    finally:
+        for extension in extensions:
+            extension.node.stop()

@@ -12,7 +12,7 @@ from ..channel import channel_of, require_no_event_loop
 from ..errors import NotBound
 from ..hub import Hub
 from ..node import Node
-from ..settings.process_kind import is_test
+from ..settings.process_kind import fixture_hint, is_test
 from ..settings.resolve import resolve
 from ..tasks import running_nodes
 from ..tasks.job import Job
@@ -112,7 +112,7 @@ def _configured_node(task: str, variables: dict[str, str]) -> Node | None:
     if len(clusters) > 1:
         raise NotBound(
             f"task {task}: this process has nodes of several clusters ({', '.join(clusters)}), and none is running; "
-            "use a client of one cluster: task.on(client).enqueue_sync(...)"
+            f"use a client of one cluster: task.on(client).enqueue_sync(...){fixture_hint()}"
         )
     return nodes[-1]
 

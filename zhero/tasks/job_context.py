@@ -73,5 +73,5 @@ def _code_of(item: MiddlewareLike) -> object:
 
 
 def _is_custom(item: MiddlewareLike) -> bool:
-    # The Flask integration passes `app.app_context`, and enters it in a child process too.
+    # A child process enters Flask's application context too.
     return not str(getattr(_code_of(item), "__module__", "")).startswith(("zhero.", "flask."))

@@ -26,6 +26,7 @@ from ..core.schema.schedules import SCHEDULE_TASK
 from ..core.schema.values import TaskSpec
 from ..core.schema.workflows import WORKFLOW_TASK
 from ..errors import NotBound, ParamsInvalid, TaskInvalid
+from ..settings.process_kind import fixture_hint
 from ..settings.units import UNITS_MS
 from .times import timeout_s
 
@@ -159,6 +160,7 @@ class Limit:
         if self._permits is None:
             raise NotBound(
                 f"{self}: no node in this process has a task with this limit; add the limit to a task (`limits=[...]`)"
+                f"{fixture_hint()}"
             )
         return self._permits
 

@@ -21,6 +21,7 @@ from ..core.schema.payloads import NO_PARAMS
 from ..core.schema.requests import CancelJob, Enqueue
 from ..errors import NotBound, NotRunning
 from ..runtime.execution.context import RUNNING
+from ..settings.process_kind import fixture_hint
 from .decorator import task
 from .job import Job
 from .limits import Limit
@@ -40,6 +41,7 @@ class NodePermitSource:
         if node is None:
             raise NotBound(
                 f"limit {self._limit!r} is unusable: the node that had a task with this limit no longer exists"
+                f"{fixture_hint()}"
             )
         return channel_of(node)
 

@@ -160,4 +160,4 @@ def _is_usable(node: object) -> bool:
 
 
 def _several_nodes_error(subject: str, count: int, hint: str) -> NotBound:
-    return NotBound(f"{subject}: {count} nodes are running in this process; choose one: {hint}")
+    return NotBound(f"{subject}: {count} nodes are running in this process; choose one: {hint}{fixture_hint()}")

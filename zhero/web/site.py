@@ -18,6 +18,7 @@ from ..diagnostics.logger import LOG
 from ..errors import ConfigError, JobNotFound, NodeError, NotBound, NotReached, TaskError, ZheroError
 from ..hub import Hub
 from ..node import Node
+from ..settings.process_kind import fixture_hint
 from ..tasks.running_nodes import running_nodes
 from . import actions, screens
 from .guard import (
@@ -197,7 +198,7 @@ class Dashboard:
             problem = f"{len(nodes)} nodes run" if nodes else "no node runs"
             raise NotBound(
                 f"{problem} in this process: pass a node or client to the dashboard, so that it knows which one to "
-                "query"
+                f"query{fixture_hint()}"
             )
         return nodes[0]
 
