@@ -25,7 +25,8 @@ from .testing import TestNode, redirect_nodes_to
 Enqueued = Callable[..., list[dict[str, Any]]]
 """The type of the `zhero_enqueued` fixture: a function that returns the arguments of each enqueued job.
 
-Its optional argument selects one task, and is a zhero task, a Django task or a task name.
+Its optional argument selects one task, and is a zhero task, a Django task, a task name, or a function that was
+passed to FastAPI's `add_task`.
 """
 
 

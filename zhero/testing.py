@@ -16,12 +16,12 @@ import sys
 import threading
 import time
 from collections import Counter
-from collections.abc import Coroutine, Generator, Iterable
+from collections.abc import Callable, Coroutine, Generator, Iterable
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any, TypeVar, cast
 
 from .cluster.identity import new_id
@@ -40,12 +40,14 @@ from .runtime.execution.context import RUNNING
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
 from .tasks.django_backend import django_project
+from .tasks.function_names import function_name
 from .tasks.middleware import MiddlewareLike, enqueue_middleware
 from .tasks.running_nodes import application_nodes, test_nodes
 from .tasks.task import Task
 from .tasks.template import JobTemplate, definition_of, template_for
 from .tasks.times import duration_ms, timeout_s, timestamp_ms
 from .views.events import JobEvent
+from .views.models import JobView
 
 __all__ = ["TestNode", "override_node"]
 
@@ -128,6 +130,7 @@ class TestNode(Node):
             middleware=middleware,
         )
         self.settings = replace(self.settings, queues={})  # A test runs the jobs of all queues.
+        self._lifecycle.warns_of_lost_jobs = False  # A test may end with jobs in the queue.
         self._builtin_names = {
             name for name, task in self.tasks.items() if definition_of(task).code.function.startswith("zhero.")
         }
@@ -179,10 +182,10 @@ class TestNode(Node):
 
         Adopting every node at the start would mix in the applications that earlier tests have created.
         """
-        if template.task in self._tasks:
+        if self._find_task(template.task) is not None:
             return
         nodes = _application_nodes()
-        owner = next((node for node in reversed(nodes) if template.task in node.tasks), None)
+        owner = next((node for node in reversed(nodes) if node._find_task(template.task) is not None), None)
         if owner is not None:
             self._adopt(owner)
         elif not (self._adopt_django_project() or nodes or self._has_given_tasks) and template.definition is not None:
@@ -255,7 +258,7 @@ class TestNode(Node):
         self._find_schedules()
         return self._channel.wait(self._advance_on_node_loop(driver, seconds, timeout), None)
 
-    def enqueued(self, name: str | Task | None = None) -> list[dict[str, Any]]:
+    def enqueued(self, name: str | Task | Callable[..., Any] | None = None) -> list[dict[str, Any]]:
         """Return the arguments of each job that is in the queue, oldest job first.
 
         If the node has `workers=0`, no job runs, so the list has every job that was enqueued. Scheduled runs of
@@ -263,6 +266,7 @@ class TestNode(Node):
 
         Args:
             name: A task or its name, to list only the jobs of that task. By default, the jobs of all tasks are listed.
+                A name from `renamed_from`, or a function that was passed to FastAPI's `add_task`, works too.
 
         Raises:
             TaskNotFound: The node has no such task.
@@ -274,17 +278,25 @@ class TestNode(Node):
         if hasattr(name, "module_path"):  # a Django task
             cast("Any", name).get_backend().__zhero_hub__()  # This node adopts the backend's tasks.
             name = cast("Any", name).module_path
-        if name is not None and self in test_nodes:
-            self._find_in_application(template_for(name, None))
-        name = name.name if isinstance(name, Task) else name
-        if name is not None and name not in self.tasks:
-            raise TaskNotFound(f"no task is named {name!r}; this node has: {', '.join(sorted(self.tasks)) or 'none'}")
-        jobs = asyncio.run_coroutine_threadsafe(self.all_jobs(name), driver.loop).result(LIST_TIMEOUT_S)
+        if isinstance(name, FunctionType) and "zhero.fastapi" in sys.modules:
+            calls = [job.params for job in self._jobs_in_order() if job.name in ("zhero.function", "zhero.coroutine")]
+            return [dict(call["params"]) for call in calls if call["function"] == function_name(name)]
+        if name is None:
+            return [dict(job.params) for job in self._jobs_in_order()]
+        template = template_for(name, None)
+        if self in test_nodes:
+            self._find_in_application(template)
+        if (task := self._find_task(template.task)) is None:
+            known = ", ".join(sorted(self.tasks)) or "none"
+            raise TaskNotFound(f"no task is named {template.task!r}; this node has: {known}")
+        return [dict(job.params) for job in self._jobs_in_order() if job.name in definition_of(task).names]
+
+    def _jobs_in_order(self) -> list[JobView]:
+        jobs = asyncio.run_coroutine_threadsafe(self.all_jobs(), self._running().loop).result(LIST_TIMEOUT_S)
         periodic = {spec.name for spec in self._specs() if spec.is_periodic}
         ordered = [jobs.pop(job) for job in self._test_channel.enqueue_order.copy() if job in jobs]
         # The remaining jobs were created by the node: workflow steps and scheduled runs.
-        ordered += [job for _, job in sorted(jobs.items()) if job.name not in periodic]
-        return [dict(job.params) for job in ordered]
+        return ordered + [job for _, job in sorted(jobs.items()) if job.name not in periodic]
 
     def _advance_on_node_loop(
         self, driver: Driver, seconds: float | timedelta, timeout: float | timedelta

@@ -109,6 +109,7 @@ class Lifecycle:
         self.state = NodeState.NEW
         self.failure: str | None = None
         """The reason why the node stopped by itself, or None."""
+        self.warns_of_lost_jobs = True
         self._drain_s = drain_s
         self._exit_drain_s = 0.0
         self._open = open_
@@ -315,7 +316,7 @@ class Lifecycle:
         return None
 
     def _finish(self, lost_count: int, failure: BaseException | None) -> None:
-        if lost_count:
+        if lost_count and self.warns_of_lost_jobs:
             LOG.warning("! node stopped with jobs that will not run node=%s jobs=%d", self.name, lost_count)
         with self._lock:
             self._transition(NodeState.CLOSED)
