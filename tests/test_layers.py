@@ -205,7 +205,8 @@ def _check_external_import(module: str, base: str, name: str) -> str | None:
     if any(is_within(module, pure) for pure in PURE):
         is_allowed = top in PURE_IMPORTS or name in PURE_NAMES.get(base, ())
         return None if is_allowed else f"is pure and may not import {base} {name}".rstrip()
-    is_known = top in sys.stdlib_module_names or top in THIRD_PARTY
+    comes_with_fastapi = module == "fastapi" and top in ("pydantic", "starlette")
+    is_known = top in sys.stdlib_module_names or top in THIRD_PARTY or comes_with_fastapi
     return None if is_known else f"imports {base}, which is not a dependency"
 
 

@@ -143,10 +143,14 @@ class JobFailed(ZheroError):
         job_id: The id of the job.
         kind: The name of the exception that the task raised, or the way in which the job finished.
         remote_traceback: The traceback from the process that ran the job. Empty if there is none.
+        status: The job's final status, such as "failed", "cancelled", "skipped" or "expired".
     """
 
-    def __init__(self, message: str, *, job_id: str = "", kind: str = "", remote_traceback: str = "") -> None:
+    def __init__(
+        self, message: str, *, job_id: str = "", kind: str = "", remote_traceback: str = "", status: str = "failed"
+    ) -> None:
         super().__init__(message)
+        self.status = status
         self.job_id = job_id
         self.kind = kind
         self.remote_traceback = remote_traceback

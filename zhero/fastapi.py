@@ -20,8 +20,8 @@ import inspect
 import json
 import sys
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import asdict
 from functools import lru_cache
 from importlib import import_module
@@ -30,22 +30,29 @@ from operator import attrgetter
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Annotated, Any, cast
+from urllib.parse import unquote
 
-from fastapi import APIRouter, Depends, HTTPException, Request
+from fastapi import APIRouter, Depends, HTTPException, Query, Request
 from fastapi.requests import HTTPConnection
 from fastapi.responses import Response, StreamingResponse
+from fastapi.routing import APIRoute
+from pydantic import ConfigDict, TypeAdapter
+from starlette.routing import Match
+from starlette.types import Scope
 
 from . import node as nodes
 from .cluster.project import find_project
 from .concurrency.stop_signals import watch_stop_signals
 from .diagnostics.logger import LOG
-from .errors import JobCancelled, JobFailed, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
+from .errors import JobFailed, JobNotFound, NotAccepted, NotReached, NotRunning, ParamsInvalid, QueueFull
+from .settings.process_kind import is_test_runner
 from .tasks.decorator import task
 from .tasks.enqueue import Prepared, prepare, submit, submit_or_log
 from .tasks.function_names import function_name
 from .tasks.loader import load
 from .tasks.task import Task
 from .tasks.template import definition_of
+from .views.outcomes import Outcomes
 
 __all__ = ["BackgroundTasks", "Node", "lifespan", "router"]
 
@@ -53,12 +60,15 @@ Lifespan = Callable[[Any], AbstractAsyncContextManager[Any]]
 MaySee = Callable[[Request, str], bool | Awaitable[bool]]
 
 POLL_S = 0.5
-"""The interval at which the route `GET /{id}/events` polls the state of a job."""
+"""The interval at which the route `GET /{id}/events` polls the state of a job, and a wait checks for a stop signal."""
 RESULT_TIMEOUT_S = 5.0
 """The timeout for fetching the result of a job that has already finished."""
 WAIT_MAX_S = 60.0
 """The longest wait for a result, and the time after which a browser's event stream ends and the browser reconnects."""
-FINAL_STATES = ("succeeded", "failed", "cancelled")
+STATES_WITHOUT_FAILURE = ("succeeded", "cancelled", "expired", "skipped")
+FINAL_STATES = (*STATES_WITHOUT_FAILURE, "failed")
+_JSON = TypeAdapter(dict[str, Any])
+_JSON_WITH_BASE64 = TypeAdapter(dict[str, Any], config=ConfigDict(ser_json_bytes="base64"))
 # The folders matter because a virtual environment can be inside the project's folder.
 INSTALL_FOLDERS = {"site-packages", "dist-packages"}
 """The names of the folders that hold installed packages. Modules in these folders never count as project code."""
@@ -100,7 +110,10 @@ def lifespan(
 def _node(connection: HTTPConnection) -> nodes.Node:
     node = getattr(connection.app.state, "zhero", None) or getattr(connection.scope.get("router"), "zhero_node", None)
     if node is None:
-        raise RuntimeError("this application has no node: use FastAPI(lifespan=zhero.fastapi.lifespan(tasks=[...]))")
+        hint = ". In a test, run the lifespan: `with TestClient(app) as client:`" if is_test_runner() else ""
+        raise RuntimeError(
+            f"this application has no node: use FastAPI(lifespan=zhero.fastapi.lifespan(tasks=[...])){hint}"
+        )
     return cast("nodes.Node", node)
 
 
@@ -257,6 +270,27 @@ async def _run_coroutine(function: str, params: dict[str, Any]) -> None:
 # --- routes -------------------------------------------------------------------------------------------------------
 
 
+class _EncodedIdMatching:
+    """A mixin for `APIRoute`, with which `{job_id:path}` matches one segment of the URL, which may contain `%2F`.
+
+    A server decodes the path before routing. Without this check, the routes would hide the application's longer paths.
+    """
+
+    path_format: str
+
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        match, child_scope = cast("APIRoute", super()).matches(scope)
+        if match is Match.NONE:
+            return match, child_scope
+        job_id, raw_path = child_scope["path_params"]["job_id"], (scope.get("raw_path") or b"").partition(b"?")[0]
+        if b"%2f" in raw_path.lower():
+            expected = [job_id, *self.path_format.rpartition("{job_id}")[2].split("/")[1:]]
+            is_segment = [*map(unquote, raw_path.split(b"/")[-len(expected) :])] == expected
+        else:
+            is_segment = "/" not in job_id
+        return (match, child_scope) if job_id and is_segment else (Match.NONE, {})
+
+
 def router(may_see: MaySee, **options: Any) -> APIRouter:
     """Return a router with routes that inspect and cancel jobs.
 
@@ -271,6 +305,7 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
         **options: Arguments for `fastapi.APIRouter`.
     """
     routes = APIRouter(**options)
+    routes.route_class = type("JobRoute", (_EncodedIdMatching, routes.route_class), {})
 
     async def authorized_job_id(request: Request, job_id: str) -> str:
         allowed = may_see(request, job_id)
@@ -282,18 +317,16 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
         return await _state(node, job_id)
 
     async def wait(
-        node: Node, job_id: Annotated[str, Depends(authorized_job_id)], timeout: float = 10
-    ) -> dict[str, Any]:
-        try:
-            return {"id": job_id, "result": await node.result(job_id, min(timeout, WAIT_MAX_S))}
-        except TimeoutError:
-            raise HTTPException(504, "the job has not finished yet") from None
-        except JobNotFound:
-            raise HTTPException(404, "no such job") from None
-        except NotReached:
-            raise HTTPException(503, "the job cannot be looked up now") from None
-        except JobFailed as error:
-            raise HTTPException(409 if isinstance(error, JobCancelled) else 500, str(error)) from None
+        node: Node, job_id: Annotated[str, Depends(authorized_job_id)], timeout: Annotated[float, Query(ge=0)] = 10
+    ) -> Response:
+        with _lookup_errors():
+            try:
+                result = await _result_before_stop(node, job_id, min(timeout, WAIT_MAX_S))
+            except TimeoutError:
+                raise HTTPException(504, "the job has not finished yet") from None
+            except JobFailed as error:
+                raise HTTPException(409 if error.status in STATES_WITHOUT_FAILURE else 500, str(error)) from None
+        return Response(_result_to_json(job_id, result), media_type="application/json")
 
     async def follow(request: Request, node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> Response:
         must_end = _end_of_stream(request)
@@ -304,39 +337,83 @@ def router(may_see: MaySee, **options: Any) -> APIRouter:
         return StreamingResponse(_stream_states(node, job_id, state, must_end), 200, headers, "text/event-stream")
 
     async def cancel(node: Node, job_id: Annotated[str, Depends(authorized_job_id)]) -> dict[str, Any]:
-        try:
+        with _lookup_errors():
             return {"id": job_id, "cancelled": await node.cancel(job_id)}
-        except JobNotFound:
-            raise HTTPException(404, "no such job") from None
-        except NotReached:
-            raise HTTPException(503, "the job cannot be looked up now") from None
 
-    routes.add_api_route("/{job_id}", tell, methods=["GET"])
-    routes.add_api_route("/{job_id}/result", wait, methods=["GET"])
-    routes.add_api_route("/{job_id}/events", follow, methods=["GET"])
-    routes.add_api_route("/{job_id}", cancel, methods=["DELETE"])
+    routes.add_api_route("/{job_id:path}", tell, methods=["GET"])
+    routes.add_api_route("/{job_id:path}/result", wait, methods=["GET"], response_model=dict[str, Any])
+    routes.add_api_route("/{job_id:path}/events", follow, methods=["GET"])
+    routes.add_api_route("/{job_id:path}", cancel, methods=["DELETE"])
     return routes
+
+
+@contextmanager
+def _lookup_errors() -> Generator[None]:
+    """Convert the errors of a lookup by job id to HTTP errors."""
+    try:
+        yield
+    except JobNotFound:
+        raise HTTPException(404, "no such job") from None
+    except (NotReached, NotRunning, TimeoutError):
+        raise HTTPException(503, "the job cannot be looked up now") from None
+    except ParamsInvalid:  # The message lists jobs that `may_see` has not allowed.
+        raise HTTPException(400, "the id does not identify one job") from None
+
+
+async def _result_before_stop(node: nodes.Node, job_id: str, timeout_s: float) -> Any:
+    """Wait for a job's result, but end with status 503 at a stop signal, because the server waits for the response."""
+    has_signal = watch_stop_signals()
+    result = asyncio.ensure_future(node.result(job_id, timeout_s))
+    try:
+        while not (await asyncio.wait([result], timeout=POLL_S))[0]:
+            if has_signal is not None and has_signal():
+                raise HTTPException(503, "the server is stopping: repeat the request")
+        return result.result()
+    finally:
+        result.cancel()
+
+
+def _members_of(result: object) -> Outcomes[object] | None:
+    """Return the outcome on each member if the result is that of a broadcast, or else None."""
+    return cast("Outcomes[object]", result) if isinstance(result, Outcomes) else None
+
+
+def _result_to_json(job_id: str, result: Any) -> bytes:
+    if (members := _members_of(result)) is not None:
+        result = {
+            name: {"status": member.status, "value": member.value, "error": member.error and str(member.error)}
+            for name, member in members.items()
+        }
+    body = {"id": job_id, "result": result}
+    with suppress(ValueError):  # Bytes are sent as text if they are valid UTF-8.
+        return _JSON.dump_json(body)
+    try:
+        return _JSON_WITH_BASE64.dump_json({**body, "bytes": "base64url"})
+    except ValueError as error:
+        raise HTTPException(406, f"the result cannot be represented as JSON: {error}") from None
 
 
 async def _state(node: nodes.Node, job_id: str) -> dict[str, Any]:
     """Return a job's state as a dict for an HTTP response. Omit arguments and errors, which can be confidential."""
+    with _lookup_errors():
+        with suppress(JobNotFound):  # the job has finished, or never existed
+            job = await node.queued_job(job_id)
+            state = {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}
+            return state if job.progress is None else {**state, "progress": asdict(job.progress)}
+        return {"id": job_id, "state": await _final_state(node, job_id)}
+
+
+async def _final_state(node: nodes.Node, job_id: str) -> str:
     try:
-        job = await node.queued_job(job_id)
-        state = {"id": job_id, "state": "failed" if job.state == "dead" else job.state, "attempt": job.attempt}
-        return state if job.progress is None else {**state, "progress": asdict(job.progress)}
-    except JobNotFound:  # the job has finished, or never existed
-        pass
-    except NotReached:
-        raise HTTPException(503, "the job cannot be looked up now") from None
-    try:
-        await node.result(job_id, RESULT_TIMEOUT_S)
+        result = await node.result(job_id, RESULT_TIMEOUT_S)
     except JobFailed as error:
-        return {"id": job_id, "state": "cancelled" if isinstance(error, JobCancelled) else "failed"}
-    except (NotReached, TimeoutError):
-        raise HTTPException(503, "the job cannot be looked up now") from None
-    except JobNotFound:
-        raise HTTPException(404, "no such job") from None
-    return {"id": job_id, "state": "succeeded"}
+        return error.status if error.status in STATES_WITHOUT_FAILURE else "failed"
+    if (members := _members_of(result)) is None:
+        return "succeeded"
+    statuses = {member.status for member in members.values()}
+    if not (ran := statuses - {"skipped", "expired"}):  # as in `broadcast_outcome`
+        return "expired" if "expired" in statuses else "skipped"
+    return ran.pop() if ran in ({"succeeded"}, {"cancelled"}) else "failed"
 
 
 async def _next_state(node: nodes.Node, job_id: str, previous: dict[str, Any]) -> dict[str, Any] | None:
@@ -344,7 +421,7 @@ async def _next_state(node: nodes.Node, job_id: str, previous: dict[str, Any]) -
     try:
         return await _state(node, job_id)
     except HTTPException as error:
-        return None if error.status_code == 404 else previous
+        return previous if error.status_code == 503 else None
 
 
 def _end_of_stream(request: Request) -> Callable[[], bool]:

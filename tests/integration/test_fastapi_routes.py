@@ -8,6 +8,7 @@ import subprocess
 import sys
 import urllib.error
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,7 @@ from tests.support.web_server import environment
 pytestmark = pytest.mark.slow
 
 APP = """
-import asyncio, os, zhero, zhero.fastapi
+import asyncio, os, pathlib, zhero, zhero.fastapi
 from fastapi import FastAPI
 
 zhero.fastapi.WAIT_MAX_S = float(os.environ["WAIT_MAX_S"])
@@ -33,7 +34,13 @@ async def export(token: str) -> None:
     await asyncio.sleep(3600)
 
 app = FastAPI(lifespan=zhero.fastapi.lifespan(tasks=[export]))
-app.include_router(zhero.fastapi.router(lambda request, job_id: True), prefix="/jobs")
+
+async def may_see(request, job_id):
+    if request.url.path.endswith("/result"):
+        asyncio.get_running_loop().call_later(0.1, pathlib.Path("waiting").touch)
+    return True
+
+app.include_router(zhero.fastapi.router(may_see), prefix="/jobs")
 
 @app.get("/start")
 async def start(delay: float) -> str:
@@ -102,8 +109,12 @@ def test_routes_report_progress_and_cancellation(tmp_path: Path) -> None:
         *[pytest.param(name, signal.SIGTERM, marks=pytest.mark.release) for name in [*SERVERS][1:]],
     ],
 )
-def test_open_stream_does_not_keep_the_server_from_stopping(tmp_path: Path, name: str, stop: int) -> None:
+def test_open_requests_do_not_keep_the_server_from_stopping(tmp_path: Path, name: str, stop: int) -> None:
     with job_on_server(tmp_path, name, 3600) as (server, url), urlopen(f"{url}/events", timeout=PATIENCE_S) as stream:
         assert b'"delayed"' in stream.readline()
-        server.send_signal(stop)
+        with ThreadPoolExecutor(1) as thread:
+            waiting = thread.submit(read, f"{url}/result?timeout=600")
+            until_sync((tmp_path / "waiting").exists)
+            server.send_signal(stop)
+            assert waiting.result()[0] == 503
         server.wait(PATIENCE_S)

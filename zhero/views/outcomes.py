@@ -44,11 +44,16 @@ def error_from_outcome(outcome: Outcome, job_id: str, task: str) -> JobFailed:
     status = Status.CRASHED if has_lost_child else outcome.status
     error_class, description = (JobExpired, "expired") if is_expired else _FAILURES[status]
     if failure is None or (status is Status.LOST and failure == JOB_LOST):
-        return error_class(f"{task} {description} (job {job_id})", job_id=job_id, kind=outcome.status.value)
+        message = f"{task} {description} (job {job_id})"
+        return error_class(message, job_id=job_id, kind=outcome.status.value, status=outcome.status_name)
     text = f"{failure.kind}: {failure.message}" if failure.message else failure.kind
     text = failure.message if is_expired else text
     error = error_class(
-        f"{task} {description}: {text}", job_id=job_id, kind=failure.kind, remote_traceback=failure.traceback
+        f"{task} {description}: {text}",
+        job_id=job_id,
+        kind=failure.kind,
+        remote_traceback=failure.traceback,
+        status=outcome.status_name,
     )
     if failure.traceback:
         error.add_note(f"remote traceback:\n{failure.traceback}")
@@ -60,7 +65,9 @@ def _error_on_member(member: str, outcome: Outcome, job_id: str, task: str) -> J
     # The member died or left. Its part of the broadcast cannot be moved to another member, so that part is lost.
     if outcome.status is Status.LOST:
         return JobLost(
-            f"{task} is lost: {member} died or left before it finished the job (job {job_id})", job_id=job_id
+            f"{task} is lost: {member} died or left before it finished the job (job {job_id})",
+            job_id=job_id,
+            status="lost",
         )
     return error_from_outcome(outcome, job_id, task)
 
