@@ -27,7 +27,7 @@ from .channel import Channel, channel_of, parent_node
 from .cluster.secrets import permissions_warning
 from .concurrency.reloader_exit import wait_for_server_at_exit
 from .core.limits import PROFILES
-from .core.membership.renames import under_old_name
+from .core.membership.renames import under_all_names
 from .core.schema.events import DiskFailed, EngineEvent, IdentityTaken, PeerDied, PeerLeft, PeerOutdated
 from .core.schema.releases import UNSUPPORTED_RELEASE
 from .core.schema.schedules import SCHEDULE_TASK
@@ -315,7 +315,7 @@ class Node(Hub):
         specs: list[TaskSpec] = []
         for own in map(definition_of, self._tasks.values()):
             spec = replace(own.spec, function=own.code.function, definition=own.code.text)
-            specs += [spec, *[under_old_name(spec, name) for name in own.options.renamed_from]]
+            specs += under_all_names(spec, own.options.renamed_from)
         return [with_cluster_limit(spec, self.settings.max_running) for spec in specs]
 
     def task(self, fields: Mapping[str, object]) -> Draft:

@@ -38,6 +38,23 @@ def shrink(order: int) -> Receipt:
     return Receipt(order)
 
 
+@zhero.task(executor="process")
+def resize(order: int) -> Receipt:
+    return Receipt(-order)
+
+
+async def test_old_code_runs_jobs_with_the_new_name_after_a_rollback(tmp_path: Path) -> None:
+    old, new = old_and_new(unique=zhero.Unique(by="order", then="replace"))
+    async with zhero.Node(tasks=[new, shrink], data_dir=tmp_path):
+        jobs = [await task.options(run_in=3600).enqueue(1) for task in (new, shrink)]
+        replaced = await new.options(run_in=3600).enqueue(2)
+    async with zhero.Node(tasks=[old, resize], data_dir=tmp_path) as node:
+        assert (await old.enqueue(2, "blue")).id == replaced.id
+        assert [await node.wake(job.id) for job in jobs] == [True, True]
+        results = [await node.result(job.id, PATIENCE_S) for job in (*jobs, replaced)]
+        assert results == ["old 1", {"order": -1}, "old 2"]
+
+
 async def test_jobs_from_a_journal_run_under_the_new_code(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     done: list[object] = []
 

@@ -9,9 +9,21 @@ from random import Random
 import pytest
 
 from tests.support.scripts import Script
-from zhero.core.membership.renames import under_old_name
-from zhero.core.schema.constraints import LimitSpec
-from zhero.core.schema.requests import ActionResult, FindJob, PauseJobs, RetryFailedJob, StartTask, StopTask
+from zhero.codec.values import decode, encode
+from zhero.core.membership.renames import under_all_names
+from zhero.core.schema.constraints import LimitSpec, UniqueRule
+from zhero.core.schema.ids import keyed_id
+from zhero.core.schema.requests import (
+    Accepted,
+    ActionResult,
+    Enqueue,
+    FindJob,
+    GetStatus,
+    PauseJobs,
+    RetryFailedJob,
+    StartTask,
+    StopTask,
+)
 from zhero.core.schema.values import JobState, TaskSpec
 from zhero.sim.tasks import SimTask
 
@@ -30,11 +42,25 @@ class Rename:
 
     def deploy(self, *names: str) -> None:
         for name in names:
-            self.script.deploy(name, [self.new.spec, under_old_name(self.new.spec, "old")])
+            self.script.deploy(name, under_all_names(self.new.spec, ["old"]))
 
     def roll_back(self, *names: str) -> None:
         for name in names:
             self.script.deploy(name, [self.old.spec])
+
+    def restart_with_old_code(self) -> None:
+        """Roll back with new processes, which have never seen a member announce the rename."""
+        for name in "ba":
+            self.script.stop(name)
+        self.roll_back("a", "b")
+        self.script.form_cluster("a", "b")
+
+    def roll_back_by(self, method: str) -> None:
+        self.restart_with_old_code() if method == "restart" else self.roll_back("a", "b")
+
+    def set_workers(self, count: int) -> None:
+        for name in "ab":
+            self.script.set_workers(name, count)
 
     def drop_old_name(self) -> None:
         for name in "ab":
@@ -73,8 +99,7 @@ def test_periodic_task_keeps_its_rhythm_through_deploy_and_rollback(kind: str, f
         script.wait(seconds=phase_s)
         step()
     assert [started.run.header.task for started in script.runs][-5:] == ["old", "new", "old", "new", "new"]
-    # A rollback during a run separates the names, so the next interval counts from the start of that run.
-    assert rename.gaps_s()[-4:] == [gap_s, gap_s if phase_s > 3 else PERIOD_S, gap_s, gap_s]
+    assert rename.gaps_s()[-4:] == [gap_s] * 4
 
 
 def test_run_under_the_old_name_delays_the_next_run() -> None:
@@ -167,6 +192,111 @@ def test_job_that_is_held_after_a_restart_runs_under_the_new_code() -> None:
     script.wait_until(lambda: script.has_succeeded(job))
 
 
+def schedules_and_missing(script: Script, name: str) -> tuple[list[str], list[str]]:
+    status = script.call(name, GetStatus())
+    return [schedule.task for schedule in status.schedules], status.missing
+
+
+@pytest.mark.parametrize("last", ["a", "b"])
+def test_schedule_runs_on_the_old_code_while_the_last_new_node_drains(last: str) -> None:
+    old, busy = SimTask(TaskSpec("old", frequency_ms=2_000, fixed_rate=True)), SimTask(TaskSpec("busy"), (8_000, 8_000))
+    new, other = replace(old, spec=replace(old.spec, name="new")), "b" if last == "a" else "a"
+    script = Script("a", "b", tasks=[old, new, busy], workers=4)
+    script.deploy(last, [*under_all_names(new.spec, ["old"]), busy.spec])
+    script.deploy(other, [old.spec])
+    script.form_cluster("a", "b")
+    job = script.enqueue(last, busy)
+    script.wait_until(lambda: script.runs_of(job))
+    count = len(script.runs)
+    script.stop(last)
+    assert [started.node for started in script.runs[count:]].count(other) >= 3
+    script.wait(seconds=5)
+    assert {round(after.at_s - before.at_s) for before, after in pairwise(script.runs[count:])} == {2}
+    assert schedules_and_missing(script, other) == (["old"], [])
+
+
+@pytest.mark.parametrize("method", ["rolling", "restart"])
+@pytest.mark.parametrize("kind", ["interval", "cron"])
+def test_removed_periodic_task_leaves_no_run_and_stays_due(kind: str, method: str) -> None:
+    spec = TaskSpec("old", frequency_ms=50_000) if kind == "interval" else TaskSpec("old", cron="50000 UTC")
+    rename = Rename(SimTask(spec))
+    script = rename.script
+    rename.set_workers(0)
+    script.wait_until(lambda: script.delayed_queue("a").shard.occurrences)
+    for name in "ba" if method == "restart" else ():
+        script.stop(name)
+    for name in "ab":
+        script.deploy(name, [])
+    if method == "restart":
+        script.form_cluster("a", "b")
+    script.wait(seconds=1)
+    assert schedules_and_missing(script, "a") == ([], [])
+    assert not script.delayed_queue(script.owners()[0]).shard.occurrences
+    count = len(script.runs)
+    rename.set_workers(1)
+    rename.roll_back("a", "b")
+    script.wait(seconds=5)
+    assert len(script.runs) == count + 1
+
+
+@pytest.mark.parametrize("method", ["rolling", "restart"])
+@pytest.mark.parametrize("returns", [False, True], ids=["rollback", "rollback and deploy"])
+def test_order_holds_across_a_rollback(method: str, returns: bool) -> None:
+    limit = LimitSpec("old()", running=1, in_order=True)
+    old = SimTask(TaskSpec("old", limits=(limit,)), run_ms=(2_000, 2_000))
+    rename = Rename(old, limits=(replace(limit, name="new()"),))
+    script = rename.script
+    rename.set_workers(0)
+    rename.deploy("a", "b")
+    jobs = [script.enqueue(name, rename.new) for name in "ab"]
+    rename.roll_back_by(method)
+    jobs += [script.enqueue(name, old) for name in "ab"]
+    rename.set_workers(4)
+    script.wait(seconds=3)
+    if returns:
+        rename.deploy("a", "b")
+    script.wait_until(lambda: all(map(script.has_succeeded, jobs)))
+    assert [started.run.job for started in script.runs] == jobs
+    assert min(rename.gaps_s()) >= 2
+    script.finish()
+
+
+@pytest.mark.parametrize("method", ["rolling", "restart"])
+@pytest.mark.parametrize("then", ["keep", "replace", "custom id"])
+def test_old_code_finds_duplicates_under_the_new_name_after_a_rollback(then: str, method: str) -> None:
+    key = "order" if then == "custom id" else ""
+    rename = Rename(SimTask(TaskSpec("old", unique=None if key else UniqueRule(("k",), then=then))))
+    script = rename.script
+
+    def enqueue(task: str, value: int) -> Accepted:
+        job = keyed_id(task, key) if key else script.new_job("b")
+        params = encode({"k": 1, "value": value}, "params")
+        return script.call("b", Enqueue(task, [(job, params)], delay_ms=40_000, keyed=bool(key), key=key))
+
+    rename.deploy("a", "b")
+    first = enqueue("new", 1)
+    rename.roll_back_by(method)
+    assert enqueue("old", 2) == Accepted(first.jobs, True)
+    rename.deploy("a", "b")
+    script.wait(seconds=45)
+    assert [decode(started.run.params)["value"] for started in script.runs] == [2 if then == "replace" else 1]
+
+
+@pytest.mark.parametrize("scope", ["any", "all"])
+def test_job_with_the_new_name_follows_pauses_of_the_old_code(scope: str) -> None:
+    rename = Rename(SimTask(TaskSpec("old", scope)))
+    script = rename.script
+    rename.deploy("a", "b")
+    script.enqueue("b", rename.new, delay_s=20)
+    rename.restart_with_old_code()
+    assert script.call("b", PauseJobs("old")) == ActionResult(True)
+    script.wait(seconds=25)
+    assert (script.runs, schedules_and_missing(script, "a")) == ([], ([], []))
+    assert script.call("b", PauseJobs("old", is_lifted=True)) == ActionResult(True)
+    script.wait(seconds=2)
+    assert len(script.runs) == 1 + (scope == "all")
+
+
 @pytest.mark.parametrize("seed", [*range(3), *[pytest.param(seed, marks=pytest.mark.release) for seed in range(3, 45)]])
 def test_periodic_task_runs_once_per_period_through_random_deploys_and_faults(seed: int) -> None:
     rng = Random(seed)
@@ -183,6 +313,6 @@ def test_periodic_task_runs_once_per_period_through_random_deploys_and_faults(se
     rename.deploy("a", "b")
     count = len(script.runs)
     script.wait_until(lambda: len(script.runs) > count + 1)
-    # A run whose node has gone starts again, or waits for a node that has its name.
+    # A run whose node has gone starts again.
     enqueued_ms = sorted({started.run.job: started.run.enqueued_at_ms for started in script.runs}.values())
     assert all(after - before > PERIOD_S * 500 for before, after in pairwise(enqueued_ms))

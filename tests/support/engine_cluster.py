@@ -93,13 +93,14 @@ class Peer:
         zone: str = "",
         durable_disk: bool = False,
         pools: Sequence[str] = (ANY_QUEUE,),
+        version: str = "0",
     ) -> None:
         number = len(cluster.peers) + 1
         self.name = name
         self.endpoint = endpoint = f"tcp://{name}:1" if host is None else f"tcp://{host}:{name}"
         incarnation = Incarnation(node or NodeId(number.to_bytes(16)), boot, 0)
         member = MemberInfo(
-            incarnation, name, endpoint, number, "0", f"tcp://{name}:2", zone=zone, durable_disk=durable_disk
+            incarnation, name, endpoint, number, version, f"tcp://{name}:2", zone=zone, durable_disk=durable_disk
         )
         limits = limits or Limits()
         self.cluster = cluster
@@ -339,6 +340,7 @@ class Cluster:
         zone: str = "",
         durable_disk: bool = True,
         queues: dict[str, int] | None = None,
+        version: str = "0",
     ) -> Peer:
         """Start a peer.
 
@@ -373,6 +375,7 @@ class Cluster:
             zone=zone,
             durable_disk=durable_disk and disk is not None,
             pools=[*pools],
+            version=version,
         )
         self.peers[name] = peer
         if awaits_local_journals:

@@ -453,7 +453,7 @@ class Draining:
         if self._context.awaited_journals.is_incomplete:
             return False  # The next node finds the jobs in the journal.
         return local.has_workers and any(
-            work[0] in local.specs and local.serves(work[2]) and not self._member_list.pauses.is_paused(work)
+            local.spec_for(work) and local.serves(work[2]) and not self._member_list.pauses.is_paused(work)
             for log in self._shards
             for work in log.shard.queue.work_that_may_start(self._until_ms)
         )

@@ -608,7 +608,11 @@ class Engine:
             context.dispositions.handle_returned(log, self.me.incarnation, refused, now_ms)
         context.reports.retry_early_reports(now_ms)
         context.ownership.announce_if_new(now_ms)
+        for log in context.shards.logs:
+            context.learn_renames(log, now_ms)
         context.scheduler.process_pending(now_ms)
+        if not (context.is_gated or context.members.awaits_task_tables):
+            context.scheduler.withdraw_orphaned_runs()
         self._components.calls.routing.process_pending(now_ms)
         is_incomplete = context.is_gated or context.unique.awaits_inbox
         context.dispatcher.is_unconfirmed = context.membership.is_unconfirmed or is_incomplete
@@ -751,6 +755,8 @@ class JobPipeline:
         must_repeat = False
         for log in self._context.shards.logs:
             shard = log.shard
+            if shard.jobs.headers.renames:
+                self._context.learn_renames(log, now_ms)
             if shard.dead or shard.results.bytes:
                 must_repeat |= self._eviction.process_pending(now_ms)
             if shard.unique.is_dirty:

@@ -147,7 +147,7 @@ class TaskEvent:
             - "paused", "resumed": The task was paused or resumed. If the pause applies only to jobs with certain
               argument values, `detail` has those values.
             - "missing": Jobs of the task are waiting, but no member defines the task.
-            - "mixed": Members have different definitions of the task.
+            - "mixed": Members have different definitions of the task, or one runs a release that ignores its rename.
             - "renamed": The task now uses a different function than when its jobs were enqueued. No worker has the old
               function, so the jobs run the new function.
         name: The name of the task.

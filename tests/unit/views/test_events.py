@@ -73,6 +73,8 @@ VALUES: dict[str, Any] = {
     "replaced": True,
     "ends_in_ms": 0,
     "function": "shop:add",
+    "earlier_name": "sum",
+    "node_name": "web-2",
     "replacement": "shop:plus",
     "seeds": ("tcp://10.0.0.7:7040",),
     "remaining_ms": 25_000,

@@ -315,7 +315,8 @@ class Admission:
         header = self._headers.get(cache_key)
         if header is None:
             spec = self._specs[call.task]
-            required = parse_definition(definition)
+            renamed_from = parse_definition(spec.definition).renamed_from
+            required = parse_definition(definition or call.function)._replace(renamed_from=renamed_from)
             if spec.scope == "all":  # A broadcast goes to every member that can run it, whatever its version.
                 required = required._replace(version=0)
             header = self._headers[cache_key] = replace(
@@ -324,7 +325,7 @@ class Admission:
                 inherits_priority=call.priority is None,
                 announce=spec.announce if call.announce is None else call.announce,
                 function=call.function,
-                definition=required.text if definition else "",
+                definition=required.text if definition or renamed_from else "",
             )
         if call.carried:
             header = replace(header, carried=call.carried)

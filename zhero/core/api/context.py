@@ -60,6 +60,7 @@ class Context:
         pools: Sequence[str],
         has_journal: bool,
     ) -> None:
+        self._listener = listener
         self.limits = limits
         self.profile = profile
         self.codec = codec
@@ -110,6 +111,13 @@ class Context:
             *(members, shards, replicas, outbox, assignments.moves.sources_of, limits.journal_wait_ms),
             is_enabled=has_journal,
         )
+
+    def learn_renames(self, log: ShardLog, now_ms: int) -> None:
+        """Apply the renames that the jobs of a shard have brought. Call this before jobs are compared or dispatched."""
+        headers = log.shard.jobs.headers
+        stored, headers.renames = headers.renames, {}
+        if stored and self.members.renames.learn(stored):
+            self._listener.handle_tasks_changed(now_ms)
 
     @property
     def is_gated(self) -> bool:

@@ -202,6 +202,7 @@ class EnqueueCalls:
         """
         log = self._shards.delayed
         assert log is not None
+        self._context.learn_renames(log, now_ms)
         # The jobs of a merged call are validated one by one.
         if (refused := self._validate_at_owner(call) if call.merged is None else check_merged(call)) is not None:
             self._replies.send(caller, refused)

@@ -104,5 +104,5 @@ class HistoryPort:
         self.calls = calls
         self.counters = counters
         self.name_of = context.members.name_of
-        self.task_specs = context.members.specs
+        self.task_specs = context.members.job_specs
         self.wait_times: Mapping[str, Sequence[int]] = context.dispatcher.wait_times.by_task

@@ -123,7 +123,7 @@ class Inspection:
         shards, unserved = [log.shard for log in self._shards], unserved_copies(self._context)
         tasks = {header.task for shard in shards + unserved for header in shard.jobs.headers.from_number(0)}
         is_moving = any(shard.dynamic_schedules.active_rows(key) for shard in unserved)
-        for task in tasks.union(self._member_list.specs):
+        for task in tasks.union(self._member_list.job_specs):
             job = keyed_id(task, key)
             info = self._find(job)
             finished_in = next((shard for shard in shards if job in shard.results), None) if info is None else None
@@ -267,7 +267,8 @@ class Inspection:
         # The counts can include cancelled jobs.
         missing: dict[str, int] = {}
         for log in self._shards:
-            waiting = [(task, count) for (task, _, _), count in log.shard.queue.waiting_work().items()]
+            works = log.shard.queue.waiting_work().items()
+            waiting = [(work[0], count) for work, count in works if not self._member_list.members_for(work)]
             for task, count in (*waiting, *[(task, 1) for task in log.shard.dynamic_schedules.blocked.values()]):
                 if count and task not in self._member_list.specs:
                     missing[task] = missing.get(task, 0) + count
@@ -332,8 +333,7 @@ class NamedQueues:
 
     def _is_unserved(self, work: WorkKey) -> bool:
         """Return whether members have the task of these jobs, but none of them serves their queue."""
-        task, _, queue = work
-        members = [member for member in self._context.members if task in member.specs]
+        queue, members = work[2], self._context.members.members_for(work)
         if queue == ANY_QUEUE or not members or self._context.members.awaits_task_tables:
             return False
         workers = [member for member in members if not member.lacks_workers]

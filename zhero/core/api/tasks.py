@@ -7,10 +7,11 @@ that are already waiting follow the new priorities and limits (see `current_poli
 A *pause rule* prevents matching jobs from starting. Members send their pause rules together with their task
 definitions. A scheduled run is skipped if it becomes due while its task is paused.
 
-This module emits an event for two problems:
+This module emits an event for three problems:
 
 - Members define the same task differently.
 - A task has waiting jobs, but no member defines the task.
+- This node has a renamed task, and a member runs a release that does not know renames.
 
 Each problem is reported once. It is reported again only if it comes back, or if the definitions change.
 """
@@ -23,10 +24,11 @@ from dataclasses import replace
 from ..dispatch.limit_pauses import redact_filter
 from ..membership.member_list import MemberList
 from ..schema.constraints import TAKE_TASK_PREFIX, LimitSpec
-from ..schema.events import TaskMissing, TaskMixed, TaskPaused
+from ..schema.events import RenameUnsupported, TaskMissing, TaskMixed, TaskPaused
 from ..schema.payloads import NO_PARAMS
 from ..schema.policies import Policies, TaskPolicy
 from ..schema.queues import ANY_QUEUE
+from ..schema.releases import is_previous_release
 from ..schema.schedules import SCHEDULE_TASK
 from ..schema.timestamps import deadline_after, earliest
 from ..schema.values import Pause, TaskSpec
@@ -52,6 +54,7 @@ class TaskTables:
         self._inspection = inspection
         self._outbox = context.outbox
         self._mixed: set[str] = set()
+        self._unsupported: list[RenameUnsupported] = []
         self._paused: dict[tuple[str, bytes], Pause] = {}  # The pauses that were reported.
         self._missing: set[str] = set()
         self._remind_at_ms: int | None = None  # None while nothing is paused.
@@ -63,6 +66,7 @@ class TaskTables:
         self._update_policies()
         self._apply_specs(old_specs, now_ms)
         self._report_mixed()
+        self._report_unsupported_renames()
         if self._member_list.renames.current_names and self._member_list.pauses.has_changed:
             self._apply_pauses(now_ms)
         self._announce()
@@ -82,11 +86,13 @@ class TaskTables:
 
         Call this method after a member has sent its task definitions or has left the cluster.
         """
+        old_job_specs = dict(self._member_list.job_specs)
         old_specs = self._member_list.merge_specs()
         self._update_policies()
-        if old_specs != self._member_list.specs:
+        if old_specs != self._member_list.specs or old_job_specs != self._member_list.job_specs:
             self._apply_specs(old_specs, now_ms)
         self._report_mixed()
+        self._report_unsupported_renames()
         if self._member_list.pauses.has_changed:
             self._apply_pauses(now_ms)
 
@@ -163,6 +169,16 @@ class TaskTables:
                 self._outbox.emit(TaskMixed(task, others, tuple(sorted(functions)) if len(functions) > 1 else ()))
         self._mixed = set(self._member_list.mismatch_counts)
 
+    def _report_unsupported_renames(self) -> None:
+        """Emit `RenameUnsupported` for each renamed task of this node and each member with zhero 0.3.0."""
+        nodes = [member.info.name for member in self._member_list.others if is_previous_release(member.info)]
+        specs = self._member_list.local.specs.values()
+        events = [RenameUnsupported(it.renamed_to, it.name, node) for node in nodes for it in specs if it.renamed_to]
+        for event in events:
+            if event not in self._unsupported:
+                self._outbox.emit(event)
+        self._unsupported = events
+
     def report_missing(self) -> None:
         """Emit a `TaskMissing` event for each task that has waiting jobs but is not defined on any member.
 
@@ -181,8 +197,9 @@ def current_policies(member_list: MemberList, previous: Policies) -> dict[str, T
     tables = {member.tasks_hash: member.specs for member in member_list}.values()
     policies = dict(previous)
     shared: dict[str, LimitSpec] = {}
-    for spec in sorted(member_list.specs.values(), key=lambda spec: spec.version):
-        others = [table[spec.name] for table in tables if spec.name in table]
+    for spec in sorted(member_list.job_specs.values(), key=lambda spec: spec.version):
+        name = spec.name if spec.name in member_list.specs else spec.renamed_to
+        others = [table[name] for table in tables if name in table]
         policy = _combine([spec, *[other for other in others if other.version == spec.version]])
         policies[spec.name] = policy._replace(other_names=member_list.renames.other_names(spec.name))
         shared.update({limit.name: limit for limit in policy.limits})

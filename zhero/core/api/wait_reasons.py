@@ -86,9 +86,9 @@ class WaitExplainer:
         task, _, queue = work
         if task.startswith(TAKE_TASK_PREFIX) or self._workers(work):  # A permit request needs no worker.
             return None
-        if task not in self._member_list.specs:
+        if not (members := self._member_list.members_for(work)):
             return Wait("no_task")
-        workers = [member for member in self._member_list if task in member.specs and member.has_workers]
+        workers = [member for member in members if member.has_workers]
         if not workers:
             return Wait("no_workers")
         return Wait("no_version" if any(member.serves(queue) for member in workers) else "no_queue")

@@ -21,6 +21,7 @@ from ..membership.majority import Majority
 from ..membership.member_list import MemberList, SlotPool
 from ..replication.backup import Replicas
 from ..replication.log import LocalShards, ShardLog
+from ..schema.definitions import name_among
 from ..schema.effects import Outbox
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardId
@@ -302,7 +303,8 @@ class Assignments:
         for run in runs:
             job = run.job
             lacks_params = message.omits_params and not self._restore_params(shard_id, run)
-            if is_fenced or lacks_params or job in queued or run.header.task not in specs:
+            has_task = run.header.task in specs or name_among(specs, run.header.task, run.header.definition)
+            if is_fenced or lacks_params or job in queued or not has_task:
                 returned.append(job)
             elif job in in_flight and self._adopt_running(shard_id, run):
                 continue

@@ -44,7 +44,7 @@ class FanOut:
             wanted = log.shard.queue.ready_queues.broadcast_work()
             self._member_list.match_workers(wanted)
             paused = self._member_list.pauses.tasks
-            runnable = {work for work in wanted if work[0] in self._member_list.specs and work[0] not in paused}
+            runnable = {work for work in wanted if self._member_list.members_for(work) and work[0] not in paused}
             for job in log.shard.queue.ready_queues.take_broadcasts(runnable):
                 self._fan_out(log, job, now_ms)
             for incarnation in log.shard.queue.ready_queues.pinned_members:
@@ -89,8 +89,8 @@ class FanOut:
         unrunnable = {
             work
             for work in wanted
-            if member.lacks_task(work[0])
-            or (member.tasks_hash and work not in member.eligible_work and work[0] not in paused)
+            if member.tasks_hash
+            and (not member.spec_for(work) or (work not in member.eligible_work and work[0] not in paused))
         }
         if not is_leaving and not unrunnable:
             return

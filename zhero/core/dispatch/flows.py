@@ -367,7 +367,7 @@ class WorkflowRunner:
         if not mapped.unqueued:
             graph.unqueued.popleft()
         header, step = log.shard.jobs.record_of(graph.jobs[number]).header, step_of(log.shard, graph.jobs[number])
-        spec = self._member_list.specs.get(header.task)
+        spec = self._member_list.job_specs.get(header.task)
         element_step = StepSpec(
             step.flow, number, is_element=True, retries=step.retries, is_result_used=number in graph.consumers
         )

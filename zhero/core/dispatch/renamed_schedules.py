@@ -48,14 +48,15 @@ def _copy(log: ShardLog, source: ScheduleState, name: str, *, is_stopped: bool) 
     if target is not None and not source.is_cron:
         number = number if target.is_cron else max(number, target.number)
         due_at_ms -= source.frequency_ms if target.running else 0
-    entry = replace(_as_entry(source), task=name, number=number, due_at_ms=due_at_ms)
-    if target is None or entry != _as_entry(target) or (target.stopped and not is_stopped):
+    entry = replace(as_entry(source), task=name, number=number, due_at_ms=due_at_ms)
+    if target is None or entry != as_entry(target) or (target.stopped and not is_stopped):
         log.append(entry)
     if is_stopped and not log.shard.schedules[name].stopped:
         log.append(ScheduleStopped(name))
 
 
-def _as_entry(state: ScheduleState) -> ScheduleSet:
+def as_entry(state: ScheduleState) -> ScheduleSet:
+    """Return the log entry that sets a schedule to `state`."""
     return ScheduleSet(
         state.task, state.frequency_ms, state.fixed_rate, state.number, state.due_at_ms, state.cron, state.is_new
     )

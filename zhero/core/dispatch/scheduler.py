@@ -11,7 +11,8 @@ the same job.
 - An overdue schedule runs once, however many periods have passed. No run starts early.
 - For a broadcast task, which runs on every node, the period counts from the dispatch of a run, not from its end.
 - A changed period applies immediately, counted from the end of the last run.
-- A schedule is inactive while no member defines its task as periodic.
+- A schedule is inactive while no member defines its task as periodic. If no member has the task at all, the schedule
+  is not listed, and takes back a run that has not started.
 
 `cron_scheduler.py` handles tasks with a cron expression, and `dynamic_scheduler.py` handles dynamic schedules.
 """
@@ -19,6 +20,7 @@ the same job.
 from __future__ import annotations
 
 from collections.abc import Container, Mapping
+from dataclasses import replace
 
 from ...errors import Bug
 from ..membership.member_list import MemberList
@@ -37,8 +39,8 @@ from ..schema.timestamps import deadline_after, earliest, time_until
 from ..schema.values import JobInfo, JobState, Status, TaskSpec
 from .cron_scheduler import CronScheduler
 from .dynamic_scheduler import SCHEDULES_PER_ITERATION, DynamicScheduler
-from .occurrences import give_up_retries, is_failing_for_long
-from .renamed_schedules import adopt_furthest, share_change
+from .occurrences import drop_silently, give_up_retries, is_failing_for_long, is_unstarted
+from .renamed_schedules import adopt_furthest, as_entry, share_change
 
 DUE_MAX_COUNT = 1_000
 """Maximum number of jobs per shard that become ready in one loop iteration. The next iteration follows immediately."""
@@ -167,6 +169,17 @@ class Scheduler:
         if log.shard.schedule_table.has_imports:
             self.handle_tasks_changed(self._specs, now_ms)
         self.dynamic.check_rows(log, now_ms)
+
+    def withdraw_orphaned_runs(self) -> None:
+        """Remove the unstarted runs of tasks that no member has. Their schedules stay due, in case the task returns."""
+        for schedule in [it for it in self._schedules.values() if it.running and self._spec_of(it.task) is None]:
+            job, shard = schedule.running, self._log.shard
+            # A cron run gets the same id again, which the shard refuses while it remembers importing that id.
+            if not is_unstarted(shard, job) or (schedule.is_cron and shard.results.was_imported(job)):
+                continue
+            drop_silently(self._log, [job])
+            if schedule.is_cron and not schedule.stopped:
+                self._append(replace(as_entry(schedule), number=schedule.number - 1))
 
     def _is_periodic(self, task: str) -> bool:
         spec = self._spec_of(task)
@@ -408,7 +421,7 @@ class Scheduler:
                 self._next_number(schedule) if schedule.is_waiting and schedule.is_cron else 0,
             )
             for schedule in schedules
-            if schedule.task not in self._renames.current_names
+            if schedule.task in self._specs and schedule.task not in self._renames.current_names
         ]
 
     def next_occurrences(self) -> list[JobInfo]:

@@ -229,6 +229,7 @@ class Endings:
         if record.job in self._jobs.dead:
             self.take_failed_job(record.job)
         self._jobs.dead[record.job] = record
+        self._jobs.headers.note_rename(record.header)
         self.dead_bytes += record.failed_job_size
         self._unique.add(record)
         self._steps.update(record)

@@ -493,6 +493,7 @@ class Shard:
         record.params, record.due_at_ms, record.checkpoint = entry.params, due_at_ms, b""
         if entry.header is not None:
             record.header, record.tries, record.crash_count, record.never_expires = entry.header, 0, 0, False
+            self.jobs.headers.note_rename(record.header)
             self.queue.enqueue_unblocked(self.unique.update_header(record))
         self.jobs.bytes += record.size
         record.params_version = Version(self.epoch, self.last_index) if entry.version is None else entry.version

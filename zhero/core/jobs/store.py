@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from ...errors import Bug
+from ..schema.definitions import parse_definition
 from ..schema.entries import Entry
 from ..schema.ids import JobId
 from ..schema.members import Incarnation, ShardName
@@ -36,12 +37,20 @@ class HeaderTable:
     table only grows. Its size is bounded by the number of distinct combinations of task and options.
 
     The headers are numbered in the order in which they are added.
+
+    Attributes:
+        renames: The earlier names of the tasks of recently added jobs. The primary reads and clears this dictionary.
     """
 
     def __init__(self) -> None:
         self.by_number: list[Header] = []
         self._numbers: dict[Header, int] = {}
         self._last: tuple[Header | None, int] = None, 0
+        self.renames: dict[str, tuple[str, ...]] = {}
+
+    def note_rename(self, header: Header) -> None:
+        if header.definition and (names := parse_definition(header.definition).renamed_from):
+            self.renames[header.task] = names
 
     def intern(self, header: Header) -> int:
         """Return the number of `header` in this table. A new header is added and gets the next number."""
@@ -51,6 +60,7 @@ class HeaderTable:
         if header not in self._numbers:
             self._numbers[header] = len(self.by_number)
             self.by_number.append(header)
+            self.note_rename(header)
         number = self._numbers[header]
         self._last = header, number
         return number
@@ -356,6 +366,7 @@ class JobStore:
             self.progress[job] = progress
 
     def add_record(self, record: JobRecord) -> None:
+        self.headers.note_rename(record.header)
         self.records[record.job] = record
         self._state_counts[record.state] += 1
         self.bytes += record.size

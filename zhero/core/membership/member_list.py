@@ -19,10 +19,11 @@ from ...errors import Bug
 from ..lazy_dataclass import dataclass
 from ..limits import MEMBERS_MAX_COUNT
 from ..schema.codec import NO_CODEC, ParamsMatcher
-from ..schema.definitions import Definition, parse_definition
+from ..schema.definitions import Definition, name_among, parse_definition
 from ..schema.ids import NodeId
 from ..schema.members import Incarnation, MemberInfo, MemberState, MemberUpdate, ShardSummary
 from ..schema.queues import ANY_QUEUE, PoolSlots
+from ..schema.releases import is_previous_release
 from ..schema.values import Pause, TaskSpec, WorkKey
 from .lifecycle import Lifecycle
 from .losses import LossList
@@ -191,9 +192,10 @@ class Member:
         """Whether the member has reported that it has no workers or accepts no more jobs."""
         return self.heartbeat_count > 0 and not self.has_workers
 
-    def lacks_task(self, task: str) -> bool:
-        """Return True if the member does not define `task`. Return False if its list of tasks has not arrived yet."""
-        return self.tasks_hash != 0 and task not in self.specs
+    def spec_for(self, work: WorkKey) -> TaskSpec | None:
+        """Return the member's task that would run these jobs, under their own name or an earlier one, or None."""
+        definition = "" if is_previous_release(self.info) else work[1]
+        return self.specs.get(name_among(self.specs, work[0], definition))
 
     @property
     def as_update(self) -> MemberUpdate:
@@ -231,6 +233,7 @@ class MemberList:
             is safe to remove members during an iteration.
         departed: The members that have died or left, by incarnation, oldest first.
         specs: The tasks of all members, by name. They are used to validate enqueue calls and schedules.
+        job_specs: The tasks that stored jobs follow: `specs`, and the new names of renames that were rolled back.
         mismatch_counts: For each task, the number of members whose definition conflicts with the definition in `specs`.
         matched_work: The kinds of jobs that `match_workers` has already processed.
     """
@@ -248,6 +251,7 @@ class MemberList:
         self.local.set_pools(pools)
         self.departed: dict[Incarnation, DepartedMember] = {}
         self.specs: dict[str, TaskSpec] = {}
+        self.job_specs: dict[str, TaskSpec] = {}
         self.mismatch_counts: dict[str, int] = {}
         # Task -> all parameters that any member has for it, only for tasks whose parameters differ between members.
         self.signatures: dict[str, Definition] = {}
@@ -274,6 +278,10 @@ class MemberList:
     def get(self, incarnation: Incarnation) -> Member | None:
         """Return the live member with this incarnation, or None."""
         return self.members.get(incarnation)
+
+    def members_for(self, work: WorkKey) -> list[Member]:
+        """Return the members that have the task of these jobs, under its own name or an earlier one."""
+        return [member for member in self if member.spec_for(work)]
 
     def get_by_node(self, node: NodeId) -> Member | None:
         """Return the live member with this node id, or None."""
@@ -396,8 +404,10 @@ class MemberList:
                 if (not spec.renamed_to, spec.version) > (not known.renamed_to, known.version):
                     self.specs[spec.name] = spec
         self.renames.rebuild(tables.values())
-        for old, new in self.renames.current_names.items():
-            self.specs[old] = under_old_name(self.specs[new], old)
+        aliases = {old: under_old_name(self.specs[new], old) for old, new in self.renames.current_names.items()}
+        self.specs.update({name: spec for name, spec in aliases.items() if name in self.specs})
+        self.job_specs.clear()
+        self.job_specs.update(self.specs | aliases)
         mismatch_counts: Counter[str] = Counter()
         for table_hash, specs in tables.items():
             mismatch_counts.update(
@@ -421,12 +431,13 @@ class MemberList:
         The result is stored in `Member.eligible_work` and `SlotPool.eligible_work`, and is cached until `clear_matches`
         is called.
 
-        A member must define the task. Members are then filtered by these conditions, in order:
+        A member must have the task or an earlier name of it. Members are then filtered by these conditions, in order:
 
         1. The member's task is a version of the job's task, and not an unrelated task with the same name.
         2. The member's function accepts the job's arguments.
         3. The member's `version` of the task is at least as high as the job's version.
         4. The member has workers.
+        5. The member has the job's own task name, and serves its queue.
 
         A condition is skipped if it would exclude all remaining members. Finally, the member must serve the queue.
         """
@@ -438,9 +449,10 @@ class MemberList:
                 self.matched_work.add(work)  # no member may run a paused job
                 continue
             # Conditions are skipped so that a job never waits forever for code that a deploy has removed.
-            candidates = [member for member in self.members.values() if task in member.specs]
+            specs = {member.incarnation: spec for member in self.members.values() if (spec := member.spec_for(work))}
+            candidates = [self.members[incarnation] for incarnation in specs]
             same_program = [
-                member for member in candidates if definition_of(member.specs[task]).is_same_program(required)
+                member for member in candidates if definition_of(specs[member.incarnation]).is_same_program(required)
             ]
             if candidates and not same_program:
                 self.unmatched_programs.append((task, required.function))
@@ -449,13 +461,15 @@ class MemberList:
             # A member without workers can satisfy the next two conditions. A job from a newly deployed web process then
             # matches only that process, and waits until the new workers have joined.
             candidates = [
-                member for member in candidates if definition_of(member.specs[task]).accepts(required)
+                member for member in candidates if definition_of(specs[member.incarnation]).accepts(required)
             ] or candidates
             candidates = [
-                member for member in candidates if member.specs[task].version >= required.version
+                member for member in candidates if specs[member.incarnation].version >= required.version
             ] or candidates
             if work[1]:
                 candidates = [member for member in candidates if not member.lacks_workers] or candidates
+            if required.renamed_from and queue != ANY_QUEUE:  # A broadcast runs on the old code too.
+                candidates = [it for it in candidates if task in it.specs and it.serves(queue)] or candidates
             for member in candidates:
                 if member.serves(queue):
                     member.eligible_work.add(work)

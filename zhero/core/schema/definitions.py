@@ -9,6 +9,7 @@ For speed, a definition is sent and stored as one string. The string is parsed o
 
 from __future__ import annotations
 
+from collections.abc import Container
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -18,6 +19,7 @@ DEFINITION_MAX_LENGTH = 4_000
 A longer one omits the parameter names, so any member with the task may get the job.
 """
 _ANY = "**"
+_NAME_SEPARATOR = "\n"
 
 
 class Definition(NamedTuple):
@@ -35,6 +37,7 @@ class Definition(NamedTuple):
         optional: The names of the parameters with a default. For a job, the names of the arguments that it might pass.
         takes_any: Whether the function accepts any keyword argument.
         has_signature: Whether `required`, `optional` and `takes_any` are known.
+        renamed_from: The earlier names of the task, under which a job can run after a rollback.
     """
 
     function: str = ""
@@ -45,6 +48,7 @@ class Definition(NamedTuple):
     optional: tuple[str, ...] = ()
     takes_any: bool = False
     has_signature: bool = False
+    renamed_from: tuple[str, ...] = ()
 
     @property
     def text(self) -> str:
@@ -53,8 +57,9 @@ class Definition(NamedTuple):
         fields = [self.function, self.file, self.digest, str(self.version)]
         optional = (*self.optional, _ANY) if self.takes_any else self.optional
         signature = [" ".join(self.required), " ".join(optional)] if self.has_signature else []
-        text = "\0".join([*fields, *signature])
-        return text if len(text) <= DEFINITION_MAX_LENGTH else "\0".join(fields)
+        names = [_NAME_SEPARATOR.join(self.renamed_from)] if self.renamed_from else []  # zhero 0.3.0 ignores this field
+        texts = ["\0".join(parts) for parts in ([*fields, *signature, *names], [*fields, *names])]
+        return next((text for text in texts if len(text) <= DEFINITION_MAX_LENGTH), "\0".join(fields))
 
     def is_same_program(self, other: Definition) -> bool:
         """Return whether two definitions seem to be versions of one task, and not unrelated tasks that share a name.
@@ -96,6 +101,8 @@ def parse_definition(text: str) -> Definition:
     if len(fields) < 4 or not (fields[3].isascii() and fields[3].isdigit()):
         return Definition(fields[0])
     definition = Definition(fields[0], fields[1], fields[2], int(fields[3]))
+    if len(fields) in (5, 7):
+        definition = definition._replace(renamed_from=tuple(fields[-1].split(_NAME_SEPARATOR)))
     if len(fields) < 6:
         return definition
     optional = fields[5].split()
@@ -105,6 +112,13 @@ def parse_definition(text: str) -> Definition:
         takes_any=_ANY in optional,
         has_signature=True,
     )
+
+
+def name_among(tasks: Container[str], task: str, definition: str) -> str:
+    """Return the name under which a node with `tasks` runs a job of `task`, or "" if the node cannot run the job."""
+    if task in tasks:
+        return task
+    return next((name for name in parse_definition(definition).renamed_from if name in tasks), "")
 
 
 def _without_package(function: str) -> tuple[str, str]:

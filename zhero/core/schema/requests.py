@@ -551,7 +551,7 @@ class ScheduleInfo:
 
     Attributes:
         due_in_ms: The time until the next run. None if a job of the task is running, if the schedule is stopped, or if
-            no member has the task's code.
+            the task is no longer periodic.
         cron: The task's cron expression; empty if it has none.
         next_at_ms: The scheduled time of the next run of a cron task, in ms since the epoch; 0 if there is none.
     """

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 from ...channel import channel_of
+from ...core.schema.definitions import name_among
 from ...core.schema.ids import JobId, display_id
 from ...core.schema.requests import DURATION_BUCKETS_MS
 from ...core.schema.scheduled_runs import scheduled_run_of
@@ -109,7 +110,9 @@ class Runner:
         """Take the first job of a pool and register it as running. Return None if the job must not start."""
         run = slots.queue.popleft()
         start_by = slots.start_by.pop(run.job, None) if slots.start_by else None
-        handler = self._handlers.get(run.header.task)
+        handler = self._handlers.get(run.header.task) or self._handlers.get(
+            name_among(self._handlers, run.header.task, run.header.definition)
+        )
         if start_by is not None and time.monotonic() >= start_by:
             self._reports.add_finished(expired_report(run))
             return None

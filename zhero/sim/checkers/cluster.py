@@ -99,7 +99,7 @@ class ClusterChecker:
         self.change_checker = ChangeChecker(changing_tasks, limit_checker.backups, histories, staleness, coverage)
         self.checkpoint_checker = CheckpointChecker(histories, staleness, coverage)
         self.unique_checker = UniqueChecker(histories, fault_history, staleness, failover_us, coverage)
-        self.pause_checker = PauseChecker(fault_history, staleness, coverage)
+        self.pause_checker = PauseChecker(histories, fault_history, staleness, coverage)
         self.dynamic_schedule_checker = DynamicScheduleChecker(limit_checker.backups, staleness, coverage)
         self.crash_checker = CrashChecker(fault_history, limit_checker, coverage)
         self.loss_report_checker = LossReportChecker(fault_history, coverage)

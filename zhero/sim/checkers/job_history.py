@@ -230,6 +230,7 @@ class JobHistories:
     def __init__(self, specs: Iterable[TaskSpec], backups: int, coverage: Counter[str]) -> None:
         self._coverage = coverage
         self._specs = {spec.name: spec for spec in specs}
+        self._first_names: dict[str, str] = {}
         self.default_backups = backups
         self.unique_groups: dict[bytes, UniqueGroup] = {}  # by deduplication key
         self.jobs: dict[JobId, JobHistory] = {}
@@ -246,12 +247,19 @@ class JobHistories:
         self._occurrences: dict[str, dict[JobId, int]] = {}  # task -> job id -> occurrence number
         self._assigned_us: dict[JobId, int] = {}  # for the jobs whose history begins with their first run
 
+    def first_name(self, task: str) -> str:
+        """Return the name that a task had before it was renamed."""
+        return self._first_names.get(task, task)
+
     def after_step(self, node: SimNode, step: TraceStep) -> list[tuple[Caller, Call, int, Answer]]:
         """Record the calls, log entries, events and replies that a node handled in one simulation step.
 
         Returns:
             The caller, call, call time and reply of each call that was answered in the step.
         """
+        if step.method == "define":
+            renamed = [spec for spec in step.argument if spec.renamed_to]
+            self._first_names.update({spec.renamed_to: self.first_name(spec.name) for spec in renamed})
         self.finished_in_step.clear()
         for caller, call in step.calls:
             if isinstance(call, AbandonRequest):
@@ -378,7 +386,7 @@ class JobHistories:
             history.enqueues.append(ObservedEnqueue(call, params, node, at_us, stored_as=job))
             # A job with a custom id is deduplicated by that id alone.
             if spec.unique is not None and not call.keyed:
-                key = unique_key(call.task, params, spec.unique)
+                key = unique_key(self.first_name(call.task), params, spec.unique)
                 history.group = group = self.unique_groups.setdefault(key, UniqueGroup(spec.unique))
                 group.jobs[job] = history
                 group.enqueues.append(history.enqueues[-1])

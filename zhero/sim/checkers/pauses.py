@@ -22,6 +22,7 @@ from ..environment.calendar import SKEW_MAX_MS
 from ..processes.node import SimNode
 from ..trace import InvariantViolation, TraceStep
 from .fault_history import FaultHistory
+from .job_history import JobHistories
 from .staleness import Staleness
 
 _NEVER_US = 1 << 60
@@ -58,15 +59,14 @@ class _PauseCall:
 class PauseChecker:
     """A checker that verifies that paused jobs do not start, and that resumed jobs are not paused again."""
 
-    def __init__(self, fault_history: FaultHistory, staleness: Staleness, coverage: Counter[str]) -> None:
+    def __init__(
+        self, histories: JobHistories, fault_history: FaultHistory, staleness: Staleness, coverage: Counter[str]
+    ) -> None:
         self._fault_history = fault_history
         self._staleness = staleness
         self._coverage = coverage
         self._calls: dict[str, dict[bytes, list[_PauseCall]]] = {}  # task -> argument filter -> calls, oldest first
-        self._first_names: dict[str, str] = {}  # The calls for a renamed task are filed under its first name.
-
-    def _first_name(self, task: str) -> str:
-        return self._first_names.get(task, task)
+        self._first_name = histories.first_name  # The calls for a renamed task are filed under its first name.
 
     @property
     def filters(self) -> list[tuple[str, bytes]]:
@@ -97,9 +97,6 @@ class PauseChecker:
         Raises:
             InvariantViolation: The node assigned a paused job.
         """
-        if step.method == "define":
-            renamed = [spec for spec in step.argument if spec.renamed_to]
-            self._first_names.update({spec.renamed_to: self._first_name(spec.name) for spec in renamed})
         for _, entry in step.entries if self._calls else ():
             for job in entry.jobs if isinstance(entry, Assigned) else ():
                 log = node.engine.shards.find_job(job)

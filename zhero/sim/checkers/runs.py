@@ -23,6 +23,7 @@ from ...core.jobs.crashes import NODE_DIED
 from ...core.jobs.lineage import has_had
 from ...core.jobs.shard import Shard
 from ...core.limits import PROFILES, Limits
+from ...core.schema.definitions import name_among
 from ...core.schema.events import JobRetried
 from ...core.schema.ids import JobId
 from ...core.schema.values import JOB_EXPIRED, Run, Status
@@ -322,9 +323,9 @@ class RunChecker:
 
     def _check_content(self, history: JobHistory, run: Run, node: SimNode) -> None:
         header = run.header
-        if run.header.task != history.task:
+        if self._histories.first_name(header.task) != self._histories.first_name(history.task):
             raise InvariantViolation(f"P3: task {history.task} was enqueued, but {header.task} started", run.job)
-        if header.task not in node.observed.specs and not node.observed.changed_at_us:
+        if not name_among(node.observed.specs, header.task, header.definition) and not node.observed.changed_at_us:
             raise InvariantViolation(
                 f"P3: {header.task} started on {node.address}, which does not have that task", run.job
             )
