@@ -285,7 +285,7 @@ def test_job_whose_command_receives_ctrl_c_runs_again(tmp_path: Path) -> None:
         with project.serve() as process:
             until_sync(lambda times=times: project.have_started(1, times))
             press_ctrl_c(process)
-    assert "! " not in project.read("log")
+    assert not any(word in project.read("log") for word in ("! ", "Error"))
 
 
 @pytest.mark.release

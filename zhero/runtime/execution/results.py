@@ -164,7 +164,7 @@ def postponed_after_ctrl_c(result: CallResult) -> CallResult:
         return result
     if not result.failure.message.endswith(("died with <Signals.SIGINT: 2>.", "exit status 130.")):
         return result
-    return result_from_exception(Snooze(AFTER_CTRL_C_DELAY_S))
+    return result_from_exception(Snooze("Ctrl-C has ended its command", run_in=AFTER_CTRL_C_DELAY_S))
 
 
 def delay_to_ms(run_in: float | timedelta) -> int:
