@@ -106,6 +106,7 @@ _LEAVING_MAX_COUNT = 64
 _SMALL_BYTES = 4_096
 """The maximum size of a job's arguments for which the enqueue call may share a network frame with other calls."""
 _NAMED_CLUSTERS_MAX_COUNT = 10
+"""The number of other clusters on this host that an error message suggests."""
 _LINGER_MS = 200
 _CLOSE_POLL_S = 1.0
 """The interval at which a closing client checks for enqueues that are still in flight."""

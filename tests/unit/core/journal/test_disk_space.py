@@ -54,7 +54,7 @@ def test_idle_journal_drops_finished_jobs_once_the_rest_fits() -> None:
 
 def test_call_that_would_fill_the_disk_is_refused() -> None:
     cluster, node = single_node()
-    measure(cluster, node, 3 * MIB)
+    measure(cluster, node, 4 * MIB)
     node.put("t", 60, LATER_MS, params=packb({"x": bytes(JOB_BYTES)}))
     assert node.answer.reason is Refusal.DISK_FULL
     put(node, 50, LATER_MS)
