@@ -56,10 +56,8 @@ SERVERS = [
 def test_web_workers_run_tasks_before_they_receive_any_request(project, command):
     for name, text in FILES.items():
         (project / name).write_text(text)
-    is_runserver = "runserver" in command
-    options = {"drain_timeout": 25} if is_runserver else {}  # A development server would interrupt the job.
     with (project / "settings.py").open("a") as file:
-        file.write(f'WSGI_APPLICATION = "wsgi.application"\nTASKS["default"]["OPTIONS"] = {options}\n')
+        file.write('WSGI_APPLICATION = "wsgi.application"\nTASKS["default"]["OPTIONS"] = {}\n')
     program, *arguments = shlex.split(command.format(port=free_port(), prefix=sys.prefix, stop=UWSGI_GRACEFUL_STOP))
     path = shutil.which(program, path=os.path.dirname(sys.executable))
     if path is None:
@@ -71,6 +69,9 @@ def test_web_workers_run_tasks_before_they_receive_any_request(project, command)
             [sys.executable, *words], **popen_options, capture_output=True, text=True, timeout=TIMEOUT_S
         )
 
+    is_runserver = "runserver" in command
+    if is_runserver:  # A development server would interrupt the job.
+        popen_options["env"]["ZHERO_DRAIN_TIMEOUT"] = "25"
     count_nodes = (
         "import time, zhero\n"
         "with zhero.Client() as client:\n"
