@@ -506,12 +506,12 @@ class Uncommitted(TestCase):
             with self.captureOnCommitCallbacks(execute=True):
                 zhero.django.enqueue_on_commit(tasks.hangs)
 
-class Committed(TransactionTestCase):
-    def test_inline_process_task_has_the_outbox_and_settings_of_the_test(self):
-        with override_node(inline=True), self.settings(DEFAULT_FROM_EMAIL="test@example.com"):
+    def test_process_task_has_the_outbox_and_settings_of_the_test(self):
+        with self.settings(DEFAULT_FROM_EMAIL="test@example.com"):
             tasks.send.enqueue_sync()
         assert [message.from_email for message in mail.outbox] == ["test@example.com"]
 
+class Committed(TransactionTestCase):
     def test_child_without_a_fixture_sends_no_real_mail(self):
         node = zhero.Node([tasks.send], cluster="own", durability="memory")
         node.start()

@@ -82,12 +82,6 @@ def has_test_environment() -> bool:
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
 
 
-def needs_test_process(test: TestConnections | None, *, is_inline: bool) -> bool:
-    """Return whether a process task must run in the process of a Django test instead of a child process."""
-    # An inline test checks a job's effects, and a child has neither its `mail.outbox` nor its `override_settings`.
-    return (is_inline and has_test_environment()) or (test is not None and test.is_hidden_from_children())
-
-
 def with_connections(call: Call, test: TestConnections | None) -> Call:
     """Return a function that runs one job inside `job_connections`, or `call` itself in a process without Django."""
     if not _uses_django():

@@ -43,7 +43,7 @@ from .children.connection import WITHDRAWN
 from .children.pool import ProcessPool
 from .context import RUNNING, RunningJob
 from .coroutines import CoroutineRunner, Suspended
-from .django_connections import TestConnections, needs_test_process, with_connections
+from .django_connections import TestConnections, with_connections
 from .handlers import Handler
 from .reports import Reports
 from .results import CallResult, Raised, ResultOrAwaitable, call_task, postponed_after_ctrl_c, result_from_exception
@@ -91,7 +91,6 @@ class Runner:
         self._active = active
         self._reports = reports
         self._node = node
-        self._is_inline: bool = getattr(node, "_inline", False)  # an option of `TestNode`
         self._node_task = asyncio.current_task()
         self._rng = rng
         self._log = logger
@@ -121,7 +120,7 @@ class Runner:
             return None
         if run.header.carried and self._skip_if_late(run):
             return None
-        if handler.mode == "process" and needs_test_process(self.test_connections, is_inline=self._is_inline):
+        if handler.mode == "process" and self.test_connections and self.test_connections.is_hidden_from_children():
             handler = replace(handler, mode="thread", call=partial(hooks.call_after_hooks, handler.call))
         active = self._active[run.job] = ActiveRun(run, self._node, handler, worker, slots, start_by)
         slots.active_count += 1
