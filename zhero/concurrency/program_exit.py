@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable, Generator
 from typing import Any, Protocol
 
+from .loaded_modules import loaded_module
 from .reloader_exit import is_reloader_child
 
 POLL_S = 0.02
@@ -57,7 +58,7 @@ def register(node: RunningNode) -> None:
     """Make a running node shut down gracefully when the program exits, and call `after_fork` in forked children."""
     global _finalizer_pid
     _nodes.add(node)
-    process = sys.modules.get("multiprocessing.process")
+    process = loaded_module("multiprocessing.process")
     if process is not None and process.parent_process() is not None and _finalizer_pid != os.getpid():
         from multiprocessing.util import Finalize
 

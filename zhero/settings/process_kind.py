@@ -11,6 +11,7 @@ import os
 import sys
 import time
 
+from ..concurrency.loaded_modules import loaded_module
 from ..concurrency.reloader_exit import is_reloader_child
 
 WERKZEUG_RELOADER_MODULE = "werkzeug._reloader"
@@ -137,7 +138,7 @@ def is_development_server() -> bool:
     if _program_name() == "fastapi" and sys.argv[1:2] == ["dev"]:
         return True
     # uvicorn passes its configuration to the process that it reloads, however the option was given.
-    process = sys.modules.get("multiprocessing.process")
+    process = loaded_module("multiprocessing.process")
     config = None if process is None else getattr(process.current_process(), "_kwargs", {}).get("config")
     return "uvicorn" in sys.modules and getattr(config, "should_reload", False) is True
 

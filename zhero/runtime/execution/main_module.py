@@ -16,6 +16,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from types import ModuleType
 
+from ...concurrency.loaded_modules import loaded_module
 from ...diagnostics.logger import LOG
 from ...errors import NotRunning, TaskNotFound
 
@@ -42,7 +43,7 @@ def refuse_while_imported() -> None:
         raise StopMainImport(_importing[0])
     # multiprocessing also imports the program, in the children of the application's own pools. That import fails with
     # an explanation.
-    multiprocessing = sys.modules.get("multiprocessing.process")  # if it is not imported, it did not start this process
+    multiprocessing = loaded_module("multiprocessing.process")  # if it is not imported, it did not start this process
     if multiprocessing is not None and getattr(multiprocessing.current_process(), "_inheriting", False):
         raise NotRunning(
             "a node or client was started while multiprocessing was importing the main module in a child process: "
