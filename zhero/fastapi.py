@@ -368,6 +368,9 @@ async def _result_before_stop(node: nodes.Node, job_id: str, timeout_s: float) -
         while not (await asyncio.wait([result], timeout=POLL_S))[0]:
             if has_signal is not None and has_signal():
                 raise HTTPException(503, "the server is stopping: repeat the request")
+        # A short timeout can pass before another node has sent the result of a finished job.
+        if isinstance(result.exception(), TimeoutError) and (await _state(node, job_id))["state"] in FINAL_STATES:
+            return await node.result(job_id, RESULT_TIMEOUT_S)
         return result.result()
     finally:
         result.cancel()

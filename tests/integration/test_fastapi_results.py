@@ -15,6 +15,7 @@ from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
 import zhero
+from tests.support.waiting import until_sync
 from zhero.fastapi import BackgroundTasks, lifespan, router
 from zhero.testing import override_node
 
@@ -145,3 +146,21 @@ def test_enqueued_accepts_functions_and_earlier_names(caplog: pytest.LogCaptureF
         assert node.enqueued(count_async) == [{"number": 2}]
         assert node.enqueued("repeat") == node.enqueued(echo) == [{"value": 4}]
     assert "will not run" not in caplog.text
+
+
+def test_timeout_of_zero_returns_a_result_that_another_node_has(own_runtime_dir) -> None:
+    settings: dict[str, Any] = {"cluster": "results", "solo_after": 0.1}
+    web = FastAPI(lifespan=lifespan(tasks=TASKS, **settings))
+    web.include_router(router(lambda _, job_id: True), prefix="/jobs")
+    other = zhero.Node(TASKS, **settings)
+    other.start()
+    try:
+        with TestClient(web) as client:
+            until_sync(lambda: len(other.members()) == 2)
+            finished, delayed = echo.on(other).enqueue_sync(1), echo.on(other).options(run_in=3600).enqueue_sync(2)
+            finished.result_sync(30)
+            assert client.get(f"/jobs/{finished.id}/result?timeout=0").json()["result"] == 1
+            assert client.get(f"/jobs/{delayed.id}/result?timeout=0").status_code == 504
+            delayed.cancel_sync()
+    finally:
+        other.stop()
