@@ -18,7 +18,6 @@ from typing import Any
 
 import pytest
 
-from .node import Node
 from .tasks.loader import load
 from .testing import TestNode, redirect_nodes_to
 
@@ -65,7 +64,7 @@ def _run_test_node(
     node = TestNode(_tasks(request), workers=workers, inline=inline)
     # Django's `TestCase` runs an async test on a loop in another thread, and its queries in this one.
     if inspect.iscoroutinefunction(request.function) and not hasattr(request.instance, "databases"):
-        Node.start(node)  # run plain functions in worker threads, because the test's thread runs an event loop
+        node._start_for_async_test()  # pyright: ignore[reportPrivateUsage]
     else:
         node.start()
     try:

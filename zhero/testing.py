@@ -37,6 +37,7 @@ from .runtime.clock import Clock
 from .runtime.driver import Driver
 from .runtime.execution.caller_thread import CallerThread
 from .runtime.execution.context import RUNNING
+from .runtime.execution.django_connections import TestConnections
 from .runtime.lifecycle import Lifecycle
 from .runtime.node_channel import NodeChannel
 from .tasks.django_backend import django_project
@@ -149,6 +150,11 @@ class TestNode(Node):
             self._test_channel.test_thread = test_thread
             driver = self._running()
             driver.loop.call_soon_threadsafe(driver.run_threads_in, test_thread)
+
+    def _start_for_async_test(self) -> None:
+        """Start the node so that plain functions run in worker threads, because the test's thread has a loop."""
+        super().start()
+        self._running().use_test_connections(TestConnections(is_async=True))
 
     def _create_channel(self) -> NodeChannel:
         self._test_channel = _TestChannel(

@@ -397,6 +397,8 @@ def test_timeout_of_an_async_django_task_shows_where_it_waited(tmp_path: Path) -
 # --- the project's tests ----------------------------------------------------------------------------------------------
 
 MORE_TASKS = """
+import threading
+from asgiref.sync import sync_to_async
 from contextlib import suppress
 from django.conf import settings
 from django.core import mail
@@ -448,6 +450,22 @@ async def collides_on_loop(taken):
 def writes():
     Order.objects.bulk_create([Order(), Order()], batch_size=1)
     Order.objects.create()
+
+in_transaction, has_looked = threading.Event(), threading.Event()
+
+@zhero.task
+def holds_transaction():
+    with transaction.atomic():
+        in_transaction.set()
+        has_looked.wait(30)
+
+@zhero.task
+async def looks_for_transaction():
+    await asyncio.to_thread(in_transaction.wait, 30)
+    try:
+        return await sync_to_async(lambda: connection.in_atomic_block)()
+    finally:
+        has_looked.set()
 
 @zhero.task
 async def hangs():
@@ -512,6 +530,13 @@ class Uncommitted(TestCase):
         assert [message.from_email for message in mail.outbox] == ["test@example.com"]
 
 class Committed(TransactionTestCase):
+    def test_job_does_not_join_the_transaction_of_another_job(self):
+        self.enterContext(override_node(inline=True))
+        flow = zhero.Flow("parallel")
+        flow.add(tasks.holds_transaction)
+        flow.add(tasks.looks_for_transaction)
+        assert flow.enqueue_sync().result_sync(30) is False  # the result of the last step
+
     def test_child_without_a_fixture_sends_no_real_mail(self):
         node = zhero.Node([tasks.send], cluster="own", durability="memory")
         node.start()
@@ -552,6 +577,12 @@ from shop import tasks
 def test_fixture_before_the_database(zhero_node, db, task):
     tasks.Order.objects.create()
     assert task.enqueue_sync().result_sync(30) == tasks.Order.objects.count() == 1
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_async_function(transactional_db, zhero_inline, anyio_backend):
+    await tasks.Order.objects.acreate()
+    assert [await (await task.enqueue()).result(30) for task in tasks.KINDS] == [1] * 4
 """
 
 
@@ -569,11 +600,11 @@ def test_tasks_see_the_rows_of_the_projects_tests(tmp_path: Path, request, runne
     settings += REAL_MAIL
     write(tmp_path, settings=settings + BACKEND, shop__tasks=NATIVE + DJANGO_TASK + MORE_TASKS, test_cases=TEST_CASES)
     if runner == "manage.py":
-        assert "Ran 10 tests" in python(tmp_path, "manage.py", "test", "--noinput").stderr
+        assert "Ran 11 tests" in python(tmp_path, "manage.py", "test", "--noinput").stderr
         return
     pytest.importorskip("pytest_django")
     (tmp_path / "test_functions.py").write_text(PYTEST_FUNCTIONS)
-    assert "14 passed" in python(tmp_path, "-m", "pytest", "-q", "--ds=settings", "-p", "zhero.pytest_plugin").stdout
+    assert "16 passed" in python(tmp_path, "-m", "pytest", "-q", "--ds=settings", "-p", "zhero.pytest_plugin").stdout
 
 
 @pytest.mark.release

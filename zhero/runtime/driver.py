@@ -44,6 +44,7 @@ from ..errors import ConfigError, DataDirInvalid, ParamsInvalid
 from .clock import Clock
 from .driver_setup import CallWithParams, DriverSetup
 from .execution.caller_thread import CallerThread
+from .execution.django_connections import TestConnections
 from .execution.handlers import Handler
 from .lookups import HeldLookups
 from .mailbox import ThreadCall
@@ -358,6 +359,9 @@ class Driver:
             or self._stepper.preloader.is_busy
         )
         return None if is_busy else self._engine.deadline_ms() or 1 << 62
+
+    def use_test_connections(self, connections: TestConnections) -> None:
+        self._executor.runner.test_connections = connections
 
     def run_threads_in(self, caller: CallerThread) -> None:
         """Run thread-mode jobs in the test's own thread. See `Executor.run_threads_in`."""

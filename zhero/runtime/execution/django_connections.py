@@ -38,25 +38,27 @@ def _uses_django() -> bool:
 
 
 class TestConnections:
-    """The connections of the test that runs in the calling thread. Jobs borrow them to see its uncommitted rows."""
+    """The connections of the test that runs in the calling thread. Jobs borrow them to see its uncommitted rows.
 
-    def __init__(self) -> None:
+    Args:
+        is_async: Whether the test runs on an event loop. Its queries then use other connections, outside a transaction.
+    """
+
+    def __init__(self, *, is_async: bool = False) -> None:
         self.thread_id = threading.get_ident()
         self._connections: list[Any] = sys.modules["django.db"].connections.all() if _uses_django() else []
+        self._lent = [] if is_async else self._connections
         self._turn = threading.RLock()
 
     def is_hidden_from_children(self) -> bool:
         """Return whether another process could not see the test's rows."""
-        return any(
-            item.in_atomic_block or (item.vendor == "sqlite" and item.connection and item.is_in_memory_db())
-            for item in self._connections
-        )
+        return any(map(_is_in_test_transaction, self._lent)) or any(map(_is_used_in_memory, self._connections))
 
     @contextmanager
     def borrowed(self) -> Generator[None]:
         """Make the calling thread use each connection that is inside the test's transaction."""
         connections = sys.modules["django.db"].connections
-        shared = [item for item in self._connections if item.in_atomic_block]
+        shared = [item for item in self._lent if _is_in_test_transaction(item)]
         with ExitStack() as stack:
             # The savepoints of two jobs must not interleave on one connection.
             if shared and self._turn.acquire(timeout=TURN_WAIT_S):
@@ -75,6 +77,15 @@ class TestConnections:
                     stack.callback(attributes.pop, name, None)
                 stack.enter_context(like_autocommit(item))
             yield
+
+
+def _is_in_test_transaction(connection: Any) -> bool:
+    # Any other transaction may be that of a job in the test's thread, whose rollback must not undo other jobs.
+    return any(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks[:1])
+
+
+def _is_used_in_memory(connection: Any) -> bool:
+    return connection.vendor == "sqlite" and connection.connection is not None and connection.is_in_memory_db()
 
 
 def has_test_environment() -> bool:

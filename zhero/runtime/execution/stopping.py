@@ -77,7 +77,8 @@ class Stopper:
         This is the last resort for jobs that ignore `CancelledError`.
         """
         jobs = ", ".join(describe_job(active.run) for active in self._active.values())
-        self._log.warning("force-closing jobs that ignore cancellation: %s", jobs)
+        level = logging.INFO if self.is_development else logging.WARNING  # They run again after the restart.
+        self._log.log(level, "force-closing jobs that ignore cancellation: %s", jobs)
         self._coroutines.force_close = True
 
     def cancel(self, active: ActiveRun) -> bool:
